@@ -15,7 +15,7 @@ use tonic::body::Body;
 
 pub(crate) type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
-struct Wrapped<F> {
+struct WrappedBody<F> {
     inner: Body,
     poll: F,
 }
@@ -27,7 +27,7 @@ pub(crate) fn wrap(
     inner: Body,
     poll: impl FnMut(&mut Body, &mut Context<'_>) -> Polled + Send + Unpin + 'static,
 ) -> Body {
-    Body::new(Wrapped { inner, poll })
+    Body::new(WrappedBody { inner, poll })
 }
 
 pub(crate) fn poll(body: &mut Body, context: &mut Context<'_>) -> Polled {
@@ -54,7 +54,7 @@ pub(crate) fn keeping(inner: Body, guard: impl Send + Unpin + 'static) -> Body {
     })
 }
 
-impl<F: FnMut(&mut Body, &mut Context<'_>) -> Polled + Unpin> HttpBody for Wrapped<F> {
+impl<F: FnMut(&mut Body, &mut Context<'_>) -> Polled + Unpin> HttpBody for WrappedBody<F> {
     type Data = Bytes;
     type Error = Status;
 

@@ -7,7 +7,7 @@ use crate::{config, service, transport};
 
 pub type FuzzTarget = fn(&[u8]);
 
-/// All targets by name, which is also that of their corpus in `fuzz/corpus/`.
+/// All targets with their names. A target's corpus is the directory of the same name in `fuzz/corpus/`.
 pub const TARGETS: [(&str, FuzzTarget); 14] = [
     ("backup", bbq_store::fuzzing::backup),
     ("chunks", bbq_store::fuzzing::chunks),
@@ -25,7 +25,7 @@ pub const TARGETS: [(&str, FuzzTarget); 14] = [
     ("requests", service::fuzzing::requests),
 ];
 
-/// The target of a name.
+/// Looks up a target by its name.
 #[must_use]
 pub fn target(name: &str) -> Option<FuzzTarget> {
     TARGETS.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)

@@ -1,8 +1,8 @@
 //! BBQ: a durable message queue over gRPC on HTTP/3.
 //!
-//! A call passes through [`transport`], [`middleware`] and [`service`] to the [`broker`], which applies it to
-//! the state machine ([`bbq_engine`]) and appends it to the journal ([`bbq_store`]), replicated by [`raft`].
-//! [`server`] assembles these parts. See `docs/architecture.md`.
+//! From the wire inwards, a call passes through [`transport`], [`middleware`], [`service`] and [`broker`],
+//! and then reaches the `bbq_engine` and `bbq_store` crates. [`server`] assembles these parts.
+//! `docs/architecture.md` says which module may depend on which.
 
 mod body;
 pub mod broker;

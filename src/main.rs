@@ -14,34 +14,34 @@ use tokio::runtime::{Builder, Runtime};
 /// The size of the blocking pool, which serves store reads, backups, token writes and CLI file I/O.
 ///
 /// These jobs never wait for each other, so a small pool cannot deadlock, and 16 concurrent reads saturate a
-/// disk. With tokio's default, many queues with cold backlogs could start up to 512 threads.
+/// disk. With tokio's default, many queues that read their backlogs from disk could start up to 512 threads.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// jemalloc returns freed memory to the OS within seconds, whereas the system allocator keeps most of its
-/// peak.
+/// jemalloc returns freed memory to the OS within seconds, whereas the system allocator keeps most of the
+/// memory that the process used at its peak.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let runtime = match runtime() {
+    let runtime = match build_runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return report(&anyhow::Error::new(error).context("cannot start the runtime")),
+        Err(error) => return report_error(&anyhow::Error::new(error).context("cannot start the runtime")),
     };
     let outcome = runtime.block_on(cli.run());
     // Do not wait for a blocked read of standard input.
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-fn runtime() -> io::Result<Runtime> {
+fn build_runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
 }
 
-fn report(error: &anyhow::Error) -> ExitCode {
+fn report_error(error: &anyhow::Error) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;
     }

@@ -3,17 +3,17 @@
 use super::load::combine;
 use super::{Config, ConfigError};
 
-fn text(toml: &str) -> Result<Config, ConfigError> {
+fn parse_config(toml: &str) -> Result<Config, ConfigError> {
     combine(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[])
 }
 
 /// The input is the text of a `bbq.toml`.
 pub fn config(bytes: &[u8]) {
     let Ok(toml) = std::str::from_utf8(bytes) else { return };
-    let Ok(config) = text(toml) else { return };
-    let written = config.to_toml();
-    match text(&written) {
-        Ok(again) => assert_eq!(again.to_toml(), written),
-        Err(error) => panic!("{error}: {written}"),
+    let Ok(config) = parse_config(toml) else { return };
+    let serialized = config.to_toml();
+    match parse_config(&serialized) {
+        Ok(reparsed) => assert_eq!(reparsed.to_toml(), serialized),
+        Err(error) => panic!("{error}: {serialized}"),
     }
 }

@@ -1,4 +1,4 @@
-//! Loads the configuration. Flags override `BBQ_*` variables, which override the file and then the defaults.
+//! Loads the configuration. The precedence, highest first, is: flags, `BBQ_*` variables, the file, defaults.
 //!
 //! `BBQ_LIMITS__CALLS` sets `limits.calls`. An unknown key is an error that names its source and suggests a
 //! correction. An unknown variable is an error only if it resembles a setting, because other programs use the
@@ -19,12 +19,12 @@ use crate::middleware::jwt::JwtSettings;
 use crate::telemetry::audit;
 
 /// The default configuration file. It is optional.
-const FILE: &str = "bbq.toml";
+const DEFAULT_FILE: &str = "bbq.toml";
 
 /// One key given on the command line or in the environment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Override {
-    /// The key, sections joined by dots.
+    /// The key, written as `section.key`.
     key: String,
     value: Value,
     /// The flag or variable, for errors.
@@ -70,13 +70,13 @@ impl Override {
         if key.is_empty() || key.split('.').any(str::is_empty) {
             return Err(ConfigError::Pair(pair.to_owned()));
         }
-        Ok(Self { key: key.to_owned(), value: parsed(value), origin: format!("--set {key}") })
+        Ok(Self { key: key.to_owned(), value: parse_value(value), origin: format!("--set {key}") })
     }
 
     /// The override from an environment variable, if that variable sets a key.
     fn variable(keys: &ConfigKeys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
-        match keys.of(&name) {
-            Ok(key) => Ok(key.map(|key| Self { key, value: parsed(&value), origin: name })),
+        match keys.key_for_variable(&name) {
+            Ok(key) => Ok(key.map(|key| Self { key, value: parse_value(&value), origin: name })),
             Err(suggestion) => {
                 let reason = format!("there is no such setting; did you mean {suggestion}?");
                 Err(ConfigError::Source { origin: name, reason })
@@ -85,7 +85,7 @@ impl Override {
     }
 }
 
-fn parsed(value: &str) -> Value {
+fn parse_value(value: &str) -> Value {
     let Ok(value) = value.parse();
     value
 }
@@ -106,21 +106,21 @@ impl Provider for Override {
 /// Loads and validates the configuration from `file` (default: `./bbq.toml`), the environment and
 /// `overrides`. Later sources win. Blocks.
 pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, ConfigError> {
-    let text = |text: std::ffi::OsString| text.into_string().ok();
-    let variables = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?)));
-    combine(read(file)?, variables, overrides)
+    let to_utf8 = |text: std::ffi::OsString| text.into_string().ok();
+    let variables = std::env::vars_os().filter_map(|(name, value)| Some((to_utf8(name)?, to_utf8(value)?)));
+    combine(read_config_file(file)?, variables, overrides)
 }
 
 /// Reads any TOML file, with the same error messages as the configuration. Blocks.
 pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
-    let read = fs::read_to_string(path);
-    let text = read.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
+    let result = fs::read_to_string(path);
+    let text = result.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
     let source = ConfigSource { name: path.display().to_string(), data: Figment::from(Toml::string(&text)) };
-    source.data.extract().map_err(|error| explain(&source, &error))
+    source.data.extract().map_err(|error| describe_error(&source, &error))
 }
 
-fn read(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
-    let path = file.unwrap_or(Path::new(FILE));
+fn read_config_file(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
+    let path = file.unwrap_or(Path::new(DEFAULT_FILE));
     trust::verify(path, if file.is_some() { FileOrigin::Named } else { FileOrigin::Found })?;
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some((path.display().to_string(), text))),
@@ -147,73 +147,75 @@ pub(super) fn combine(
     }
     let keys = ConfigKeys::all();
     let variables = variables.filter_map(|variable| Override::variable(&keys, variable).transpose());
-    for one in variables.chain(overrides.iter().cloned().map(Ok)) {
-        let one = one?;
-        sources.push(ConfigSource { name: one.origin.clone(), data: Figment::from(one) });
+    for key_override in variables.chain(overrides.iter().cloned().map(Ok)) {
+        let key_override = key_override?;
+        sources.push(ConfigSource { name: key_override.origin.clone(), data: Figment::from(key_override) });
     }
 
     // Check each source separately first, so that an error can name it.
-    let mut all = Figment::from(Serialized::defaults(Config::default()));
+    let mut merged = Figment::from(Serialized::defaults(Config::default()));
     for source in &sources {
-        let alone = Figment::from(Serialized::defaults(Config::default())).merge(&source.data);
-        alone.extract::<Config>().map_err(|error| explain(source, &error))?;
-        all = all.merge(&source.data);
+        let over_defaults = Figment::from(Serialized::defaults(Config::default())).merge(&source.data);
+        over_defaults.extract::<Config>().map_err(|error| describe_error(source, &error))?;
+        merged = merged.merge(&source.data);
     }
-    let together = ConfigSource { name: "configuration".to_owned(), data: all };
-    let config: Config = together.data.extract().map_err(|error| explain(&together, &error))?;
+    let merged_source = ConfigSource { name: "configuration".to_owned(), data: merged };
+    let config: Config =
+        merged_source.data.extract().map_err(|error| describe_error(&merged_source, &error))?;
     config.check().map_err(|invalid| {
         let source_of_key = sources.iter().rev().find(|source| source.data.contains(invalid.key));
-        ConfigError::Value { origin: source_of_key.unwrap_or(&together).name.clone(), invalid }
+        ConfigError::Value { origin: source_of_key.unwrap_or(&merged_source).name.clone(), invalid }
     })?;
     Ok(config)
 }
 
-fn explain(source: &ConfigSource, error: &figment::Error) -> ConfigError {
+fn describe_error(source: &ConfigSource, error: &figment::Error) -> ConfigError {
     let path = error.path.join(".");
     let reason = match &error.kind {
-        Kind::UnknownField(field, known) => {
+        Kind::UnknownField(field, valid_keys) => {
             let key = match error.path.last() {
                 Some(last) if last == field => path,
                 Some(_) => format!("{path}.{field}"),
                 None => field.clone(),
             };
-            unknown(&key, field, known)
+            unknown_key_message(&key, field, valid_keys)
         }
-        Kind::Message(text) if path.is_empty() => one_line(text),
+        Kind::Message(text) if path.is_empty() => flatten_to_one_line(text),
         Kind::Message(text) => match source.data.find_value(&path).ok().as_ref().and_then(Value::as_str) {
-            Some(value) => format!("{path} is {value:?}: {}", one_line(text)),
-            None => format!("{path}: {}", one_line(text)),
+            Some(value) => format!("{path} is {value:?}: {}", flatten_to_one_line(text)),
+            None => format!("{path}: {}", flatten_to_one_line(text)),
         },
-        kind => format!("{path}: {}", one_line(&kind.to_string())),
+        kind => format!("{path}: {}", flatten_to_one_line(&kind.to_string())),
     };
     ConfigError::Source { origin: source.name.clone(), reason }
 }
 
-fn unknown(key: &str, field: &str, known: &[&str]) -> String {
-    let nearest = known.iter().map(|known| (strsim::damerau_levenshtein(field, known), known)).min();
+fn unknown_key_message(key: &str, field: &str, valid_keys: &[&str]) -> String {
+    let nearest =
+        valid_keys.iter().map(|valid_key| (strsim::damerau_levenshtein(field, valid_key), valid_key)).min();
     match nearest {
         Some((distance, nearest)) if distance <= 3 && distance < field.len() => {
             let section = key.strip_suffix(field).unwrap_or_default();
             format!("unknown key `{key}`; did you mean `{section}{nearest}`?")
         }
-        Some(_) | None => format!("unknown key `{key}`; there are {}", known.join(", ")),
+        Some(_) | None => format!("unknown key `{key}`; there are {}", valid_keys.join(", ")),
     }
 }
 
 /// Flattens a TOML parse error to one line, dropping its source excerpt.
-fn one_line(text: &str) -> String {
-    let is_drawing = |line: &&str| line.contains(" | ") || line.trim_end().ends_with('|');
-    let lines = text.lines().filter(|line| !is_drawing(line)).map(str::trim).filter(|line| !line.is_empty());
+fn flatten_to_one_line(text: &str) -> String {
+    let is_excerpt = |line: &&str| line.contains(" | ") || line.trim_end().ends_with('|');
+    let lines = text.lines().filter(|line| !is_excerpt(line)).map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join(": ")
 }
 
 const PREFIX: &str = "BBQ_";
 /// Variables that correspond to CLI flags instead of settings.
-const NOT_KEYS: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
-/// The shortest name that is treated as a truncated key.
+const FLAG_VARIABLES: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
+/// A variable name of at least this length that is the start of a key counts as a misspelling of that key.
 const TRUNCATED_LEN_MIN: usize = 3;
 
-/// All keys, sections joined by dots.
+/// All configuration keys, written as `section.key`.
 struct ConfigKeys(Vec<String>);
 
 impl ConfigKeys {
@@ -236,9 +238,9 @@ impl ConfigKeys {
     ///
     /// # Errors
     /// The suggested variable name, if `variable` looks like a misspelled setting.
-    fn of(&self, variable: &str) -> Result<Option<String>, String> {
+    fn key_for_variable(&self, variable: &str) -> Result<Option<String>, String> {
         let Some(name) = variable.strip_prefix(PREFIX).map(str::to_lowercase) else { return Ok(None) };
-        if NOT_KEYS.contains(&name.as_str()) {
+        if FLAG_VARIABLES.contains(&name.as_str()) {
             return Ok(None);
         }
         if name.contains("__") || self.0.contains(&name) {
@@ -246,8 +248,8 @@ impl ConfigKeys {
         }
         let distance = |key: &String| {
             let key = key.replace('.', "_");
-            let begins = name.len() >= TRUNCATED_LEN_MIN && key.starts_with(&name);
-            if begins { 0 } else { strsim::damerau_levenshtein(&name, &key) }
+            let is_truncated_key = name.len() >= TRUNCATED_LEN_MIN && key.starts_with(&name);
+            if is_truncated_key { 0 } else { strsim::damerau_levenshtein(&name, &key) }
         };
         match self.0.iter().min_by_key(|key| distance(key)) {
             Some(key) if distance(key) <= (name.len() / 5).max(1) => {
@@ -272,18 +274,24 @@ mod tests {
             ("BBQ_LIMITS_MESAGE_BYTES", "BBQ_LIMITS__MESSAGE_BYTES"),
             ("BBQ_TLS_CERT", "BBQ_TLS__CERTIFICATE"),
         ] {
-            assert_eq!(keys.of(variable), Err(suggestion.to_owned()));
+            assert_eq!(keys.key_for_variable(variable), Err(suggestion.to_owned()));
         }
-        let of_make = ["TOOLS", "NOTICES", "TEST_BUF", "CLIENTS", "CLIENTS_TARGET"];
-        let of_exec = ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_A"];
-        let of_services = ["PORT", "SERVICE_HOST", "SERVICE_PORT", "PORT_6789_TCP", "PORT_6789_TCP_ADDR"];
-        for name in [&of_make[..], &of_exec, &of_services].concat() {
+        let makefile_names = ["TOOLS", "NOTICES", "TEST_BUF", "CLIENTS", "CLIENTS_TARGET"];
+        let exec_handler_names =
+            ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_A"];
+        let kubernetes_names =
+            ["PORT", "SERVICE_HOST", "SERVICE_PORT", "PORT_6789_TCP", "PORT_6789_TCP_ADDR"];
+        for name in [&makefile_names[..], &exec_handler_names, &kubernetes_names].concat() {
             // A service for metrics may be called `bbq-operations`.
             for variable in [format!("BBQ_{name}"), format!("BBQ_OPERATIONS_{name}")] {
-                assert_eq!(keys.of(&variable), Ok(None), "{variable}");
+                assert_eq!(keys.key_for_variable(&variable), Ok(None), "{variable}");
             }
         }
-        assert_eq!(keys.of("BBQ_OPERATIONS_LISTEN"), Ok(Some("operations_listen".to_owned())));
-        assert_eq!(keys.of("BBQ_LOG__LEVLE"), Ok(Some("log.levle".to_owned())), "it has a section");
+        assert_eq!(keys.key_for_variable("BBQ_OPERATIONS_LISTEN"), Ok(Some("operations_listen".to_owned())));
+        assert_eq!(
+            keys.key_for_variable("BBQ_LOG__LEVLE"),
+            Ok(Some("log.levle".to_owned())),
+            "it has a section"
+        );
     }
 }

@@ -135,11 +135,11 @@ pub struct Plaintext {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebSection {
-    /// The web address. Default: `127.0.0.1:6791`. Empty or `off` disables it. It uses TLS except on
-    /// loopback.
+    /// The address of the web listener. Default: `127.0.0.1:6791`. Empty or `off` disables the listener. It
+    /// uses TLS unless the address is loopback.
     pub listen: Listen<SocketAddr>,
     /// The maximum number of connections. Default: 64. At the limit, a new connection evicts an
-    /// unauthenticated one. Each can buffer a request of `limits.request_bytes`.
+    /// unauthenticated one. Each connection can buffer a request of `limits.request_bytes`.
     pub connections_max: usize,
 }
 
@@ -207,7 +207,7 @@ impl Default for WebSection {
 /// A setting with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidSetting {
-    /// The key, sections joined by dots.
+    /// The key, written as `section.key`.
     pub key: &'static str,
     /// The problem with its value, and how to fix it.
     pub reason: String,

@@ -1,4 +1,4 @@
-//! Checks the ownership and mode of configuration files and profiles before they are read.
+//! Checks the ownership and mode of configuration files and client profiles before they are read.
 //!
 //! A file that another user can write could redirect a client, with its token, to a malicious server.
 
@@ -6,9 +6,8 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The write bits of others and of the group.
-const OTHERS: u32 = 0o002;
-const GROUP: u32 = 0o020;
+const OTHERS_WRITE_BIT: u32 = 0o002;
+const GROUP_WRITE_BIT: u32 = 0o020;
 
 /// How a file was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,33 +40,33 @@ struct ReadingUser {
     group: u32,
 }
 
-/// Checks `path`. A missing or inaccessible file passes, because reading it reports the better error.
+/// Checks `path`. A missing or inaccessible file passes, because the later read reports a clearer error.
 ///
 /// # Errors
 /// If another user could have written the file.
-pub fn verify(path: &Path, chosen: FileOrigin) -> Result<(), Untrusted> {
-    let Ok(file) = fs::metadata(path) else { return Ok(()) };
+pub fn verify(path: &Path, origin: FileOrigin) -> Result<(), Untrusted> {
+    let Ok(metadata) = fs::metadata(path) else { return Ok(()) };
     let reader =
         ReadingUser { user: rustix::process::geteuid().as_raw(), group: rustix::process::getegid().as_raw() };
-    check_metadata(path, &file, chosen, reader)
+    check_metadata(path, &metadata, origin, reader)
 }
 
 fn check_metadata(
     path: &Path,
-    file: &Metadata,
-    chosen: FileOrigin,
+    metadata: &Metadata,
+    origin: FileOrigin,
     reader: ReadingUser,
 ) -> Result<(), Untrusted> {
     // The mode of a pipe or terminal says nothing about who wrote the data.
-    if !file.is_file() {
+    if !metadata.is_file() {
         return Ok(());
     }
-    if chosen == FileOrigin::Found && ![reader.user, 0].contains(&file.uid()) {
-        return Err(Untrusted::OtherOwner { path: path.to_owned(), owner: file.uid() });
+    if origin == FileOrigin::Found && ![reader.user, 0].contains(&metadata.uid()) {
+        return Err(Untrusted::OtherOwner { path: path.to_owned(), owner: metadata.uid() });
     }
     // Allow the user's primary group, because many systems use private groups with umask 002.
-    let group = if file.gid() == reader.group { 0 } else { GROUP };
-    if file.mode() & (OTHERS | group) != 0 {
+    let forbidden_group_bit = if metadata.gid() == reader.group { 0 } else { GROUP_WRITE_BIT };
+    if metadata.mode() & (OTHERS_WRITE_BIT | forbidden_group_bit) != 0 {
         return Err(Untrusted::Writable { path: path.to_owned() });
     }
     Ok(())
@@ -84,24 +83,24 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bbq.toml");
         fs::write(&path, "").unwrap();
-        let checked = |mode, chosen, user, group| {
+        let check_file = |mode, origin, user, group| {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             let file = fs::metadata(&path).unwrap();
             let reader = ReadingUser { user: file.uid() + user, group: file.gid() + group };
-            check_metadata(&path, &file, chosen, reader).map_err(|error| error.to_string())
+            check_metadata(&path, &file, origin, reader).map_err(|error| error.to_string())
         };
-        assert_eq!(checked(0o600, FileOrigin::Found, 0, 0), Ok(()));
-        assert_eq!(checked(0o664, FileOrigin::Found, 0, 0), Ok(()), "the primary group may write");
+        assert_eq!(check_file(0o600, FileOrigin::Found, 0, 0), Ok(()));
+        assert_eq!(check_file(0o664, FileOrigin::Found, 0, 0), Ok(()), "the primary group may write");
         for (mode, group) in [(0o666, 0), (0o602, 0), (0o664, 1)] {
-            for chosen in [FileOrigin::Found, FileOrigin::Named] {
-                let rejected = checked(mode, chosen, 0, group).unwrap_err();
+            for origin in [FileOrigin::Found, FileOrigin::Named] {
+                let rejected = check_file(mode, origin, 0, group).unwrap_err();
                 assert!(rejected.contains("bbq.toml") && rejected.contains("chmod go-w"), "{rejected}");
             }
         }
-        assert_eq!(checked(0o600, FileOrigin::Named, 1, 1), Ok(()), "a named file may have any owner");
+        assert_eq!(check_file(0o600, FileOrigin::Named, 1, 1), Ok(()), "a named file may have any owner");
         // Every user trusts files that root owns, and tests may run as root.
         if fs::metadata(&path).unwrap().uid() != 0 {
-            assert!(checked(0o600, FileOrigin::Found, 1, 1).unwrap_err().contains("another user"));
+            assert!(check_file(0o600, FileOrigin::Found, 1, 1).unwrap_err().contains("another user"));
         }
     }
 }

@@ -112,14 +112,14 @@ fn abort_on_signal(inner: Body, signal: AbortSignal) -> Body {
 
 /// Forwards `response` until `check_abort` returns trailers, and then ends with those.
 ///
-/// The future from `wait` must complete when `check_abort` starts to return `Some`. It is created only if the
-/// response is ever pending, which most unary responses are not.
+/// The future from `wait_for_abort` must complete when `check_abort` starts to return `Some`. It is created
+/// only if the response is ever pending, which most unary responses are not.
 pub(super) fn abortable_body<W: Future<Output = ()> + Send + 'static>(
     response: Body,
     check_abort: impl Fn() -> Option<HeaderMap> + Send + Unpin + 'static,
-    wait: impl Fn() -> W + Send + Unpin + 'static,
+    wait_for_abort: impl Fn() -> W + Send + Unpin + 'static,
 ) -> Body {
-    let mut waiting = None;
+    let mut abort_future = None;
     body::wrap(response, move |response, context| {
         if response.is_end_stream() {
             return Poll::Ready(None);
@@ -134,8 +134,13 @@ pub(super) fn abortable_body<W: Future<Output = ()> + Send + 'static>(
             Poll::Ready(Some(Ok(frame))) if frame.is_trailers() => *response = Body::empty(),
             Poll::Ready(_) => {}
             Poll::Pending => {
-                if waiting.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context).is_ready() {
-                    waiting = None;
+                if abort_future
+                    .get_or_insert_with(|| Box::pin(wait_for_abort()))
+                    .as_mut()
+                    .poll(context)
+                    .is_ready()
+                {
+                    abort_future = None;
                     context.waker().wake_by_ref();
                 }
             }
@@ -173,7 +178,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_aborted_stream_sends_trailers_and_drops_its_body() {
-        let (signal, (alive, gone)) = (AbortSignal::default(), oneshot::channel());
+        let (signal, (alive, dropped)) = (AbortSignal::default(), oneshot::channel());
         let response = Response::new(Body::new(Owning { _alive: alive }));
         let response =
             Abortable::new(std::future::ready(Outcome::Ok(response)), Some(signal.clone())).await.unwrap();
@@ -181,7 +186,7 @@ mod tests {
         signal.abort(Rejection::NoToken);
         let trailers = body.frame().await.unwrap().unwrap().into_trailers().unwrap();
         assert_eq!(trailers["grpc-status"], "16");
-        gone.await.unwrap_err();
+        dropped.await.unwrap_err();
         assert!(body.frame().await.is_none());
     }
 
@@ -194,7 +199,7 @@ mod tests {
         while !body.frame().await.unwrap().unwrap().is_trailers() {}
         signal.abort(Rejection::NoToken);
         assert!(body.frame().await.is_none());
-        let without = Abortable::new(std::future::ready(Outcome::Ok(endless())), None).await.unwrap();
-        assert!(!without.body().is_end_stream());
+        let without_signal = Abortable::new(std::future::ready(Outcome::Ok(endless())), None).await.unwrap();
+        assert!(!without_signal.body().is_end_stream());
     }
 }

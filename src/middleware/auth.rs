@@ -51,7 +51,7 @@ impl<S> Layer<S> for AuthLayer {
 }
 
 /// Attaches the identity, and removes the secret so that inner layers cannot log it.
-fn identified(mut request: Request<Body>, identity: Option<Arc<Identity>>) -> Request<Body> {
+fn attach_identity(mut request: Request<Body>, identity: Option<Arc<Identity>>) -> Request<Body> {
     request.headers_mut().remove(AUTHORIZATION);
     if let Some(identity) = identity {
         request.extensions_mut().insert(identity);
@@ -73,7 +73,7 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if self.layer.public_prefixes.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
-            return Either::Left(MaybeRejected::forwarded(self.inner.call(identified(request, None))));
+            return Either::Left(MaybeRejected::forwarded(self.inner.call(attach_identity(request, None))));
         }
         let peer = request.extensions().get::<Peer>();
         match self
@@ -81,15 +81,15 @@ where
             .authenticator
             .caller(request.headers(), peer.and_then(|peer| peer.certificate.as_ref()))
         {
-            Ok(Credentials::Known(identity)) => {
-                Either::Left(MaybeRejected::forwarded(self.inner.call(identified(request, Some(identity)))))
-            }
-            Ok(unchecked @ Credentials::UnverifiedJwt(_)) => {
+            Ok(Credentials::Known(identity)) => Either::Left(MaybeRejected::forwarded(
+                self.inner.call(attach_identity(request, Some(identity))),
+            )),
+            Ok(credentials @ Credentials::UnverifiedJwt(_)) => {
                 let Self { inner, layer } = self.clone();
-                let from = peer.map_or(Owner::from_address(None), |peer| peer.owner.clone());
+                let owner = peer.map_or(Owner::from_address(None), |peer| peer.owner.clone());
                 Either::Right(Box::pin(async move {
-                    match layer.authenticator.verify(unchecked, &from).await {
-                        Ok(identity) => inner.oneshot(identified(request, Some(identity))).await,
+                    match layer.authenticator.verify(credentials, &owner).await {
+                        Ok(identity) => inner.oneshot(attach_identity(request, Some(identity))).await,
                         Err(rejection) => Ok(rejection.response()),
                     }
                 }))
@@ -99,7 +99,7 @@ where
     }
 }
 
-/// Resolves credentials to an [`Identity`]. Only the first use of a JWT has to wait.
+/// Resolves credentials to an [`Identity`]. This is synchronous, except for the first use of each JWT.
 pub struct Authenticator {
     /// The tokens that this server issued.
     pub table: Arc<TokenTable>,
@@ -124,11 +124,11 @@ impl Authenticator {
         certificate: Option<&CertificateNames>,
     ) -> Result<Credentials, Rejection> {
         if headers.contains_key(AUTHORIZATION) {
-            return self.bearer(bearer(headers).ok_or(Rejection::NoToken)?);
+            return self.bearer(bearer_token(headers).ok_or(Rejection::NoToken)?);
         }
         let names = certificate.ok_or(Rejection::NoToken)?;
-        let known = self.table.authenticate_certificate(names, (self.clock)());
-        known.map(Credentials::Known).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
+        let identity = self.table.authenticate_certificate(names, (self.clock)());
+        identity.map(Credentials::Known).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
     }
 
     /// Identifies the caller from a secret or a JWT.
@@ -143,12 +143,12 @@ impl Authenticator {
         }
     }
 
-    /// Completes authentication. A pending JWT verification counts against the fair share of `from`.
-    pub async fn verify(&self, caller: Credentials, from: &Owner) -> Result<Arc<Identity>, Rejection> {
-        match caller {
+    /// Completes authentication. A pending JWT verification counts against the fair share of `owner`.
+    pub async fn verify(&self, credentials: Credentials, owner: &Owner) -> Result<Arc<Identity>, Rejection> {
+        match credentials {
             Credentials::Known(identity) => Ok(identity),
             Credentials::UnverifiedJwt(jwt) => {
-                self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, from, self.clock).await
+                self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, owner, self.clock).await
             }
         }
     }
@@ -163,7 +163,7 @@ impl Authenticator {
 }
 
 /// Extracts the token if there is exactly one `authorization` header. The scheme is case-insensitive.
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let (Some(value), None) = (values.next(), values.next()) else { return None };
     let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
@@ -192,8 +192,8 @@ mod tests {
         let service =
             layer(Arc::new(authenticator), &["/grpc.health.v1.Health/"]).layer(responding(|request| {
                 let identity = request.extensions().get::<Arc<Identity>>();
-                let open = request.uri().path().starts_with("/grpc.health");
-                assert_eq!(identity.is_none(), open, "only authenticated calls have an identity");
+                let is_public = request.uri().path().starts_with("/grpc.health");
+                assert_eq!(identity.is_none(), is_public, "only authenticated calls have an identity");
                 assert!(
                     !request.headers().contains_key(AUTHORIZATION),
                     "the secret reached the inner service"

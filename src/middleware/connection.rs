@@ -1,4 +1,4 @@
-//! Charges each connection to the first token that is used on it.
+//! Counts each connection against the connection limit of the first token that is used on it.
 //!
 //! The transport owns the connection slots. The server passes [`layer`] a closure that claims a slot for an
 //! identity, so the middleware and the transport do not depend on each other.
@@ -25,9 +25,9 @@ pub struct WithConnection<S, K> {
     claim: K,
 }
 
-/// Calls `claim` for every authenticated call, and rejects the call if it fails.
+/// Calls `claim` for every authenticated call, and rejects the call if `claim` fails.
 ///
-/// Admins are exempt, because they need a connection to revoke the tokens that use up the others.
+/// Admins are exempt, because they must be able to connect and revoke a token that holds too many slots.
 pub fn layer<K>(claim: K) -> ConnectionLayer<K>
 where
     K: Fn(&mut Request<Body>, &Identity) -> Result<(), Rejection> + Clone,
@@ -84,7 +84,7 @@ mod tests {
             let response = service.clone().oneshot(request).await.unwrap();
             assert_eq!(!response.headers().contains_key("grpc-status"), served, "{permission:?}");
         }
-        let open = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(!open.headers().contains_key("grpc-status"), "unauthenticated calls are not charged");
+        let public_call = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
+        assert!(!public_call.headers().contains_key("grpc-status"), "unauthenticated calls are not charged");
     }
 }

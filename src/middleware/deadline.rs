@@ -17,7 +17,7 @@ use tower::{Layer, Service};
 use super::abort::abortable_body;
 use super::rejection::{MaybeRejected, Rejection};
 
-const HEADER: &str = "grpc-timeout";
+const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 /// Ends calls at their deadline.
 #[derive(Clone, Copy, Debug)]
@@ -54,12 +54,12 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match timeout(request.headers()) {
+        match parse_timeout(request.headers()) {
             Ok(timeout) => {
-                let limit = timeout.and_then(Limit::after);
+                let deadline = timeout.and_then(CallDeadline::after);
                 MaybeRejected::forwarded(DeadlineFuture {
-                    limit,
-                    sleep: limit.map(|limit| sleep_until(limit.at)),
+                    deadline,
+                    sleep: deadline.map(|deadline| sleep_until(deadline.at)),
                     inner: Some(self.inner.call(request)),
                 })
             }
@@ -69,12 +69,12 @@ where
 }
 
 #[derive(Clone, Copy)]
-struct Limit {
+struct CallDeadline {
     at: Instant,
     timeout: Duration,
 }
 
-impl Limit {
+impl CallDeadline {
     /// Returns `None` if the deadline overflows `Instant`, which is treated as no deadline.
     fn after(timeout: Duration) -> Option<Self> {
         Instant::now().checked_add(timeout).map(|at| Self { at, timeout })
@@ -87,14 +87,14 @@ impl Limit {
 
 /// Parses the header: 1 to 8 digits and a unit, as in gRPC's PROTOCOL-HTTP2.md. Zero is accepted too,
 /// because some clients send it for a deadline that has just passed.
-fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Rejection> {
-    let Some(value) = headers.get(HEADER) else { return Ok(None) };
-    let bad = || Rejection::BadTimeout {
+fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Rejection> {
+    let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
+    let malformed = || Rejection::BadTimeout {
         value: String::from_utf8_lossy(value.as_bytes()).chars().take(32).collect(),
     };
-    let (&unit, digits) = value.as_bytes().split_last().ok_or_else(bad)?;
+    let (&unit, digits) = value.as_bytes().split_last().ok_or_else(malformed)?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
-        return Err(bad());
+        return Err(malformed());
     }
     let count = digits.iter().fold(0_u64, |count, digit| count * 10 + u64::from(digit - b'0'));
     match unit {
@@ -104,14 +104,14 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Rejection> {
         b'm' => Ok(Some(Duration::from_millis(count))),
         b'u' => Ok(Some(Duration::from_micros(count))),
         b'n' => Ok(Some(Duration::from_nanos(count))),
-        _ => Err(bad()),
+        _ => Err(malformed()),
     }
 }
 
 pin_project! {
     /// A call that ends at its deadline.
     pub struct DeadlineFuture<F> {
-        limit: Option<Limit>,
+        deadline: Option<CallDeadline>,
         #[pin]
         sleep: Option<Sleep>,
         #[pin]
@@ -130,22 +130,24 @@ where
         if let Some(inner) = this.inner.as_mut().as_pin_mut()
             && let Poll::Ready(response) = inner.poll(context)
         {
-            let limit = *this.limit;
-            return Poll::Ready(response.map(|response| match limit {
-                Some(limit) => response.map(|body| limited(body, limit)),
+            let deadline = *this.deadline;
+            return Poll::Ready(response.map(|response| match deadline {
+                Some(deadline) => response.map(|body| abort_at_deadline(body, deadline)),
                 None => response,
             }));
         }
-        let (Some(sleep), Some(limit)) = (this.sleep.as_pin_mut(), *this.limit) else { return Poll::Pending };
+        let (Some(sleep), Some(deadline)) = (this.sleep.as_pin_mut(), *this.deadline) else {
+            return Poll::Pending;
+        };
         ready!(sleep.poll(context));
         this.inner.set(None);
-        Poll::Ready(Ok(limit.rejection().response()))
+        Poll::Ready(Ok(deadline.rejection().response()))
     }
 }
 
-fn limited(inner: Body, limit: Limit) -> Body {
-    let check_abort = move || (Instant::now() >= limit.at).then(|| limit.rejection().trailers());
-    abortable_body(inner, check_abort, move || sleep_until(limit.at))
+fn abort_at_deadline(inner: Body, deadline: CallDeadline) -> Body {
+    let check_abort = move || (Instant::now() >= deadline.at).then(|| deadline.rejection().trailers());
+    abortable_body(inner, check_abort, move || sleep_until(deadline.at))
 }
 
 #[cfg(test)]
@@ -164,12 +166,12 @@ mod tests {
 
     fn timeout_of(value: &str) -> Result<Option<Duration>, Rejection> {
         let mut headers = HeaderMap::new();
-        headers.insert(HEADER, value.parse().unwrap());
-        timeout(&headers)
+        headers.insert(TIMEOUT_HEADER, value.parse().unwrap());
+        parse_timeout(&headers)
     }
 
     fn request(timeout: &str) -> Request<Body> {
-        call("/a/B").header(HEADER, timeout).body(Body::empty()).unwrap()
+        call("/a/B").header(TIMEOUT_HEADER, timeout).body(Body::empty()).unwrap()
     }
 
     #[test]
@@ -186,7 +188,7 @@ mod tests {
         ] {
             assert_eq!(timeout_of(text), Ok(Some(expected)), "{text}");
         }
-        assert_eq!(timeout(&HeaderMap::new()), Ok(None));
+        assert_eq!(parse_timeout(&HeaderMap::new()), Ok(None));
     }
 
     #[test]
@@ -220,7 +222,7 @@ mod tests {
         assert_eq!(dropped.try_recv(), Err(TryRecvError::Closed), "the handler was not dropped");
     }
 
-    /// The inner body holds leases, so it must be dropped together with the trailers.
+    /// The body of a real stream holds leases, so it must be dropped as soon as the trailers are sent.
     #[tokio::test]
     async fn a_stream_ends_at_its_deadline_with_trailers() {
         let (alive, mut dropped) = tokio::sync::oneshot::channel();

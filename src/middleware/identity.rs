@@ -56,7 +56,7 @@ pub struct Identity {
     /// The token name.
     pub name: String,
     pub grants: Vec<Grant>,
-    /// The fair-share owner of this caller's calls. Tokens with the same name have the same owner.
+    /// The key under which shared limits count this caller's usage. Tokens with the same name share it.
     pub owner: Owner,
     /// Fires when the token is revoked or expires.
     pub abort_signal: AbortSignal,
@@ -84,8 +84,8 @@ impl FromStr for QueuePattern {
             return Err(PatternError::TooLong { length: text.len() });
         }
         let (name, is_prefix) = text.strip_suffix('*').map_or((text, false), |prefix| (prefix, true));
-        let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-        if let Some(character) = name.chars().find(|&c| !allowed(c)) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
+        if let Some(character) = name.chars().find(|&c| !is_allowed(c)) {
             return Err(PatternError::InvalidCharacter { pattern: text.to_owned(), character });
         }
         Ok(match (name, is_prefix) {

@@ -8,8 +8,8 @@
 //!
 //! A stream is in flight until its body ends. The recorder must be installed before [`layer`] is called.
 //!
-//! Invariants: label values come from fixed lists, so callers cannot create series. Unknown paths are
-//! `other`.
+//! Invariants: label values come from fixed lists, so callers cannot create new time series. Every unknown
+//! path gets the `method` label `other`.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -85,8 +85,8 @@ struct ByTransport([Arc<Series>; TRANSPORTS.len()]);
 struct Series {
     method: &'static str,
     transport: &'static str,
-    live: OnceLock<(Gauge, Histogram)>,
-    ended: [OnceLock<Counter>; CallOutcome::COUNT],
+    instruments: OnceLock<(Gauge, Histogram)>,
+    outcome_counters: [OnceLock<Counter>; CallOutcome::COUNT],
 }
 
 impl Methods {
@@ -101,24 +101,24 @@ impl Methods {
 impl ByTransport {
     fn new(method: &'static str) -> Self {
         Self(TRANSPORTS.map(|transport| {
-            let ended = [const { OnceLock::new() }; CallOutcome::COUNT];
-            Arc::new(Series { method, transport, live: OnceLock::new(), ended })
+            let outcome_counters = [const { OnceLock::new() }; CallOutcome::COUNT];
+            Arc::new(Series { method, transport, instruments: OnceLock::new(), outcome_counters })
         }))
     }
 }
 
 impl Series {
-    fn live(&self) -> &(Gauge, Histogram) {
+    fn instruments(&self) -> &(Gauge, Histogram) {
         let Self { method, transport, .. } = *self;
-        self.live.get_or_init(|| {
+        self.instruments.get_or_init(|| {
             let labels = [("method", method), ("transport", transport)];
             (gauge!("bbq_calls_in_flight", &labels), histogram!(DURATION, &labels))
         })
     }
 
-    fn ended(&self, outcome: CallOutcome) -> Option<&Counter> {
+    fn outcome_counter(&self, outcome: CallOutcome) -> Option<&Counter> {
         let Self { method, transport, .. } = *self;
-        let counter = self.ended.get(outcome.index())?;
+        let counter = self.outcome_counters.get(outcome.index())?;
         Some(counter.get_or_init(|| {
             let labels = [("method", method), ("transport", transport), ("code", outcome.name())];
             counter!("bbq_calls_total", &labels)
@@ -131,27 +131,32 @@ struct OpenCall {
     series: Arc<Series>,
     start: Instant,
     outcome: CallOutcome,
-    ended: Vec<OnEnd>,
+    on_end_callbacks: Vec<OnEnd>,
 }
 
 impl OpenCall {
-    fn new(series: &Arc<Series>, ended: Vec<OnEnd>) -> Self {
-        series.live().0.increment(1.0);
+    fn new(series: &Arc<Series>, on_end_callbacks: Vec<OnEnd>) -> Self {
+        series.instruments().0.increment(1.0);
         // A call that is dropped before its end counts as cancelled.
-        Self { series: Arc::clone(series), start: Instant::now(), outcome: CallOutcome::CANCELLED, ended }
+        Self {
+            series: Arc::clone(series),
+            start: Instant::now(),
+            outcome: CallOutcome::CANCELLED,
+            on_end_callbacks,
+        }
     }
 }
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let (in_flight, duration) = self.series.live();
+        let (in_flight, duration) = self.series.instruments();
         in_flight.decrement(1.0);
         duration.record(self.start.elapsed().as_secs_f64());
-        if let Some(counter) = self.series.ended(self.outcome) {
+        if let Some(counter) = self.series.outcome_counter(self.outcome) {
             counter.increment(1);
         }
-        for ended in self.ended.drain(..) {
-            ended(self.outcome);
+        for on_end in self.on_end_callbacks.drain(..) {
+            on_end(self.outcome);
         }
     }
 }
@@ -178,10 +183,10 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let series = self.methods.series(&request);
-        let ended =
-            self.observers.iter().filter_map(|observers| observers(series.method, &mut request)).collect();
-        let open = OpenCall::new(series, ended);
-        Measured { future: self.inner.call(request), open: Some(open) }
+        let on_end_callbacks =
+            self.observers.iter().filter_map(|observer| observer(series.method, &mut request)).collect();
+        let open_call = OpenCall::new(series, on_end_callbacks);
+        Measured { future: self.inner.call(request), open_call: Some(open_call) }
     }
 }
 
@@ -190,7 +195,7 @@ pin_project! {
     pub struct Measured<F> {
         #[pin]
         future: F,
-        open: Option<OpenCall>,
+        open_call: Option<OpenCall>,
     }
 }
 
@@ -203,36 +208,39 @@ where
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         this.future.poll(context).map(|response| {
-            let mut open = this.open.take();
-            let response = response.inspect_err(|_| record(&mut open, CallOutcome::UNKNOWN))?;
+            let mut open_call = this.open_call.take();
+            let response = response.inspect_err(|_| record_outcome(&mut open_call, CallOutcome::UNKNOWN))?;
             let outcome = CallOutcome::of_headers(response.headers());
             if response.body().is_end_stream() || outcome.is_some() {
-                record(&mut open, outcome.unwrap_or(CallOutcome::UNKNOWN));
+                record_outcome(&mut open_call, outcome.unwrap_or(CallOutcome::UNKNOWN));
                 return Ok(response);
             }
-            Ok(response.map(|inner| counted(inner, open)))
+            Ok(response.map(|inner| record_at_end(inner, open_call)))
         })
     }
 }
 
 /// Records `outcome`, unless the call has already been recorded.
-fn record(open: &mut Option<OpenCall>, outcome: CallOutcome) {
-    if let Some(mut call) = open.take() {
+fn record_outcome(open_call: &mut Option<OpenCall>, outcome: CallOutcome) {
+    if let Some(mut call) = open_call.take() {
         call.outcome = outcome;
     }
 }
 
-fn counted(response: Body, mut open: Option<OpenCall>) -> Body {
+fn record_at_end(response: Body, mut open_call: Option<OpenCall>) -> Body {
     body::wrap(response, move |response, context| {
         let frame = std::task::ready!(body::poll(response, context));
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    record(&mut open, CallOutcome::of_headers(trailers).unwrap_or(CallOutcome::UNKNOWN));
+                    record_outcome(
+                        &mut open_call,
+                        CallOutcome::of_headers(trailers).unwrap_or(CallOutcome::UNKNOWN),
+                    );
                 }
             }
-            Some(Err(error)) => record(&mut open, CallOutcome::of_error(error)),
-            None => record(&mut open, CallOutcome::UNKNOWN),
+            Some(Err(error)) => record_outcome(&mut open_call, CallOutcome::of_error(error)),
+            None => record_outcome(&mut open_call, CallOutcome::UNKNOWN),
         }
         Poll::Ready(frame)
     })
@@ -341,8 +349,8 @@ mod tests {
 
     #[test]
     fn every_code_has_a_distinct_index() {
-        let places = (0..=16).map(|code| CallOutcome(Code::from(code)).index()).collect::<Vec<_>>();
-        assert_eq!(places, (0..CallOutcome::COUNT).collect::<Vec<_>>());
+        let indices = (0..=16).map(|code| CallOutcome(Code::from(code)).index()).collect::<Vec<_>>();
+        assert_eq!(indices, (0..CallOutcome::COUNT).collect::<Vec<_>>());
         assert_eq!(CallOutcome(Code::Unauthenticated).name(), "UNAUTHENTICATED");
     }
 }

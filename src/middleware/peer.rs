@@ -23,7 +23,7 @@ pub struct Peer {
     pub address: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: &'static str,
-    /// The fair-share owner of the peer's unauthenticated calls.
+    /// The key under which shared limits count the peer's unauthenticated calls.
     pub owner: Owner,
     /// The names in the verified client certificate, if there is one.
     pub certificate: Option<CertificateNames>,
@@ -110,9 +110,9 @@ where
             return polled;
         }
         let span = this.span.clone();
-        let traced =
+        let trace_body =
             |inner| body::wrap(inner, move |inner, context| span.in_scope(|| body::poll(inner, context)));
-        polled.map_ok(|response| response.map(traced))
+        polled.map_ok(|response| response.map(trace_body))
     }
 }
 

@@ -1,7 +1,7 @@
 //! A coarse permission check that runs before the request body is read.
 //!
-//! It rejects a caller that lacks the RPC's permission on every queue, so that such a caller cannot make the
-//! server buffer a large request. The service checks again once it knows the queue or topic.
+//! It rejects a caller that does not have the RPC's permission on any queue, so that such a caller cannot
+//! make the server buffer a large request. The service checks again once it knows the queue or topic.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -19,10 +19,10 @@ use crate::limits::{FairSemaphore, Permit};
 
 /// Rejects calls that exceed the caller's quota.
 #[derive(Clone, Debug)]
-pub struct QuotaLayer(Arc<Counts>);
+pub struct QuotaLayer(Arc<QuotaUsage>);
 
 #[derive(Debug)]
-struct Counts {
+struct QuotaUsage {
     quotas: BTreeMap<String, TokenQuota>,
     streaming_paths: &'static [&'static str],
     calls: FairSemaphore<Owner>,
@@ -32,28 +32,33 @@ struct Counts {
 #[derive(Clone, Debug)]
 pub struct WithQuota<S> {
     inner: S,
-    counts: Arc<Counts>,
+    usage: Arc<QuotaUsage>,
 }
 
 /// Calls to `streaming_paths` count as streams. Must be inside the authentication layer.
 #[must_use]
 pub fn layer(quotas: BTreeMap<String, TokenQuota>, streaming_paths: &'static [&'static str]) -> QuotaLayer {
-    let pool = || FairSemaphore::new(FairShare::default());
-    QuotaLayer(Arc::new(Counts { quotas, streaming_paths, calls: pool(), streams: pool() }))
+    let new_semaphore = || FairSemaphore::new(FairShare::default());
+    QuotaLayer(Arc::new(QuotaUsage {
+        quotas,
+        streaming_paths,
+        calls: new_semaphore(),
+        streams: new_semaphore(),
+    }))
 }
 
-impl Counts {
+impl QuotaUsage {
     /// Returns `None` if no quota applies to the call.
-    fn take(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Rejection>> {
+    fn acquire_permit(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Rejection>> {
         let identity = request.extensions().get::<Arc<Identity>>().filter(|identity| !identity.is_admin())?;
         let quota = self.quotas.get(&identity.name).or_else(|| self.quotas.get(DEFAULT_QUOTA_KEY))?;
-        let (resource, pool, limit) = if self.streaming_paths.contains(&request.uri().path()) {
+        let (resource, semaphore, limit) = if self.streaming_paths.contains(&request.uri().path()) {
             ("streams", &self.streams, quota.streams?)
         } else {
             ("calls", &self.calls, quota.calls?)
         };
         let rejection = || Rejection::OverQuota { name: identity.name.clone(), resource, limit };
-        Some(pool.try_acquire_capped(&identity.owner, limit).ok_or_else(rejection))
+        Some(semaphore.try_acquire_capped(&identity.owner, limit).ok_or_else(rejection))
     }
 }
 
@@ -61,7 +66,7 @@ impl<S> Layer<S> for QuotaLayer {
     type Service = WithQuota<S>;
 
     fn layer(&self, inner: S) -> WithQuota<S> {
-        WithQuota { inner, counts: Arc::clone(&self.0) }
+        WithQuota { inner, usage: Arc::clone(&self.0) }
     }
 }
 
@@ -78,8 +83,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match self.counts.take(&request).transpose() {
-            Ok(share) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), share)),
+        match self.usage.acquire_permit(&request).transpose() {
+            Ok(permit) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), permit)),
             Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
@@ -100,7 +105,7 @@ mod tests {
         let service = layer(quotas.into(), &["/a/Stream"]).layer(responding(|_| endless()));
         // The second round checks that the first released its permits.
         for _ in 0..2 {
-            let mut open = Vec::new();
+            let mut open_calls = Vec::new();
             for (name, permission, expected) in [
                 ("shop", Consume, [3, 5]),
                 ("a", Consume, [2, 1]),
@@ -116,7 +121,7 @@ mod tests {
                             number > expected,
                             "{name} {path}"
                         );
-                        open.push(response);
+                        open_calls.push(response);
                     }
                 }
             }

@@ -42,7 +42,7 @@ pub enum Rejection {
     Evicted { owner: Owner },
     /// No request data arrived for `idle`.
     UploadStalled { idle: Duration },
-    /// The token lacks the required permission on every queue.
+    /// The token does not have the required permission on any queue.
     NoPermission {
         /// The token's name.
         name: String,
@@ -172,9 +172,11 @@ impl Rejection {
                 format!("no request data arrived for {idle:?} (limits.upload_idle_ms); send it again")
             }
             Self::NoPermission { name, any_of } => {
-                let any =
+                let permissions =
                     any_of.iter().map(|permission| permission.as_str()).collect::<Vec<_>>().join(" or ");
-                format!("token {name} lacks the permission {any} on any queue; use a token that has it")
+                format!(
+                    "token {name} lacks the permission {permissions} on any queue; use a token that has it"
+                )
             }
             Self::OverQuota { name, resource, limit } => {
                 format!(
@@ -197,7 +199,7 @@ impl Rejection {
                          names; use one that does, or send a bearer token"
                     .to_owned(),
             },
-            Self::BadJwt(why) => format!("invalid JWT: {why}"),
+            Self::BadJwt(problem) => format!("invalid JWT: {problem}"),
             Self::UnknownKey => "invalid JWT: the issuer has no key with its `kid` (jwt.keys)".to_owned(),
             Self::NoKeys => {
                 "cannot fetch the key for this JWT (jwt.keys); retry, or check the server log".to_owned()

@@ -1,4 +1,5 @@
-//! Load shedding: limits each token name to a fair share of the calls in flight.
+//! Load shedding: limits the calls in flight. Tokens with the same name count as one caller, and a caller may
+//! hold at most as much of the limit as remains free (its *fair share*).
 //!
 //! Excess calls are rejected immediately instead of being queued, which would only hide the overload. A
 //! stream counts until it ends. The layer must be inside the authentication layer; calls without a token are
@@ -22,7 +23,7 @@ use crate::limits::{FairSemaphore, Permit};
 pub struct ShedLayer {
     calls: FairSemaphore<Owner>,
     /// A path prefix, and the reserve for admins' calls to it.
-    admin: Option<(&'static str, FairSemaphore<Owner>)>,
+    admin_reserve: Option<(&'static str, FairSemaphore<Owner>)>,
 }
 
 #[derive(Clone, Debug)]
@@ -35,10 +36,10 @@ pub struct Shed<S> {
 /// which is safe because only authenticated callers have a name.
 #[must_use]
 pub fn layer(limit: usize, minimum: u64) -> ShedLayer {
-    ShedLayer { calls: pool(limit, minimum), admin: None }
+    ShedLayer { calls: fair_semaphore(limit, minimum), admin_reserve: None }
 }
 
-fn pool(limit: usize, minimum: u64) -> FairSemaphore<Owner> {
+fn fair_semaphore(limit: usize, minimum: u64) -> FairSemaphore<Owner> {
     FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX)).with_minimum(minimum))
 }
 
@@ -47,23 +48,23 @@ impl ShedLayer {
     /// lock out the operator who is trying to fix it.
     #[must_use]
     pub fn with_admin_reserve(self, prefix: &'static str, limit: usize) -> Self {
-        Self { admin: Some((prefix, pool(limit, 0))), ..self }
+        Self { admin_reserve: Some((prefix, fair_semaphore(limit, 0))), ..self }
     }
 
     /// Acquires a permit for the call. Returns `None` for an unauthenticated call.
-    fn share(&self, request: &Request<Body>) -> Result<Option<Permit<Owner>>, Rejection> {
+    fn acquire_permit(&self, request: &Request<Body>) -> Result<Option<Permit<Owner>>, Rejection> {
         let Some(identity) = request.extensions().get::<Arc<Identity>>() else { return Ok(None) };
         let owner = &identity.owner;
         let usage = match self.calls.try_acquire(owner, 1) {
-            Ok(share) => return Ok(Some(share)),
+            Ok(permit) => return Ok(Some(permit)),
             Err(usage) => usage,
         };
-        if let Some((prefix, reserve)) = &self.admin
+        if let Some((prefix, reserve)) = &self.admin_reserve
             && request.uri().path().starts_with(prefix)
             && identity.is_admin()
-            && let Ok(share) = reserve.try_acquire(owner, 1)
+            && let Ok(permit) = reserve.try_acquire(owner, 1)
         {
-            return Ok(Some(share));
+            return Ok(Some(permit));
         }
         Err(Rejection::ShareExceeded { limit: SharedLimit::CALLS, owner: owner.clone(), usage })
     }
@@ -90,8 +91,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match self.layer.share(&request) {
-            Ok(share) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), share)),
+        match self.layer.acquire_permit(&request) {
+            Ok(permit) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), permit)),
             Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
@@ -167,7 +168,7 @@ mod tests {
     #[tokio::test]
     async fn the_reserve_admits_only_admins_on_admin_paths() {
         let service = layer(1, 0).with_admin_reserve("/admin/", 2).layer(responding(|_| endless()));
-        let _all = service.clone().oneshot(request("/a/B", "admin", Admin)).await.unwrap();
+        let _only_permit = service.clone().oneshot(request("/a/B", "admin", Admin)).await.unwrap();
         let mut reserve = Vec::new();
         for (path, permission, served) in [
             ("/a/B", Admin, false),
@@ -184,8 +185,8 @@ mod tests {
     #[tokio::test]
     async fn unauthenticated_calls_pass_through() {
         let service = layer(1, 0).layer(responding(|_| endless()));
-        let _all = service.clone().oneshot(request("/a/B", "one", Publish)).await.unwrap();
-        let open = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(rejection(&open).is_none());
+        let _only_permit = service.clone().oneshot(request("/a/B", "one", Publish)).await.unwrap();
+        let public_call = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
+        assert!(rejection(&public_call).is_none());
     }
 }

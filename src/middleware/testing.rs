@@ -38,7 +38,7 @@ pub(super) fn bearer(name: &str, permission: Permission) -> Arc<Identity> {
 
 /// A service that responds with the result of `respond`.
 pub(super) fn responding(
-    response: impl Fn(Request<Body>) -> Response<Body> + Clone + Send + 'static,
+    respond: impl Fn(Request<Body>) -> Response<Body> + Clone + Send + 'static,
 ) -> impl Service<
     Request<Body>,
     Response = Response<Body>,
@@ -46,7 +46,7 @@ pub(super) fn responding(
     Future = impl Future<Output = Result<Response<Body>, Infallible>> + Send,
 > + Clone
 + Send {
-    service_fn(move |request| std::future::ready(Ok::<_, Infallible>(response(request))))
+    service_fn(move |request| std::future::ready(Ok::<_, Infallible>(respond(request))))
 }
 
 /// One data frame, then trailers with the status OK.

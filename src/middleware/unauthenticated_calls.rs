@@ -1,7 +1,7 @@
 //! Limits calls that need no token, such as health checks and reflection.
 //!
-//! These calls have their own pool, so they cannot starve authenticated ones. When it is full, a new call
-//! evicts the oldest call of the address that has the most, so a flood cannot block a health check.
+//! These calls have their own limit, so they cannot starve authenticated ones. At the limit, a new call
+//! evicts the oldest call of the IP address with the most calls, so a flood cannot block a health check.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -21,7 +21,7 @@ use crate::limits::{Slot, Slots};
 /// Limits the unauthenticated calls in flight.
 #[derive(Clone, Debug)]
 pub struct UnauthenticatedCallsLayer {
-    places: Slots<Owner, Evictable>,
+    slots: Slots<Owner, Evictable>,
 }
 
 #[derive(Clone, Debug)]
@@ -40,21 +40,24 @@ pub struct Evictable {
 /// Allows `limit` concurrent unauthenticated calls. Must be inside the authentication layer.
 #[must_use]
 pub fn layer(limit: usize) -> UnauthenticatedCallsLayer {
-    UnauthenticatedCallsLayer { places: Slots::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
+    UnauthenticatedCallsLayer { slots: Slots::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
 }
 
 impl UnauthenticatedCallsLayer {
     /// Acquires a slot, and returns it with the signal that fires if the call is evicted.
-    fn enter(&self, request: &Request<Body>) -> Result<(Slot<Owner, Evictable>, AbortSignal), Rejection> {
+    fn acquire_slot(
+        &self,
+        request: &Request<Body>,
+    ) -> Result<(Slot<Owner, Evictable>, AbortSignal), Rejection> {
         let owner = request.extensions().get::<Peer>().map_or(Owner::UnixSocket, |peer| peer.owner.clone());
         let signal = AbortSignal::default();
         let call = Evictable { owner: owner.clone(), signal: signal.clone() };
-        match self.places.admit(&owner, call) {
-            Ok((place, evicted)) => {
+        match self.slots.admit(&owner, call) {
+            Ok((slot, evicted)) => {
                 if let Some(Evictable { owner, signal }) = evicted {
                     signal.abort(Rejection::Evicted { owner });
                 }
-                Ok((place, signal))
+                Ok((slot, signal))
             }
             Err(usage) => {
                 Err(Rejection::ShareExceeded { limit: SharedLimit::UNAUTHENTICATED_CALLS, owner, usage })
@@ -90,10 +93,10 @@ where
                 None,
             ));
         }
-        match self.layer.enter(&request) {
-            Ok((place, signal)) => MaybeRejected::forwarded(Guarded::new(
+        match self.layer.acquire_slot(&request) {
+            Ok((slot, signal)) => MaybeRejected::forwarded(Guarded::new(
                 Abortable::new(self.inner.call(request), Some(signal)),
-                Some(place),
+                Some(slot),
             )),
             Err(rejection) => MaybeRejected::rejected(rejection),
         }
@@ -111,7 +114,7 @@ mod tests {
 
     fn is_full(layer: &UnauthenticatedCallsLayer) -> bool {
         let call = Evictable { owner: Owner::UnixSocket, signal: AbortSignal::default() };
-        layer.places.admit(&Owner::UnixSocket, call).unwrap().1.is_some()
+        layer.slots.admit(&Owner::UnixSocket, call).unwrap().1.is_some()
     }
 
     #[tokio::test]
@@ -148,8 +151,9 @@ mod tests {
         let service = layer(1).layer(responding(|_| endless()));
         let with_token = call("/a/B").extension(bearer("a", Permission::Publish));
         let _stream = service.clone().oneshot(with_token.body(Body::empty()).unwrap()).await.unwrap();
-        let open = service.clone().oneshot(call("/open/Watch").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(!open.headers().contains_key("grpc-status"));
+        let public_call =
+            service.clone().oneshot(call("/open/Watch").body(Body::empty()).unwrap()).await.unwrap();
+        assert!(!public_call.headers().contains_key("grpc-status"));
         assert!(is_full(&service.layer));
     }
 }

@@ -1,4 +1,4 @@
-//! Limits each caller to a fair share of the request bytes in memory.
+//! Limits the request bytes in memory. A caller may hold at most as much of the limit as remains free.
 //!
 //! Bytes count from their arrival until the response starts, because a request that waits for the broker
 //! still uses memory. A stalled upload is aborted, or it would hold its share forever.
@@ -64,11 +64,11 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if request.body().is_end_stream() {
-            return Uploading { call: self.inner.call(request), received: None };
+            return Uploading { call: self.inner.call(request), received_bytes: None };
         }
-        let received = Received::new(&self.layer.bytes, owner(&request));
-        let request = request.map(|inner| counted(inner, received.clone(), self.layer.idle));
-        Uploading { call: self.inner.call(request), received: Some(received) }
+        let received_bytes = ReceivedBytes::new(&self.layer.bytes, request_owner(&request));
+        let request = request.map(|inner| meter_upload(inner, received_bytes.clone(), self.layer.idle));
+        Uploading { call: self.inner.call(request), received_bytes: Some(received_bytes) }
     }
 }
 
@@ -77,7 +77,7 @@ pin_project! {
     pub struct Uploading<F> {
         #[pin]
         call: F,
-        received: Option<Received>,
+        received_bytes: Option<ReceivedBytes>,
     }
 }
 
@@ -87,50 +87,55 @@ impl<F: Future> Future for Uploading<F> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         let response = ready!(this.call.poll(context));
-        *this.received = None;
+        *this.received_bytes = None;
         Poll::Ready(response)
     }
 }
 
-fn owner(request: &Request<Body>) -> Owner {
+fn request_owner(request: &Request<Body>) -> Owner {
     let extensions = request.extensions();
-    let bearer = extensions.get::<Arc<Identity>>().map(|identity| &identity.owner);
-    bearer.or_else(|| extensions.get::<Peer>().map(|peer| &peer.owner)).cloned().unwrap_or(Owner::UnixSocket)
+    let token_owner = extensions.get::<Arc<Identity>>().map(|identity| &identity.owner);
+    token_owner
+        .or_else(|| extensions.get::<Peer>().map(|peer| &peer.owner))
+        .cloned()
+        .unwrap_or(Owner::UnixSocket)
 }
 
-/// Counts the bytes received of a request. Clones share the count.
+/// Counts the bytes of a request that have been received so far. Clones share the count.
 #[derive(Clone, Debug)]
-pub struct Received(Arc<Mutex<Permit<Owner>>>);
+pub struct ReceivedBytes(Arc<Mutex<Permit<Owner>>>);
 
-impl Received {
+impl ReceivedBytes {
     fn new(bytes: &FairSemaphore<Owner>, owner: Owner) -> Self {
         Self(Arc::new(Mutex::new(bytes.empty_permit(owner))))
     }
 
     fn count(&self, bytes: usize) -> Result<(), Rejection> {
-        let mut share = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let grown = share.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
-        grown.map_err(|usage: ShareExhausted| Rejection::ShareExceeded {
+        let mut permit = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = permit.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
+        result.map_err(|usage: ShareExhausted| Rejection::ShareExceeded {
             limit: SharedLimit::UPLOADS,
-            owner: share.owner().clone(),
+            owner: permit.owner().clone(),
             usage,
         })
     }
 }
 
 /// Wraps a request body to count its bytes and enforce the idle timeout.
-fn counted(request: Body, received: Received, idle: Duration) -> Body {
+fn meter_upload(request: Body, received_bytes: ReceivedBytes, idle: Duration) -> Body {
     // Created lazily, because most requests arrive in one piece.
-    let mut timer = None;
+    let mut idle_timer = None;
     body::wrap(request, move |request, context| {
         let Poll::Ready(frame) = body::poll(request, context) else {
-            ready!(timer.get_or_insert_with(|| Box::pin(sleep(idle))).as_mut().poll(context));
+            ready!(idle_timer.get_or_insert_with(|| Box::pin(sleep(idle))).as_mut().poll(context));
             return Poll::Ready(Some(Err(Rejection::UploadStalled { idle }.status())));
         };
-        timer = None;
+        idle_timer = None;
         Poll::Ready(frame.map(|frame| {
             let frame = frame?;
-            received.count(frame.data_ref().map_or(0, Bytes::len)).map_err(|rejection| rejection.status())?;
+            received_bytes
+                .count(frame.data_ref().map_or(0, Bytes::len))
+                .map_err(|rejection| rejection.status())?;
             Ok(frame)
         }))
     })
@@ -153,24 +158,24 @@ mod tests {
     use super::*;
 
     /// Reads the whole request and then stays pending, or responds with the read error.
-    async fn reading(request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn read_then_hang(request: Request<Body>) -> Result<Response<Body>, Infallible> {
         match request.into_body().collect().await {
             Ok(_) => std::future::pending().await,
             Err(status) => Ok(status.into_http()),
         }
     }
 
-    /// A request that sends `bytes`, and then stalls unless it `is_whole`.
-    fn upload(name: &str, bytes: usize, is_whole: bool) -> Request<Body> {
+    /// A request that sends `bytes`, and then stalls unless it `is_complete`.
+    fn upload(name: &str, bytes: usize, is_complete: bool) -> Request<Body> {
         let frame = Ok::<_, Status>(Frame::data(Bytes::from(vec![0; bytes])));
-        let rest = futures_util::stream::pending().take(usize::from(!is_whole));
+        let rest = futures_util::stream::pending().take(usize::from(!is_complete));
         let body = StreamBody::new(futures_util::stream::iter([frame]).chain(rest));
         call("/a/B").extension(bearer(name, Publish)).body(Body::new(body)).unwrap()
     }
 
     #[tokio::test]
     async fn request_bytes_count_against_the_caller_until_the_response() {
-        let service = layer(100, Duration::from_secs(30)).layer(service_fn(reading));
+        let service = layer(100, Duration::from_secs(30)).layer(service_fn(read_then_hang));
         let send = |name, bytes| Box::pin(service.clone().oneshot(upload(name, bytes, true)));
         let mut first = send("one", 40);
         assert!((&mut first).now_or_never().is_none(), "the call is pending");
@@ -187,7 +192,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_upload_is_aborted() {
-        let service = layer(100, Duration::from_secs(30)).layer(service_fn(reading));
+        let service = layer(100, Duration::from_secs(30)).layer(service_fn(read_then_hang));
         let start = Instant::now();
         let status = read(service.oneshot(upload("one", 5, false)).await.unwrap()).await.1.unwrap();
         assert_eq!((status.code(), start.elapsed().as_secs()), (Code::Aborted, 30));

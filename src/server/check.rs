@@ -14,31 +14,32 @@ const PROFILE_ADVICE: &str = "correct it, or put a copy of it back";
 /// Adds any problems with these files to `report`. Read-only and blocking.
 pub fn check(directory: &Path, report: &mut Report) {
     if let Err(error) = verify_generated(directory) {
-        let (file, what) = match error {
+        let (file, problem) = match error {
             IdentityError::Damaged { path, reason } => (path, reason),
             other => (directory.to_owned(), other.to_string()),
         };
-        report.add(finding(file, what, GENERATED_ADVICE));
+        report.add(file_finding(file, problem, GENERATED_ADVICE));
     }
     match TokenTable::open(&directory.join(TOKENS)) {
         Ok(_) => {}
         Err(TokenFileError::Corrupt { path, reason }) => {
-            report.add(finding(path, reason, TokenFileError::ADVICE));
+            report.add(file_finding(path, reason, TokenFileError::ADVICE));
         }
         Err(TokenFileError::Read { path, error }) => {
-            report.add(finding(path, error.to_string(), TokenFileError::ADVICE));
+            report.add(file_finding(path, error.to_string(), TokenFileError::ADVICE));
         }
     }
     let profile = directory.join(PROFILE);
     if profile.exists()
         && let Err(error) = Profile::load(&profile)
     {
-        report.add(finding(profile, error.to_string(), PROFILE_ADVICE));
+        report.add(file_finding(profile, error.to_string(), PROFILE_ADVICE));
     }
 }
 
-fn finding(file: PathBuf, what: String, advice: &'static str) -> Finding {
+fn file_finding(file: PathBuf, problem: String, advice: &'static str) -> Finding {
     // The report prints the path separately.
-    let what = what.strip_prefix(&format!("{}: ", file.display())).map(str::to_owned).unwrap_or(what);
-    Finding { file, location: "the file".to_owned(), problem: what, advice }
+    let problem =
+        problem.strip_prefix(&format!("{}: ", file.display())).map(str::to_owned).unwrap_or(problem);
+    Finding { file, location: "the file".to_owned(), problem, advice }
 }

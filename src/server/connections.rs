@@ -1,7 +1,7 @@
 //! Connection limits and connection metrics.
 //!
-//! Each TCP connection needs a file descriptor, and so does the store. The HTTP/2 limit is lowered at startup
-//! if necessary, so that clients cannot use up the store's descriptors.
+//! Each TCP connection needs a file descriptor, and the store needs some too. The server lowers
+//! `http2.connections_max` at startup if necessary, so that clients cannot use up the store's descriptors.
 
 use std::sync::Arc;
 
@@ -17,18 +17,24 @@ struct Gauges;
 /// If the limit is too low to serve any connection.
 pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
     let limit = descriptors::raise_limit();
-    let listeners = 1 + usize::from(config.plaintext.listen.0.is_some());
-    let operations = if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
-    let web = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
-    let each = descriptors::connections_per_listener(limit, operations.saturating_add(web), listeners)?;
-    let wanted = config.http2.connections_max;
-    if wanted > each {
+    let http2_listeners = 1 + usize::from(config.plaintext.listen.0.is_some());
+    let operations_connections =
+        if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
+    let web_connections = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
+    let per_listener_max = descriptors::connections_per_listener(
+        limit,
+        operations_connections.saturating_add(web_connections),
+        http2_listeners,
+    )?;
+    let configured_max = config.http2.connections_max;
+    if configured_max > per_listener_max {
         tracing::warn!(
-            "http2.connections_max is {wanted}, and is lowered to {each} to fit the limit of {limit} open \
-             files; raise the limit (ulimit -n, or LimitNOFILE= in systemd) to serve more"
+            "http2.connections_max is {configured_max}, and is lowered to {per_listener_max} to fit the \
+             limit of {limit} open files; raise the limit (ulimit -n, or LimitNOFILE= in systemd) to \
+             serve more"
         );
     }
-    Ok(H2Settings { connections_max: wanted.min(each), ..config.http2.clone() })
+    Ok(H2Settings { connections_max: configured_max.min(per_listener_max), ..config.http2.clone() })
 }
 
 /// Records the listeners' connections and streams as gauges.

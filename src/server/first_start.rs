@@ -1,8 +1,8 @@
 //! Creates the certificates, the admin token and the client profile on the first start, and keeps the profile
 //! current on later starts.
 //!
-//! Invariants: the profile is written before its token, so a crash cannot leave an admin token whose secret
-//! is lost.
+//! Invariants: the profile, which holds the admin secret, is written before the token is added to the table,
+//! so a crash cannot leave an admin token whose secret is lost.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,14 +29,15 @@ pub(super) const TOKENS: &str = "tokens.json";
 pub const PAGE: &str = "web.url";
 
 /// The private key of the generated certificate.
-const KEY: &str = "server.key";
+const SERVER_KEY_FILE: &str = "server.key";
 
 /// Loads the TLS identity: the configured certificate, or else the generated one. In the second case it
 /// also returns the CA that clients must trust.
 pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
     let Tls { certificate, key, client_ca, client_crl, client_auth, names } = config.tls.clone();
-    permissions::restrict(&config.data_dir.join(KEY))?;
-    // Generate one even if a certificate is configured, because cluster nodes use it among themselves.
+    permissions::restrict(&config.data_dir.join(SERVER_KEY_FILE))?;
+    // Generate a certificate even if one is configured, because cluster nodes use it to connect to each
+    // other.
     let generated = generate_if_absent(&config.data_dir, &names)?;
     renewal::renew(config);
     let (mut identity, mut ca) =
@@ -57,45 +58,45 @@ pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Optio
 /// Opens the token table. If it has no admin token, creates one and a profile that contains it.
 ///
 /// A missing profile is not recreated while an admin token exists, because each recreation would leave
-/// another valid admin token behind. A cluster member adopts the `replicated` tokens instead.
+/// another valid admin token behind. A cluster member adopts `replicated_tokens` instead.
 pub(super) fn tokens(
     config: &Config,
     address: SocketAddr,
     ca: Option<Pem>,
-    replicated: Option<&Bytes>,
+    replicated_tokens: Option<&Bytes>,
 ) -> anyhow::Result<Arc<TokenTable>> {
-    let (file, path) = (config.data_dir.join(TOKENS), config.data_dir.join(PROFILE));
-    permissions::restrict(&file)?;
-    permissions::restrict(&path)?;
-    let table = Arc::new(TokenTable::open(&file)?);
-    if let Some(replicated) = replicated {
-        table.adopt(replicated)?;
+    let (tokens_path, profile_path) = (config.data_dir.join(TOKENS), config.data_dir.join(PROFILE));
+    permissions::restrict(&tokens_path)?;
+    permissions::restrict(&profile_path)?;
+    let table = Arc::new(TokenTable::open(&tokens_path)?);
+    if let Some(replicated_tokens) = replicated_tokens {
+        table.adopt(replicated_tokens)?;
         return Ok(table);
     }
     if !table.has_admin(now()) {
         let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-        // Save the profile first. After a crash in between, the next start creates both again.
+        // Save the profile before the token. After a crash in between, the next start creates both again.
         let save_secret = |secret: &str| {
-            let profile = Profile { ca, token: Some(secret.to_owned()), ..Profile::new(url(address)) };
-            save(&profile, &path).map_err(io::Error::other)
+            let profile = Profile { ca, token: Some(secret.to_owned()), ..Profile::new(https_url(address)) };
+            save_profile(&profile, &profile_path).map_err(io::Error::other)
         };
         let (token, _) = table.create_saving_secret("admin", vec![grant], None, now(), save_secret)?;
         tracing::info!(
             id = token.id,
-            profile = %path.display(),
+            profile = %profile_path.display(),
             "created an admin token and a profile that contains it"
         );
-    } else if path.exists() {
-        let mut profile = Profile::load(&path)?;
-        profile.url = url(address);
-        save(&profile, &path)?;
+    } else if profile_path.exists() {
+        let mut profile = Profile::load(&profile_path)?;
+        profile.url = https_url(address);
+        save_profile(&profile, &profile_path)?;
     } else {
         tracing::warn!(
-            profile = %path.display(),
+            profile = %profile_path.display(),
             "the admin profile is missing, and is not recreated while an admin token exists: restore a \
              copy, or write a profile with a token from `bbq token create`. If every admin token is lost, \
              move {} away and restart, which invalidates all tokens",
-            file.display()
+            tokens_path.display()
         );
     }
     Ok(table)
@@ -108,7 +109,7 @@ pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
     let url = cluster::url(addresses);
     if profile.url != url {
         profile.url = url;
-        if let Err(error) = save(&profile, &path) {
+        if let Err(error) = save_profile(&profile, &path) {
             tracing::warn!(%error, "cannot update the profile with the cluster's addresses");
         }
     }
@@ -117,21 +118,21 @@ pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
 /// Writes the web page's URL for `bbq web`, or removes the file if the page is disabled.
 pub(super) fn write_page_url(config: &Config, page: Option<&str>) -> anyhow::Result<()> {
     let path = config.data_dir.join(PAGE);
-    let written = match page {
+    let result = match page {
         Some(page) => std::fs::write(&path, page),
         None => std::fs::remove_file(&path).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
         }),
     };
-    written.with_context(|| format!("cannot write {}", path.display()))
+    result.with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn save(profile: &Profile, path: &Path) -> anyhow::Result<()> {
+fn save_profile(profile: &Profile, path: &Path) -> anyhow::Result<()> {
     profile.save(path).with_context(|| format!("cannot write the profile {}", path.display()))
 }
 
-fn url(address: SocketAddr) -> String {
+fn https_url(address: SocketAddr) -> String {
     format!("https://{}", reachable(address))
 }
 

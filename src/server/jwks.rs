@@ -18,9 +18,9 @@ use crate::middleware::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 /// The minimum time between fetches. A key file is reread at this interval.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// The maximum time between fetches, and so the longest that a withdrawn key stays valid.
-const REFRESH: Duration = Duration::from_secs(300);
-const FETCH_MAX: Duration = Duration::from_secs(5);
-const BYTES_MAX: u64 = 1 << 20;
+const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Checks the local files at startup. An unreachable issuer does not prevent the server from starting.
 pub(super) fn check(settings: &JwtSettings) -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ pub(super) fn check(settings: &JwtSettings) -> anyhow::Result<()> {
             settings.keys
         );
     } else if settings.ca.is_some() {
-        agent(settings)?;
+        build_agent(settings)?;
     }
     Ok(())
 }
@@ -42,19 +42,19 @@ pub(super) async fn refresh_keys(
     authenticator: Arc<Authenticator>,
     mut requests: KeyRequests,
 ) {
-    let (mut waiting, mut last_error) = (Vec::<tokio::sync::oneshot::Sender<()>>::new(), None);
+    let (mut waiting_calls, mut last_error) = (Vec::<tokio::sync::oneshot::Sender<()>>::new(), None);
     while let Some(jwts) = &authenticator.jwts {
         let settings_copy = settings.clone();
         match spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(keys) => {
                 jwts.set_keys(keys);
-                waiting.drain(..).for_each(|call| _ = call.send(()));
+                waiting_calls.drain(..).for_each(|call| _ = call.send(()));
                 if last_error.take().is_some() {
                     tracing::info!("fetching the JWT keys succeeded again");
                 }
             }
             Err(error) => {
-                waiting.clear();
+                waiting_calls.clear();
                 metrics::counter!("bbq_jwt_key_fetches_failed_total").increment(1);
                 let error = format!("{error:#}");
                 if last_error.replace(error.clone()).as_ref() != Some(&error) {
@@ -63,10 +63,10 @@ pub(super) async fn refresh_keys(
             }
         }
         sleep(FETCH_INTERVAL_MIN).await;
-        let is_due = settings.has_key_file() || last_error.is_some();
+        let should_fetch_now = settings.has_key_file() || last_error.is_some();
         _ = timeout(
-            if is_due { Duration::ZERO } else { REFRESH },
-            requests.recv_many(&mut waiting, usize::MAX),
+            if should_fetch_now { Duration::ZERO } else { FETCH_INTERVAL_MAX },
+            requests.recv_many(&mut waiting_calls, usize::MAX),
         )
         .await;
     }
@@ -78,11 +78,11 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
     let jwks = if settings.has_key_file() {
         std::fs::read(&source).with_context(|| format!("cannot read {source} (jwt.keys)"))?
     } else {
-        let agent = agent(settings)?;
+        let agent = build_agent(settings)?;
         if source.is_empty() {
             source = discover(&agent, &settings.issuer)?;
         }
-        get(&agent, &source)?
+        download(&agent, &source)?
     };
     KeySet::parse(&jwks).with_context(|| format!("{source} is not a JWKS (jwt.keys)"))
 }
@@ -90,12 +90,12 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
 /// Finds the JWKS URL with OpenID Connect discovery.
 fn discover(agent: &Agent, issuer: &str) -> anyhow::Result<String> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let found: serde_json::Value = serde_json::from_slice(&get(agent, &url)?).unwrap_or_default();
-    let keys = found["jwks_uri"].as_str().filter(|keys| is_safe_url(keys));
-    Ok(keys.with_context(|| format!("{url} has no https URL in jwks_uri; set jwt.keys"))?.to_owned())
+    let document: serde_json::Value = serde_json::from_slice(&download(agent, &url)?).unwrap_or_default();
+    let jwks_uri = document["jwks_uri"].as_str().filter(|jwks_uri| is_safe_url(jwks_uri));
+    Ok(jwks_uri.with_context(|| format!("{url} has no https URL in jwks_uri; set jwt.keys"))?.to_owned())
 }
 
-fn get(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
+fn download(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
     let mut request = agent.get(url).config();
     if !url.starts_with("https:") {
         // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
@@ -107,10 +107,10 @@ fn get(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
         "{url} returned {}; redirects are not followed (jwt.keys)",
         response.status()
     );
-    response.body_mut().with_config().limit(BYTES_MAX).read_to_vec().with_context(|| url.to_owned())
+    response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().with_context(|| url.to_owned())
 }
 
-fn agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
+fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
     let roots = match &settings.ca {
         Some(file) => {
             let roots = rustls_native_certs::load_certs_from_paths(Some(file), None).certs;
@@ -124,5 +124,5 @@ fn agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
         .root_certs(roots.iter().map(|root| Certificate::from_der(root).to_owned()).into());
     // A redirect could lead to a URL without TLS.
     let config = Agent::config_builder().tls_config(tls.build()).max_redirects(0);
-    Ok(config.timeout_global(Some(FETCH_MAX)).build().into())
+    Ok(config.timeout_global(Some(FETCH_TIMEOUT)).build().into())
 }

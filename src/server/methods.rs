@@ -9,7 +9,7 @@ use crate::middleware::permission::RequiredPermissions;
 const NONE: &[Permission] = &[];
 const PUBLISH: &[Permission] = &[Permission::Publish];
 const CONSUME: &[Permission] = &[Permission::Consume];
-const EITHER: &[Permission] = &[Permission::Publish, Permission::Consume];
+const PUBLISH_OR_CONSUME: &[Permission] = &[Permission::Publish, Permission::Consume];
 const MANAGE: &[Permission] = &[Permission::Manage];
 const ADMIN: &[Permission] = &[Permission::Admin];
 
@@ -24,7 +24,7 @@ pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
-        EITHER { "Transact" };
+        PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
         NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" }
         MANAGE {

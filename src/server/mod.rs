@@ -49,9 +49,9 @@ use crate::web::{Guard, Web};
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;
 
-/// The timeout of the final checkpoint. It writes a few seconds' worth of publishes at most, so a checkpoint
-/// that takes this long has hung.
-const LAST_CHECKPOINT: Duration = Duration::from_secs(60);
+/// The timeout of the final checkpoint. That checkpoint writes at most a few seconds' worth of publishes, so
+/// it has hung if it takes this long.
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The addresses that the server listens on.
 #[derive(Clone, Debug)]
@@ -78,32 +78,33 @@ pub async fn run(
     join_token: Option<&str>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    let _logs = telemetry::logs::install(&config.log)?;
+    let _log_guard = telemetry::logs::install(&config.log)?;
     let metrics = telemetry::metrics::install()?;
     let mut signals = Signals::listen()?;
     let readiness = Readiness::new();
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
-    let (audit, _audit) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
+    let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
     let observers = stack::observers(spans, audit);
     jwks::check(&config.jwt)?;
 
     // Bind first, so that a port conflict is reported before a possibly long recovery.
     let membership = Membership::load(&config.data_dir)?;
     let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
-    let calls = sockets.address()?;
-    let browsers = ports::web(&config, calls).context("web.listen")?;
+    let grpc_address = sockets.address()?;
+    let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
     let mut tasks = JoinSet::new();
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
     let exported_metrics = Arc::clone(&queue_metrics);
-    let per_queue =
-        Arc::new(move || locked(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default());
+    let per_queue = Arc::new(move || {
+        lock_ignoring_poison(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default()
+    });
     let exported = Exported { recorded: metrics, per_queue };
-    let operations = operations(&config, exported, &readiness, &mut tasks).await?;
+    let operations = start_operations_listener(&config, exported, &readiness, &mut tasks).await?;
 
     // A standalone server opens and locks the data directory before anything else touches it. A cluster
     // member loads its certificate first, because it may need to fetch a snapshot from its peers.
-    let context = NodeContext { config: Arc::new(config.clone()), listen: calls };
+    let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
     let peers = PeerConnections::new();
     if let Some(join_token) = join_token {
         tokio::select! {
@@ -131,7 +132,7 @@ pub async fn run(
         },
     };
     let replicated = started.1.config.borrow().tokens.clone();
-    let tokens = first_start::tokens(&config, calls, ca, is_member.then_some(&replicated))?;
+    let tokens = first_start::tokens(&config, grpc_address, ca, is_member.then_some(&replicated))?;
     let authenticator = tokens::authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
     // The services and the middleware stack are built each time this node becomes leader.
@@ -158,7 +159,7 @@ pub async fn run(
     if !is_member {
         tokio::select! {
             _ = route.wait_for(|route| !matches!(route, Route::NoLeader)) => {}
-            ended = &mut broker_task => return ended.context("the broker's task failed")?,
+            result = &mut broker_task => return result.context("the broker's task failed")?,
         }
     }
 
@@ -183,24 +184,26 @@ pub async fn run(
         (&identity, Some(on_frames)),
         router.clone(),
         http2.clone(),
-        Some(calls.port()),
+        Some(grpc_address.port()),
         drain.clone(),
         observer.clone(),
     )?);
-    if let Some(listener) = plaintext(&config)? {
+    if let Some(listener) = bind_plaintext(&config)? {
         tasks.spawn(h2::serve_plain(listener, router.clone(), http2, drain.clone(), observer.clone()));
     }
-    let web = match browsers {
-        Some(listener) => Some(web(listener, router, &config, &identity, (&drain, observer), &mut tasks)?),
+    let web = match web_listener {
+        Some(listener) => {
+            Some(start_web_listener(listener, router, &config, &identity, (&drain, observer), &mut tasks)?)
+        }
         None => None,
     };
     first_start::write_page_url(&config, web.as_deref())?;
 
     tasks.spawn(track_readiness(route, readiness.clone()));
-    ready(&Addresses { calls, operations, plaintext: config.plaintext.listen.0.clone(), web });
+    ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
 
-    let ended = serve(&mut signals, &mut broker_task, &mut tasks, &identity).await;
-    if let Err(error) = ended {
+    let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, &identity).await;
+    if let Err(error) = result {
         readiness.set(Phase::Failed);
         // The broker has failed all pending calls. Let those errors reach the clients before exiting.
         drain.begin();
@@ -212,7 +215,7 @@ pub async fn run(
         }
         return Err(error);
     }
-    let reporter = locked(&health).take();
+    let reporter = lock_ignoring_poison(&health).take();
     if let Some(mut health) = reporter {
         health.set_service_status("", ServingStatus::NotServing).await;
         // End the health Watch streams, which would otherwise delay the drain.
@@ -231,7 +234,7 @@ pub async fn run(
     Ok(())
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -244,13 +247,13 @@ fn stack_builder(
     observers: Vec<CallObserver>,
 ) -> BuildStack {
     Box::new(move |handle, cluster| {
-        *locked(&queue_metrics) = Some(handle.queue_metrics());
+        *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
         tokio::spawn(broker::read_ages(handle.clone()));
         let table = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle, config.limits.clone(), table);
         // A new reporter starts in the SERVING state.
         let (reporter, health_service) = tonic_health::server::health_reporter();
-        *locked(&health) = Some(reporter);
+        *lock_ignoring_poison(&health) = Some(reporter);
         stack::build(
             &config,
             (&services, ClusterServer::new(Arc::new(ClusterAdmin(cluster)))),
@@ -276,7 +279,7 @@ async fn track_readiness(mut route: watch::Receiver<Route>, readiness: Readiness
 }
 
 /// Handles SIGHUP until a shutdown signal arrives or a task fails.
-async fn serve(
+async fn wait_for_shutdown(
     signals: &mut Signals,
     broker_task: &mut BrokerTask,
     tasks: &mut JoinSet<()>,
@@ -288,12 +291,12 @@ async fn serve(
                 SignalAction::Shutdown => return Ok(()),
                 SignalAction::Reload => renewal::reload(identity),
             },
-            ended = &mut *broker_task => {
-                ended.context("the broker's task failed")??;
+            result = &mut *broker_task => {
+                result.context("the broker's task failed")??;
                 anyhow::bail!("the broker ended unexpectedly");
             }
-            Some(ended) = tasks.join_next() => {
-                ended.context("a listener failed")?;
+            Some(result) = tasks.join_next() => {
+                result.context("a listener failed")?;
                 anyhow::bail!("a listener ended unexpectedly");
             }
         }
@@ -317,7 +320,7 @@ async fn stop(
         }
     }
     tracing::info!("draining: rejecting new calls and finishing those in flight");
-    let in_time = tokio::time::timeout(drain_timeout(config), async {
+    let timed_drain = tokio::time::timeout(drain_timeout(config), async {
         drain.begin();
         cluster.stop_forwarding();
         if let Some(handle) = cluster.handle() {
@@ -325,15 +328,16 @@ async fn stop(
         }
         drain.finished().await;
     });
-    if in_time.await.is_err() {
+    if timed_drain.await.is_err() {
         tracing::warn!(
             connections = drain.connections(),
             "aborting calls that did not finish in time (drain_timeout_ms)"
         );
     }
     cluster.stop();
-    let last = tokio::time::timeout(LAST_CHECKPOINT, broker_task);
-    last.await
+    let broker_exit = tokio::time::timeout(FINAL_CHECKPOINT_TIMEOUT, broker_task);
+    broker_exit
+        .await
         .context("the final checkpoint timed out; no data is lost, the next start replays the journal")?
         .context("the broker's task failed")??;
     tracing::info!("stopped after a final checkpoint");
@@ -344,7 +348,7 @@ fn drain_timeout(config: &Config) -> Duration {
     Duration::from_millis(config.drain_timeout_ms)
 }
 
-async fn operations(
+async fn start_operations_listener(
     config: &Config,
     metrics: Exported,
     readiness: &Readiness,
@@ -367,7 +371,7 @@ async fn operations(
     Ok(Some(address))
 }
 
-fn plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
+fn bind_plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
     Ok(match &config.plaintext.listen.0 {
         Some(PlaintextAddress::Loopback(address)) => Some(PlainListener::tcp(*address)?),
         Some(PlaintextAddress::Unix(path)) => Some(PlainListener::unix(path)?),
@@ -376,7 +380,7 @@ fn plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
 }
 
 /// Starts the web listener and returns its URL.
-fn web(
+fn start_web_listener(
     listener: TcpListener,
     router: Router,
     config: &Config,
@@ -390,8 +394,8 @@ fn web(
     let guard = Guard::new(on_loopback, config.tls.names.clone());
     let web = Web::new(router, guard, config.limits.request_bytes)?;
     let identity = (!on_loopback).then_some(identity);
-    let bounds = (config.web.connections_max, config.http2.clone());
-    tasks.spawn(browsers::serve((listener, identity), web, bounds, drain.clone(), observer)?);
+    let connection_limits = (config.web.connections_max, config.http2.clone());
+    tasks.spawn(browsers::serve((listener, identity), web, connection_limits, drain.clone(), observer)?);
     Ok(format!("http{}://{}", if on_loopback { "" } else { "s" }, first_start::reachable(address)))
 }
 

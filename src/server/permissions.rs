@@ -8,44 +8,45 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-/// All mode bits of the group and of others.
-const SHARED: u32 = 0o077;
-/// The write bits of the group and of others.
-const WRITABLE: u32 = 0o022;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+const GROUP_AND_OTHER_WRITE_BITS: u32 = 0o022;
 
-/// Removes access for everyone but the owner, and warns if there was any.
+/// Removes access for everyone but the file's owner, and logs a warning if others had any access.
 pub(super) fn restrict(path: &Path) -> anyhow::Result<()> {
-    let Some(mode) = mode(path) else { return Ok(()) };
-    if mode & SHARED == 0 {
+    let Some(mode) = file_mode(path) else { return Ok(()) };
+    if mode & GROUP_AND_OTHER_BITS == 0 {
         return Ok(());
     }
-    let named = path.display();
-    let restricted = fs::set_permissions(path, Permissions::from_mode(mode & !SHARED));
-    restricted.with_context(|| {
-        format!("other users can access {named}, which holds secrets; run `chmod 600 {named}`")
+    let shown_path = path.display();
+    let result = fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS));
+    result.with_context(|| {
+        format!("other users can access {shown_path}, which holds secrets; run `chmod 600 {shown_path}`")
     })?;
-    let done = if mode & WRITABLE == 0 { "read" } else { "written" };
+    let read_or_written = if mode & GROUP_AND_OTHER_WRITE_BITS == 0 { "read" } else { "written" };
     tracing::warn!(
-        file = %named,
+        file = %shown_path,
         mode = format!("{mode:o}"),
-        "other users could have {done} this file, so its mode was restricted; if you do not trust them, \
-         review `bbq token list` and replace the tokens"
+        "other users could have {read_or_written} this file, so its mode was restricted; if you do not \
+         trust them, review `bbq token list` and replace the tokens"
     );
     Ok(())
 }
 
 /// Rejects a configured key that other users can write.
 pub(super) fn verify_key(path: &Path) -> anyhow::Result<()> {
-    let named = path.display();
-    match mode(path) {
-        Some(mode) if mode & WRITABLE != 0 => {
-            bail!("{named} (tls.key) is writable by other users; verify it, then run `chmod go-w {named}`")
+    let shown_path = path.display();
+    match file_mode(path) {
+        Some(mode) if mode & GROUP_AND_OTHER_WRITE_BITS != 0 => {
+            bail!(
+                "{shown_path} (tls.key) is writable by other users; verify it, then run \
+                 `chmod go-w {shown_path}`"
+            )
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// Returns `None` if the file is missing, which the code that reads it reports.
-fn mode(path: &Path) -> Option<u32> {
+/// Returns `None` if the file is missing. The code that reads the file reports that error.
+fn file_mode(path: &Path) -> Option<u32> {
     fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.permissions().mode() & 0o777)
 }

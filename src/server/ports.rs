@@ -11,68 +11,75 @@ use crate::transport::socket::bind_tcp;
 use crate::transport::{BindError, BoundPair, bind_pair};
 
 /// The distance between the port blocks of two nodes.
-const STEP: u16 = 10;
-/// The number of blocks to try. After that, the OS picks a port, which may be taken at the next start.
+const PORT_BLOCK_STRIDE: u16 = 10;
+/// The number of port blocks to try. If all are in use, the OS picks a port, which another process may hold
+/// at the next start.
 const NODES_MAX: u16 = 20;
 
 /// Binds the gRPC port, and returns the configuration with the other addresses resolved.
 pub(super) fn bind(
     mut config: Config,
-    joins: bool,
+    is_joining: bool,
     membership: Option<&Membership>,
 ) -> Result<(BoundPair, Config), BindError> {
     let defaults = Config::default();
-    let is_default = config.listen == defaults.listen;
-    if let Some(membership) = membership.filter(|_| is_default) {
+    let uses_default_listen = config.listen == defaults.listen;
+    if let Some(membership) = membership.filter(|_| uses_default_listen) {
         config.listen = membership.listen;
     }
     if let Some(membership) =
-        membership.filter(|known| config.advertise.is_empty() && known.listen == config.listen)
+        membership.filter(|membership| config.advertise.is_empty() && membership.listen == config.listen)
     {
         // The listen address is unchanged, so the advertised address is still valid.
         config.advertise.clone_from(&membership.address);
     }
-    let free = SocketAddr::new(config.listen.ip(), 0);
-    let bound = match bind_pair(config.listen) {
-        Err(_) if joins && membership.is_none() && is_default => {
-            let next = (1..=NODES_MAX).filter_map(|node| config.listen.port().checked_add(node * STEP));
-            let mut next = next.map(|port| bind_pair(SocketAddr::new(free.ip(), port)));
-            next.find_map(Result::ok).map_or_else(|| bind_pair(free), Ok)?
+    let any_port = SocketAddr::new(config.listen.ip(), 0);
+    let sockets = match bind_pair(config.listen) {
+        Err(_) if is_joining && membership.is_none() && uses_default_listen => {
+            let candidates =
+                (1..=NODES_MAX).filter_map(|node| config.listen.port().checked_add(node * PORT_BLOCK_STRIDE));
+            let mut candidates = candidates.map(|port| bind_pair(SocketAddr::new(any_port.ip(), port)));
+            candidates.find_map(Result::ok).map_or_else(|| bind_pair(any_port), Ok)?
         }
-        bound => bound?,
+        sockets => sockets?,
     };
-    if let Ok(calls) = bound.address()
-        && (joins || membership.is_some())
+    if let Ok(grpc_address) = sockets.address()
+        && (is_joining || membership.is_some())
     {
-        // The first node keeps the default ports. The others derive theirs from their gRPC port, so they
-        // do not depend on which other nodes are running.
-        let is_first = membership.is_some_and(|known| known.node == FIRST_NODE_ID);
-        for (listen, defaults, offset) in [
+        // The first node keeps the default operations and web ports. The other nodes derive these ports from
+        // their gRPC port, so the result does not depend on which nodes are running.
+        let is_first_node = membership.is_some_and(|membership| membership.node == FIRST_NODE_ID);
+        for (listen, default_listen, offset) in [
             (&mut config.operations_listen, defaults.operations_listen, 1),
             (&mut config.web.listen, defaults.web.listen, 2),
         ] {
-            if let Some(address) = listen.0.filter(|_| *listen == defaults) {
-                let next =
-                    SocketAddr::new(address.ip(), calls.port().checked_add(offset).unwrap_or_default());
+            if let Some(address) = listen.0.filter(|_| *listen == default_listen) {
+                let derived_address = SocketAddr::new(
+                    address.ip(),
+                    grpc_address.port().checked_add(offset).unwrap_or_default(),
+                );
                 let is_free = |address: &SocketAddr| TcpListener::bind(address).is_ok();
-                let wanted =
-                    [Some(address).filter(|_| is_first), Some(next)].into_iter().flatten().find(is_free);
-                *listen = Listen(Some(wanted.unwrap_or(SocketAddr::new(address.ip(), 0))));
+                let free_address = [Some(address).filter(|_| is_first_node), Some(derived_address)]
+                    .into_iter()
+                    .flatten()
+                    .find(is_free);
+                *listen = Listen(Some(free_address.unwrap_or(SocketAddr::new(address.ip(), 0))));
             }
         }
     }
-    Ok((bound, config))
+    Ok((sockets, config))
 }
 
 /// Binds the web port. If the default is taken, falls back to the gRPC port + 2, and then to any free port.
-pub(super) fn web(config: &Config, calls: SocketAddr) -> Result<Option<TcpListener>, BindError> {
+pub(super) fn bind_web(config: &Config, grpc_address: SocketAddr) -> Result<Option<TcpListener>, BindError> {
     let Some(address) = config.web.listen.0 else { return Ok(None) };
     let bound = bind_tcp(address);
     if bound.is_ok() || config.web.listen != Config::default().web.listen {
         return bound.map(Some);
     }
-    let next = SocketAddr::new(address.ip(), calls.port().checked_add(2).unwrap_or_default());
-    bind_tcp(next).or_else(|_| bind_tcp(SocketAddr::new(address.ip(), 0))).map(Some)
+    let derived_address =
+        SocketAddr::new(address.ip(), grpc_address.port().checked_add(2).unwrap_or_default());
+    bind_tcp(derived_address).or_else(|_| bind_tcp(SocketAddr::new(address.ip(), 0))).map(Some)
 }
 
 #[cfg(test)]
@@ -91,7 +98,7 @@ mod tests {
         let (_bound, second) = bind(Config::default(), false, Some(&membership)).unwrap();
         assert_eq!(first.operations_listen, second.operations_listen);
         assert_eq!(second.operations_listen.0.unwrap().port(), membership.listen.port() + 1);
-        assert_eq!((membership.listen.port() - defaults.listen.port()) % STEP, 0);
+        assert_eq!((membership.listen.port() - defaults.listen.port()) % PORT_BLOCK_STRIDE, 0);
     }
 
     #[tokio::test]

@@ -15,36 +15,38 @@ use tokio::time::sleep;
 use crate::config::{Config, Tls};
 use crate::transport::tls::{self, ServerIdentity};
 
-/// How often the configured files are polled, and how often the generated certificate's expiry is checked.
+/// How often the configured files are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the generated certificate's expiry is checked.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// File metadata that changes whenever the file is written or replaced.
+/// A file's inode, modification time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
+/// stamp changes whenever the file is written or replaced.
 type Stamp = Option<(u64, i64, i64, u64)>;
 
 pub(super) fn stamps(tls: &Tls) -> Vec<Stamp> {
     let stamp = |file: &PathBuf| {
-        let found = fs::metadata(file).ok()?;
-        Some((found.ino(), found.mtime(), found.mtime_nsec(), found.size()))
+        let metadata = fs::metadata(file).ok()?;
+        Some((metadata.ino(), metadata.mtime(), metadata.mtime_nsec(), metadata.size()))
     };
     [&tls.certificate, &tls.key, &tls.client_ca, &tls.client_crl].into_iter().flatten().map(stamp).collect()
 }
 
 /// Reloads whenever one of the configured files has changed. Never returns.
-pub(super) async fn watch_files(tls: Tls, mut known: Vec<Stamp>, identity: ServerIdentity) {
+pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<Stamp>, identity: ServerIdentity) {
     loop {
         sleep(POLL_INTERVAL).await;
         let (tls, identity) = (tls.clone(), identity.clone());
-        let polled = spawn_blocking(move || {
-            let now = stamps(&tls);
+        let poll_task = spawn_blocking(move || {
+            let current_stamps = stamps(&tls);
             // The certificate may be replaced just before its key. That reload fails, and the next poll
             // retries.
-            if now != known {
+            if current_stamps != previous_stamps {
                 reload(&identity);
             }
-            now
+            current_stamps
         });
-        known = polled.await.unwrap_or_default();
+        previous_stamps = poll_task.await.unwrap_or_default();
     }
 }
 
@@ -82,9 +84,9 @@ pub(super) fn reload(identity: &ServerIdentity) {
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
 pub(super) fn record_expiry(identity: &ServerIdentity) {
-    if let Some(ends_at) = identity.expires_at() {
-        metrics::gauge!("bbq_certificate_expiry_timestamp_seconds").set(ends_at as f64);
-        if ends_at < UnixTime::now().as_secs() {
+    if let Some(expires_at) = identity.expires_at() {
+        metrics::gauge!("bbq_certificate_expiry_timestamp_seconds").set(expires_at as f64);
+        if expires_at < UnixTime::now().as_secs() {
             tracing::error!(
                 "the server's certificate has expired, and clients will reject it; renew it (tls.certificate)"
             );

@@ -47,7 +47,7 @@ const PUBLIC_PREFIXES: [&str; 4] = [
 const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 
 /// Admins' calls to this service have reserved capacity.
-const ADMIN: &str = "/bbq.v1.AdminService/";
+const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
 
 /// The number of concurrent calls that each token name is guaranteed under any load.
 const CALLS_GUARANTEED: u64 = 16;
@@ -79,29 +79,32 @@ pub(super) fn build(
         // These limits are per token name, so they need the identity.
         .layer(quota::layer(config.quotas.tokens.clone(), &STREAMING))
         .layer(unauthenticated_calls::layer(limits.unauthenticated_calls))
-        .layer(shed::layer(limits.calls, CALLS_GUARANTEED).with_admin_reserve(ADMIN, limits.admin_calls))
+        .layer(
+            shed::layer(limits.calls, CALLS_GUARANTEED)
+                .with_admin_reserve(ADMIN_SERVICE_PREFIX, limits.admin_calls),
+        )
         .layer(upload::layer(limits.upload_bytes, Duration::from_millis(limits.upload_idle_ms)))
         .map_response(attach_guards)
         .map_request(attach_caller)
         .map_response(move |response| translate_oversize(response, request_bytes))
-        .service(routes(services, cluster, health)?);
+        .service(build_routes(services, cluster, health)?);
     Ok(BoxCloneSyncService::new(stack.map_err(|never: Infallible| never)))
 }
 
 /// Returns the enabled call observers: tracing and the audit log.
 pub(super) fn observers(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<CallObserver> {
-    let traced = |spans: Spans| -> CallObserver {
+    let span_observer = |spans: Spans| -> CallObserver {
         Arc::new(move |method, request| {
             let span = spans.begin(method, request.headers())?;
             Some(Box::new(move |outcome| span.end(outcome.name())))
         })
     };
-    let audited = audit.map(|log| audit_observer(Arc::new(log)));
-    spans.map(traced).into_iter().chain(audited).collect()
+    let audit_log_observer = audit.map(|log| audit_observer(Arc::new(log)));
+    spans.map(span_observer).into_iter().chain(audit_log_observer).collect()
 }
 
 /// Routes to the three BBQ services, the KEDA scaler, health, and both versions of reflection.
-fn routes(
+fn build_routes(
     services: &Services,
     cluster: ClusterServer,
     health: HealthServer<impl Health>,
@@ -151,8 +154,8 @@ fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<
     record_identity(request);
     // The extension is present only until the connection's first authenticated call.
     let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
-    let pinned = slot.pin(&identity.owner, identity.abort_signal.token());
-    pinned.map_err(|usage| Rejection::ShareExceeded {
+    let result = slot.pin(&identity.owner, identity.abort_signal.token());
+    result.map_err(|usage| Rejection::ShareExceeded {
         limit: SharedLimit::connections(slot.setting()),
         owner: identity.owner.clone(),
         usage,
@@ -179,7 +182,7 @@ fn attach_caller(mut request: Request<Body>) -> Request<Body> {
     request
 }
 
-/// Collects a call's identity and object. It is in the request extensions if the audit log is enabled.
+/// Collects who made a call and what it acted on. Requests carry this extension if the audit log is enabled.
 #[derive(Clone, Default)]
 struct AuditTrail {
     identity: Arc<OnceLock<Arc<Identity>>>,

@@ -54,7 +54,7 @@ pub(super) fn now() -> SystemTime {
 /// How often to check for expired tokens, so that their streams end within a second.
 const EXPIRY_INTERVAL: StdDuration = StdDuration::from_millis(500);
 /// How often the tokens' last-use times are saved.
-const USES_INTERVAL: StdDuration = StdDuration::from_secs(3600);
+const SAVE_LAST_USE_INTERVAL: StdDuration = StdDuration::from_secs(3600);
 
 /// Creates the authenticator, and spawns the tasks that refresh JWT keys and abort expired streams.
 pub(super) fn authenticator(
@@ -68,11 +68,11 @@ pub(super) fn authenticator(
     if let Some(requests) = requests {
         tasks.spawn(jwks::refresh_keys(config.jwt.clone(), Arc::clone(&authenticator), requests));
     }
-    let expiring = Arc::clone(&authenticator);
+    let task_authenticator = Arc::clone(&authenticator);
     tasks.spawn(async move {
         loop {
             sleep(EXPIRY_INTERVAL).await;
-            expiring.abort_expired();
+            task_authenticator.abort_expired();
         }
     });
     authenticator
@@ -80,7 +80,7 @@ pub(super) fn authenticator(
 
 pub(super) async fn save_uses_hourly(table: Arc<TokenTable>, cluster: Arc<Cluster>) {
     loop {
-        sleep(USES_INTERVAL).await;
+        sleep(SAVE_LAST_USE_INTERVAL).await;
         save_last_use(&table, &cluster).await;
     }
 }
@@ -119,16 +119,16 @@ impl TokenStore for TableTokenStore {
         &self,
         name: &str,
         grants: &[TokenGrant],
-        is_streaming: Option<Duration>,
+        time_to_live: Option<Duration>,
         certificate: Option<CertificatePattern>,
     ) -> Result<NewToken, TokenError> {
         let grants = grants.iter().enumerate().map(into_grant).collect::<Result<Vec<_>, _>>()?;
-        let (table, is_streaming) = (&self.authenticator.table, is_streaming.map(Into::into));
+        let (table, time_to_live) = (&self.authenticator.table, time_to_live.map(Into::into));
         let created = match certificate {
-            None => table.create(name, grants, self.lifetime(is_streaming)?, now()).map(with_secret),
+            None => table.create(name, grants, self.lifetime(time_to_live)?, now()).map(to_new_token),
             Some(pattern) => {
-                let created = table.create_for_certificate(pattern, name, grants, is_streaming, now());
-                created.map(|token| NewToken { token: record(token), secret: String::new() })
+                let created = table.create_for_certificate(pattern, name, grants, time_to_live, now());
+                created.map(|token| NewToken { token: to_record(token), secret: String::new() })
             }
         };
         created.map_err(|error| create_error(&error))
@@ -136,7 +136,7 @@ impl TokenStore for TableTokenStore {
 
     fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError> {
         let rotated = self.authenticator.table.rotate(id, overlap.into(), self.ttl_max, now());
-        rotated.map(with_secret).map_err(|error| match error {
+        rotated.map(to_new_token).map_err(|error| match error {
             RotateError::NotFound => TokenError::NotFound(id.to_owned()),
             RotateError::NoSecret | RotateError::Replaced(_) => {
                 TokenError::Invalid { field: "id", problem: error.to_string() }
@@ -156,7 +156,7 @@ impl TokenStore for TableTokenStore {
     }
 
     fn list(&self) -> Vec<TokenRecord> {
-        self.authenticator.table.list().into_iter().map(record).collect()
+        self.authenticator.table.list().into_iter().map(to_record).collect()
     }
 
     fn revoke(&self, id: &str) -> Result<(), TokenError> {
@@ -168,8 +168,8 @@ impl TokenStore for TableTokenStore {
     }
 }
 
-fn with_secret((token, secret): (Token, Secret)) -> NewToken {
-    NewToken { token: record(token), secret: secret.expose().to_owned() }
+fn to_new_token((token, secret): (Token, Secret)) -> NewToken {
+    NewToken { token: to_record(token), secret: secret.expose().to_owned() }
 }
 
 fn create_error(error: &CreateError) -> TokenError {
@@ -195,19 +195,19 @@ pub(super) fn to_token_grant(grant: &Grant) -> TokenGrant {
     TokenGrant { permission: grant.permission, queues: grant.queues.to_string() }
 }
 
-fn record(token: Token) -> TokenRecord {
+fn to_record(token: Token) -> TokenRecord {
     TokenRecord {
         id: token.id,
         name: token.name,
         grants: token.grants.iter().map(to_token_grant).collect(),
-        created_at: timestamp(token.created_at),
-        expires_at: token.expires_at.map(timestamp),
+        created_at: to_wall_time(token.created_at),
+        expires_at: token.expires_at.map(to_wall_time),
         certificate: token.certificate,
-        last_used_at: token.last_used_at.map(timestamp),
+        last_used_at: token.last_used_at.map(to_wall_time),
     }
 }
 
-fn timestamp(at: SystemTime) -> WallTime {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+fn to_wall_time(at: SystemTime) -> WallTime {
+    let since_epoch = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

@@ -19,9 +19,9 @@ use super::{Services, proto, queue_settings, topics, validate, wire};
 use crate::broker::{BrokerError, PageRequest, Patch, RunMode};
 
 /// The default page size of `PeekMessages`.
-const PEEK_PAGE: u32 = 10;
+const PEEK_PAGE_DEFAULT: u32 = 10;
 /// The number of queues fetched per broker request while listing.
-const LIST_STEP: usize = 1000;
+const LIST_BATCH_SIZE: usize = 1000;
 
 impl Services {
     async fn list(
@@ -29,21 +29,23 @@ impl Services {
         caller: &Caller,
         request: proto::ListQueuesRequest,
     ) -> Result<proto::ListQueuesResponse, Status> {
-        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
         if !request.page_token.is_empty() {
             validate::queue_name("page_token", &request.page_token)?;
         }
-        let count = usize::try_from(count).unwrap_or(1);
-        // The token is the last name returned, so it never reveals a hidden queue. Resume after it.
-        let first = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
+        let page_size = usize::try_from(page_size).unwrap_or(1);
+        // Resume after the page token. The token is the last name of the previous page, rather than the first
+        // of the next, so it never reveals a queue that the caller may not see.
+        let first_name =
+            if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let mut queues: Vec<proto::Queue> = Vec::new();
         for range in caller.visible(&request.prefix) {
-            let mut from = Some(first.clone());
+            let mut from = Some(first_name.clone());
             while let Some(next) = from {
-                let window = PageRequest { from: next, count: LIST_STEP };
-                let page = self.broker.list(window, range.prefix().to_owned()).await?;
+                let page_request = PageRequest { from: next, count: LIST_BATCH_SIZE };
+                let page = self.broker.list(page_request, range.prefix().to_owned()).await?;
                 for view in page.items.iter().filter(|view| range.contains(view.record.name.as_str())) {
-                    if queues.len() == count {
+                    if queues.len() == page_size {
                         let next_page_token =
                             queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
                         return Ok(proto::ListQueuesResponse { queues, next_page_token });
@@ -79,8 +81,8 @@ impl Services {
         request: proto::PeekMessagesRequest,
     ) -> Result<proto::PeekMessagesResponse, Status> {
         let filter = Filter::new("", request.state, request.attributes)?;
-        let window = validate::window(&request.page_token, request.page_size, PEEK_PAGE)?;
-        let page = self.matching(&queue, &filter, window).await?;
+        let page_request = validate::window(&request.page_token, request.page_size, PEEK_PAGE_DEFAULT)?;
+        let page = self.matching(&queue, &filter, page_request).await?;
         let clock = self.broker.clock();
         Ok(proto::PeekMessagesResponse {
             messages: page.items.into_iter().map(|item| wire::peeked(item, clock)).collect(),
@@ -114,8 +116,8 @@ impl AdminService for Services {
         caller.authorize(&[Permission::Manage], &name)?;
         let settings = queue_settings::parse_new(&name, settings)?;
         caller.authorize_dead_letter_queue(&settings)?;
-        let created = services.broker.try_create(name, settings, run_mode(&caller, validate_only)).await;
-        let view = created.map_err(|error| caller.redact(error))?;
+        let result = services.broker.try_create(name, settings, run_mode(&caller, validate_only)).await;
+        let view = result.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::CreateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
         }))
@@ -310,7 +312,7 @@ impl AdminService for Services {
     ) -> Result<Response<proto::CreateBindingResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         let proto::CreateBindingRequest { topic, binding } = request.into_inner();
-        let (topic, binding) = topics::binding(&caller, &topic, binding)?;
+        let (topic, binding) = topics::authorize_binding(&caller, &topic, binding)?;
         services.broker.bind(topic, binding).await?;
         Ok(Response::new(proto::CreateBindingResponse {}))
     }
@@ -321,7 +323,7 @@ impl AdminService for Services {
     ) -> Result<Response<proto::DeleteBindingResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         let proto::DeleteBindingRequest { topic, binding } = request.into_inner();
-        let (topic, binding) = topics::binding(&caller, &topic, binding)?;
+        let (topic, binding) = topics::authorize_binding(&caller, &topic, binding)?;
         services.broker.unbind(topic, binding).await?;
         Ok(Response::new(proto::DeleteBindingResponse {}))
     }
@@ -349,16 +351,20 @@ impl AdminService for Services {
 }
 
 /// A path in `update_mask`.
-struct Path(SettingsField);
+struct MaskPath(SettingsField);
 
-impl FromStr for Path {
+impl FromStr for MaskPath {
     type Err = InvalidField;
 
     fn from_str(path: &str) -> Result<Self, InvalidField> {
         let field = SettingsField::ALL.iter().copied().find(|field| field.name() == path);
-        field.map(Path).ok_or_else(|| {
-            let range = SettingsField::ALL.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ");
-            InvalidField::new("update_mask", format!("{path:?} is not a setting; the settings are: {range}"))
+        field.map(MaskPath).ok_or_else(|| {
+            let valid_paths =
+                SettingsField::ALL.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ");
+            InvalidField::new(
+                "update_mask",
+                format!("{path:?} is not a setting; the settings are: {valid_paths}"),
+            )
         })
     }
 }
@@ -371,10 +377,10 @@ impl Services {
     ) -> Result<proto::UpdateQueueResponse, Status> {
         let name = validate::queue_name("name", &request.name)?;
         caller.authorize(&[Permission::Manage], &name)?;
-        let patch = patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
+        let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
         caller.authorize_dead_letter_queue(&patch.settings)?;
-        let changed = self.broker.try_update(name, patch, run_mode(caller, request.validate_only)).await;
-        let view = changed.map_err(|error| caller.redact(error))?;
+        let result = self.broker.try_update(name, patch, run_mode(caller, request.validate_only)).await;
+        let view = result.map_err(|error| caller.redact(error))?;
         Ok(proto::UpdateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
         })
@@ -392,19 +398,21 @@ fn run_mode(caller: &Caller, validate_only: bool) -> RunMode {
 }
 
 impl Caller {
-    /// Naming a dead-letter queue requires the permission to publish to it.
+    /// Requires the permission to publish to the dead-letter queue in `settings`, if there is one.
     fn authorize_dead_letter_queue(&self, settings: &QueueSettings) -> Result<(), Status> {
         match &settings.dead_letter_queue {
-            Some(dead) => self.authorize(&[Permission::Publish, Permission::Manage], dead),
+            Some(dead_letter_queue) => {
+                self.authorize(&[Permission::Publish, Permission::Manage], dead_letter_queue)
+            }
             None => Ok(()),
         }
     }
 }
 
 /// Builds the patch, ignoring settings that are not in `mask`.
-fn patch(
+fn build_patch(
     name: &QueueName,
-    new: &proto::QueueSettings,
+    wire_settings: &proto::QueueSettings,
     mask: Option<prost_types::FieldMask>,
 ) -> Result<Patch, InvalidField> {
     let paths = mask.unwrap_or_default().paths;
@@ -412,8 +420,8 @@ fn patch(
         let problem = "name the settings to change, such as \"paused\"";
         return Err(InvalidField::new("update_mask", problem));
     }
-    let fields = paths.iter().map(|path| path.parse().map(|Path(field)| field));
+    let fields = paths.iter().map(|path| path.parse().map(|MaskPath(field)| field));
     let fields = fields.collect::<Result<Vec<SettingsField>, InvalidField>>()?;
-    let settings = queue_settings::parse_fields(name, &queue_settings::masked(new, &fields))?;
+    let settings = queue_settings::parse_fields(name, &queue_settings::masked(wire_settings, &fields))?;
     Ok(Patch { fields, settings })
 }

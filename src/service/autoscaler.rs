@@ -26,16 +26,16 @@ mod wire {
 }
 
 /// The default of the trigger's `messagesPerWorker`.
-const MESSAGES_PER_WORKER: u32 = 10;
+const MESSAGES_PER_WORKER_DEFAULT: u32 = 10;
 /// The request field that holds the trigger's metadata.
-const FIELD: &str = "scalerMetadata";
+const METADATA_FIELD: &str = "scalerMetadata";
 /// How often `StreamIsActive` polls the queue.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum request size. It is small because this service bypasses the authentication layer.
-const REQUEST_BYTES: usize = 64 << 10;
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-const MESSAGES: &str = "messages";
-const AGE: &str = "oldest-message-seconds";
+const BACKLOG_METRIC: &str = "messages";
+const AGE_METRIC: &str = "oldest-message-seconds";
 
 struct Trigger {
     queue: QueueName,
@@ -48,27 +48,28 @@ impl Services {
     /// Returns the gRPC server for KEDA.
     #[must_use]
     pub fn autoscaler(&self) -> ExternalScalerServer<impl ExternalScaler + use<>> {
-        ExternalScalerServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES)
+        ExternalScalerServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    async fn trigger(&self, object: Option<ScaledObjectRef>) -> Result<Trigger, Status> {
+    async fn authorize_trigger(&self, object: Option<ScaledObjectRef>) -> Result<Trigger, Status> {
         let metadata = object.unwrap_or_default().scaler_metadata;
         // KEDA resolves `tokenFromEnv` and passes the variable's value under the same key.
         let token = ["token", "tokenFromEnv"].iter().find_map(|name| metadata.get(*name));
-        let bearer = self
+        let principal = self
             .tokens
             .bearer(token.map_or("", String::as_str))
             .await
             .ok_or_else(status::no_trigger_token)?;
         let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();
-        let queue = validate::queue_name(&format!("{FIELD}.queue"), queue)?;
-        if !VIEW_PERMISSIONS.iter().any(|&permission| bearer.allows(permission, Some(queue.as_str()))) {
-            return Err(status::denied(bearer.name(), &["consume"], Some(("queue", queue.as_str()))));
+        let queue = validate::queue_name(&format!("{METADATA_FIELD}.queue"), queue)?;
+        if !VIEW_PERMISSIONS.iter().any(|&permission| principal.allows(permission, Some(queue.as_str()))) {
+            return Err(status::denied(principal.name(), &["consume"], Some(("queue", queue.as_str()))));
         }
         Ok(Trigger {
             queue,
-            messages_per_worker: number(&metadata, "messagesPerWorker")?.unwrap_or(MESSAGES_PER_WORKER),
-            seconds_per_worker: number(&metadata, "secondsPerWorker")?,
+            messages_per_worker: parse_positive_integer(&metadata, "messagesPerWorker")?
+                .unwrap_or(MESSAGES_PER_WORKER_DEFAULT),
+            seconds_per_worker: parse_positive_integer(&metadata, "secondsPerWorker")?,
         })
     }
 
@@ -86,13 +87,13 @@ impl Services {
     }
 }
 
-fn number(metadata: &HashMap<String, String>, name: &str) -> Result<Option<u32>, Status> {
+fn parse_positive_integer(metadata: &HashMap<String, String>, name: &str) -> Result<Option<u32>, Status> {
     let Some(text) = metadata.get(name) else { return Ok(None) };
     match text.parse() {
         Ok(number) if number > 0 => Ok(Some(number)),
         Ok(_) | Err(_) => {
             let problem = format!("must be a positive integer, got {text:?}");
-            Err(InvalidField::new(format!("{FIELD}.{name}"), problem).into())
+            Err(InvalidField::new(format!("{METADATA_FIELD}.{name}"), problem).into())
         }
     }
 }
@@ -103,7 +104,7 @@ impl ExternalScaler for Services {
         &self,
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<IsActiveResponse>, Status> {
-        let trigger = self.trigger(Some(request.into_inner())).await?;
+        let trigger = self.authorize_trigger(Some(request.into_inner())).await?;
         Ok(Response::new(IsActiveResponse { result: self.backlog(&trigger.queue).await? > 0 }))
     }
 
@@ -114,11 +115,11 @@ impl ExternalScaler for Services {
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<Self::StreamIsActiveStream>, Status> {
         let object = request.into_inner();
-        self.trigger(Some(object.clone())).await?;
+        self.authorize_trigger(Some(object.clone())).await?;
         let responses = try_unfold((self.clone(), object, None), async |(services, object, last_sent)| {
             loop {
                 // Authenticate on every poll, because the token may have expired or been revoked.
-                let trigger = services.trigger(Some(object.clone())).await?;
+                let trigger = services.authorize_trigger(Some(object.clone())).await?;
                 let result = services.backlog(&trigger.queue).await? > 0;
                 if last_sent != Some(result) {
                     return Ok(Some((IsActiveResponse { result }, (services, object, Some(result)))));
@@ -133,14 +134,14 @@ impl ExternalScaler for Services {
         &self,
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<GetMetricSpecResponse>, Status> {
-        let trigger = self.trigger(Some(request.into_inner())).await?;
+        let trigger = self.authorize_trigger(Some(request.into_inner())).await?;
         let spec = |name: &str, target: u32| MetricSpec {
             metric_name: name.to_owned(),
             target_size: target.into(),
             target_size_float: target.into(),
         };
-        let messages = spec(MESSAGES, trigger.messages_per_worker);
-        let age = trigger.seconds_per_worker.map(|seconds| spec(AGE, seconds));
+        let messages = spec(BACKLOG_METRIC, trigger.messages_per_worker);
+        let age = trigger.seconds_per_worker.map(|seconds| spec(AGE_METRIC, seconds));
         let metric_specs = std::iter::once(messages).chain(age).collect();
         Ok(Response::new(GetMetricSpecResponse { metric_specs }))
     }
@@ -151,8 +152,8 @@ impl ExternalScaler for Services {
         request: Request<GetMetricsRequest>,
     ) -> Result<Response<GetMetricsResponse>, Status> {
         let GetMetricsRequest { scaled_object_ref, metric_name } = request.into_inner();
-        let trigger = self.trigger(scaled_object_ref).await?;
-        let value = if metric_name == AGE {
+        let trigger = self.authorize_trigger(scaled_object_ref).await?;
+        let value = if metric_name == AGE_METRIC {
             self.oldest_age_seconds(&trigger.queue).await?
         } else {
             self.backlog(&trigger.queue).await?

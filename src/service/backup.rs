@@ -1,7 +1,7 @@
 //! Streams a backup file at the pace of the client.
 //!
-//! A running backup pins data that could otherwise be deleted from disk, so the stream is aborted if the
-//! client reads nothing for `STALL_MAX`.
+//! A running backup keeps the store from deleting old data from disk, so the stream is aborted if the client
+//! reads nothing for `STALL_MAX`.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub fn backup_chunks(
     on_complete: impl Fn() + Send,
 ) -> impl Stream<Item = Result<bytes::Bytes, Status>> {
     let (sender, chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
-    tokio::spawn(read(backup, sender));
+    tokio::spawn(read_chunks(backup, sender));
     unfold(Some((chunks, on_complete)), async |state| {
         let (mut chunks, on_complete) = state?;
         let status = match chunks.recv().await {
@@ -61,15 +61,15 @@ pub fn backup_chunks(
 }
 
 /// Reads the backup into `chunks` until it ends, or the receiver stalls or is dropped.
-async fn read(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
+async fn read_chunks(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
     loop {
-        let next = tokio::task::spawn_blocking(move || {
+        let read_task = tokio::task::spawn_blocking(move || {
             let chunk = backup.next_bytes();
             (backup, chunk)
         });
-        let chunk = match next.await {
-            Ok((rest, chunk)) => {
-                backup = rest;
+        let chunk = match read_task.await {
+            Ok((returned_backup, chunk)) => {
+                backup = returned_backup;
                 chunk
             }
             Err(_) => return,
@@ -78,9 +78,9 @@ async fn read(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
             tracing::error!(%error, "cannot read the backup");
             BrokerError::Backup
         });
-        let last = !matches!(chunk, Ok(Some(_)));
+        let is_last = !matches!(chunk, Ok(Some(_)));
         match tokio::time::timeout(STALL_MAX, chunks.send(chunk)).await {
-            Ok(Ok(())) if !last => {}
+            Ok(Ok(())) if !is_last => {}
             // The file is complete, or the client has disconnected.
             Ok(_) => return,
             Err(_) => {

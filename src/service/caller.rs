@@ -82,7 +82,7 @@ pub struct Caller {
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,
-    /// Set if the node that forwarded the call disconnects, in which case the consumer did not cancel.
+    /// Set if the node that forwarded the call disconnects. This tells a node failure from a cancellation.
     pub forwarder_disconnected: Arc<AtomicBool>,
     pub audit: AuditContext,
 }
@@ -107,8 +107,8 @@ impl Caller {
         if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
             return Ok(());
         }
-        let wanted: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
-        Err(status::denied(self.principal.name(), &wanted, Some((kind, name))))
+        let permission_names: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
+        Err(status::denied(self.principal.name(), &permission_names, Some((kind, name))))
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
@@ -160,7 +160,7 @@ pub trait Principal: Send + Sync {
 impl Caller {
     /// Converts `error` to a status without revealing names that the caller may not see.
     ///
-    /// A call on one queue can fail because of another, such as a bound queue or a dead-letter source.
+    /// A call can fail because of a queue that it did not name, for example one that is bound to its topic.
     pub(super) fn redact(&self, error: BrokerError) -> Status {
         match self.redacted_message(&error) {
             Some(message) => status::redacted(&error.into(), message),
@@ -170,19 +170,19 @@ impl Caller {
 
     /// Returns a replacement message if the error names something that the caller may not see.
     fn redacted_message(&self, error: &BrokerError) -> Option<String> {
-        let hidden = |queue: &QueueName| !self.can_see(queue);
+        let is_hidden = |queue: &QueueName| !self.can_see(queue);
         Some(match error {
-            BrokerError::InUse { queue, by } if hidden(by) => format!(
+            BrokerError::InUse { queue, by } if is_hidden(by) => format!(
                 "queue {queue} is the dead-letter queue of a queue that you may not see; ask its \
                  owner to choose another dead-letter queue first"
             ),
             BrokerError::QueueBound { queue, topic, .. } if !self.can_see_name(topic.as_str()) => format!(
                 "queue {queue} is bound to a topic that you may not see; ask its owner to delete the binding"
             ),
-            BrokerError::Cycle(names) if names.iter().any(hidden) => {
+            BrokerError::Cycle(names) if names.iter().any(is_hidden) => {
                 "dead_letter_queue: this would form a cycle through queues that you may not see".to_owned()
             }
-            BrokerError::Full(queue, _) if hidden(queue) => {
+            BrokerError::Full(queue, _) if is_hidden(queue) => {
                 "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
             }
             BrokerError::NoDeduplication(queue)
@@ -190,7 +190,7 @@ impl Caller {
             | BrokerError::NoDelays(queue)
             | BrokerError::NoKeys(queue)
             | BrokerError::DelayTooLong { queue, .. }
-                if hidden(queue) =>
+                if is_hidden(queue) =>
             {
                 error.to_string().replace(&format!("queue {queue}"), "a queue that you may not see")
             }
@@ -201,11 +201,11 @@ impl Caller {
     /// The queues and sequence numbers that a message was routed to. All hidden queues collapse into one
     /// entry with an empty name, so that the caller can still tell that the message was routed.
     pub(super) fn visible_routes(&self, routed: Vec<Routed>) -> Vec<(String, u64)> {
-        let all = routed.len();
-        let visible_routes = routed.into_iter().filter(|one| self.can_see(&one.queue));
+        let routed_count = routed.len();
+        let visible_routes = routed.into_iter().filter(|route| self.can_see(&route.queue));
         let mut visible_routes: Vec<_> =
-            visible_routes.map(|one| (one.queue.to_string(), one.sequence.0)).collect();
-        if visible_routes.len() < all {
+            visible_routes.map(|route| (route.queue.to_string(), route.sequence.0)).collect();
+        if visible_routes.len() < routed_count {
             visible_routes.push((String::new(), 0));
         }
         visible_routes
@@ -238,15 +238,17 @@ impl NameRange {
 
     pub(super) fn contains(&self, name: &str) -> bool {
         match self {
-            Self::Exact(one) => one == name,
+            Self::Exact(exact_name) => exact_name == name,
             Self::Prefix(prefix) => name.starts_with(prefix),
         }
     }
 
     /// Intersects the range with the names that start with `prefix`.
-    fn within(&self, prefix: &str) -> Option<Self> {
+    fn intersect_prefix(&self, prefix: &str) -> Option<Self> {
         match self {
-            Self::Prefix(own) if prefix.starts_with(own) => Some(Self::Prefix(prefix.to_owned())),
+            Self::Prefix(range_prefix) if prefix.starts_with(range_prefix) => {
+                Some(Self::Prefix(prefix.to_owned()))
+            }
             Self::Exact(_) | Self::Prefix(_) => self.prefix().starts_with(prefix).then(|| self.clone()),
         }
     }
@@ -260,23 +262,24 @@ impl Caller {
 }
 
 fn visible<'a>(patterns: impl Iterator<Item = &'a str>, prefix: &str) -> Vec<NameRange> {
-    let mut all: Vec<_> = patterns.filter_map(|pattern| NameRange::parse(pattern).within(prefix)).collect();
+    let mut ranges: Vec<_> =
+        patterns.filter_map(|pattern| NameRange::parse(pattern).intersect_prefix(prefix)).collect();
     // For equal prefixes, sort the wider range first.
-    all.sort_by(|a, b| a.prefix().cmp(b.prefix()).then_with(|| b.cmp(a)));
-    let mut kept: Vec<NameRange> = Vec::new();
-    let mut widest: Option<NameRange> = None;
-    for names in all {
-        if widest.as_ref().is_some_and(|widest| widest.contains(names.prefix()))
-            || kept.last() == Some(&names)
+    ranges.sort_by(|a, b| a.prefix().cmp(b.prefix()).then_with(|| b.cmp(a)));
+    let mut disjoint_ranges: Vec<NameRange> = Vec::new();
+    let mut last_prefix_range: Option<NameRange> = None;
+    for range in ranges {
+        if last_prefix_range.as_ref().is_some_and(|last| last.contains(range.prefix()))
+            || disjoint_ranges.last() == Some(&range)
         {
             continue;
         }
-        if let NameRange::Prefix(_) = names {
-            widest = Some(names.clone());
+        if let NameRange::Prefix(_) = range {
+            last_prefix_range = Some(range.clone());
         }
-        kept.push(names);
+        disjoint_ranges.push(range);
     }
-    kept
+    disjoint_ranges
 }
 
 #[cfg(test)]
@@ -285,11 +288,11 @@ mod tests {
 
     fn texts(patterns: &[&str], prefix: &str) -> Vec<String> {
         let names = visible(patterns.iter().copied(), prefix);
-        let text = |names: &NameRange| match names {
+        let to_pattern = |names: &NameRange| match names {
             NameRange::Exact(name) => name.clone(),
             NameRange::Prefix(prefix) => format!("{prefix}*"),
         };
-        names.iter().map(text).collect()
+        names.iter().map(to_pattern).collect()
     }
 
     #[test]
@@ -318,12 +321,12 @@ mod tests {
                     let both = [first.as_str(), second.as_str()];
                     let ranges = visible(both.into_iter(), prefix);
                     for name in &words[1..] {
-                        let visible_routes =
+                        let matches_a_pattern =
                             both.iter().any(|pattern| NameRange::parse(pattern).contains(name));
                         let count = ranges.iter().filter(|names| names.contains(name)).count();
                         assert_eq!(
                             count,
-                            usize::from(visible_routes && name.starts_with(prefix)),
+                            usize::from(matches_a_pattern && name.starts_with(prefix)),
                             "{both:?} {prefix} {name}"
                         );
                     }

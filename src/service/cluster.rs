@@ -77,13 +77,13 @@ impl ClusterServer {
         ClusterServiceServer::new(self)
     }
 
-    /// Requires the ADMIN permission. `object` extracts the node's name for the audit log.
+    /// Requires the ADMIN permission. `audit_object` extracts the node's name for the audit log.
     fn authorize<T>(
         &self,
         request: Request<T>,
-        object: impl Fn(&T) -> String,
+        audit_object: impl Fn(&T) -> String,
     ) -> Result<(&dyn ClusterControl, T), Status> {
-        Caller::from_request(&request)?.require_admin(&object(request.get_ref()))?;
+        Caller::from_request(&request)?.require_admin(&audit_object(request.get_ref()))?;
         Ok((&*self.0, request.into_inner()))
     }
 }

@@ -20,21 +20,26 @@ impl Services {
         queue: QueueName,
         sequence: u64,
     ) -> Result<proto::ExplainDeliveryResponse, Status> {
-        let mut query = None;
+        let mut target = None;
         if sequence > 0 {
-            let mut found = None;
-            self.find(&queue, vec![sequence], |peeked| found = Some(peeked)).await?;
-            let Some(found) = found else { return Ok(self.explain_missing(&queue, sequence).await?.into()) };
-            let key = found.message.content.envelope().and_then(|envelope| envelope.key);
-            query = Some(ExplainTarget {
+            let mut peeked = None;
+            self.find(&queue, vec![sequence], |found| peeked = Some(found)).await?;
+            let Some(peeked) = peeked else {
+                return Ok(self.explain_missing(&queue, sequence).await?.into());
+            };
+            let key = peeked.message.content.envelope().and_then(|envelope| envelope.key);
+            target = Some(ExplainTarget {
                 sequence: Sequence(sequence),
-                priority: found.sub_queue.priority(),
+                priority: peeked.sub_queue.priority(),
                 key,
             });
         }
-        let reason = self.broker.explain(queue.clone(), query).await?;
-        let subject =
-            Subject { queue: &queue, message: query.map(|query| query.sequence), clock: self.broker.clock() };
+        let reason = self.broker.explain(queue.clone(), target).await?;
+        let subject = Subject {
+            queue: &queue,
+            message: target.map(|target| target.sequence),
+            clock: self.broker.clock(),
+        };
         Ok(subject.explain(&reason).into())
     }
 
@@ -104,7 +109,7 @@ impl Subject<'_> {
                 proto::BlockedReason::Busy,
                 format!(
                     "{} of queue {queue} {} reached the in-flight limit, with {leased} leased in total.",
-                    counted(*consumers, "consumer"),
+                    pluralize(*consumers, "consumer"),
                     if *consumers == 1 { "has" } else { "have" },
                 ),
                 format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
@@ -162,22 +167,23 @@ impl Subject<'_> {
                     0 => format!(
                         "{subject_text} is delayed for another {}, until {}.",
                         self.remaining(*until),
-                        self.time(*until)
+                        self.format_time(*until)
                     ),
                     _ => format!(
                         "{subject_text} failed ({}) and will be retried in {}, at {}.",
-                        counted(u64::from(*attempts), "attempt"),
+                        pluralize(u64::from(*attempts), "attempt"),
                         self.remaining(*until),
-                        self.time(*until)
+                        self.format_time(*until)
                     ),
                 },
                 message.map_or(String::new(), |sequence| {
-                    let now = format!("`bbq message promote {queue} {sequence}` makes it ready now.");
+                    let promote_advice =
+                        format!("`bbq message promote {queue} {sequence}` makes it ready now.");
                     if *attempts == 0 {
-                        return now;
+                        return promote_advice;
                     }
                     format!(
-                        "{now} If it always fails, check the worker's log, then delete it or set \
+                        "{promote_advice} If it always fails, check the worker's log, then delete it or set \
       max_attempts."
                     )
                 }),
@@ -192,13 +198,16 @@ impl Subject<'_> {
             }
             BlockedReason::Dead { reason, to } => {
                 let (state, advice) = match to {
-                    Some((dead, false)) => (
-                        format!("and waits for its dead-letter queue {dead}, which does not exist"),
-                        format!("Create it: `bbq queue create {dead}`."),
+                    Some((dead_letter_queue, false)) => (
+                        format!(
+                            "and waits for its dead-letter queue {dead_letter_queue}, which does not exist"
+                        ),
+                        format!("Create it: `bbq queue create {dead_letter_queue}`."),
                     ),
-                    Some((dead, true)) => {
-                        (format!("and will move to queue {dead} once that has capacity"), String::new())
-                    }
+                    Some((dead_letter_queue, true)) => (
+                        format!("and will move to queue {dead_letter_queue} once that has capacity"),
+                        String::new(),
+                    ),
                     None => ("and is about to be removed".to_owned(), String::new()),
                 };
                 (proto::BlockedReason::Dead, format!("{subject_text} is dead ({reason}) {state}."), advice)
@@ -222,8 +231,8 @@ impl Subject<'_> {
 
     fn lease_owner(&self, lease: &Lease) -> String {
         let name = if lease.consumer.name.is_empty() { "a consumer" } else { &lease.consumer.name };
-        let held = self.clock.since(lease.granted_at);
-        format!("{name} ({}), which has held it for {}", lease.consumer.peer, rounded(held))
+        let held_for = self.clock.since(lease.granted_at);
+        format!("{name} ({}), which has held it for {}", lease.consumer.peer, truncate_to_seconds(held_for))
     }
 
     fn lease_expiry(&self, lease: &Lease) -> String {
@@ -231,19 +240,19 @@ impl Subject<'_> {
     }
 
     fn remaining(&self, until: Timestamp) -> Duration {
-        rounded(self.clock.until(until))
+        truncate_to_seconds(self.clock.until(until))
     }
 
-    fn time(&self, at: Timestamp) -> String {
+    fn format_time(&self, at: Timestamp) -> String {
         super::wire::time_text(self.clock.wall(at))
     }
 }
 
 /// Rounds down to whole seconds, unless the duration is below one second.
-fn rounded(duration: Duration) -> Duration {
+fn truncate_to_seconds(duration: Duration) -> Duration {
     if duration.0 < 1000 { duration } else { Duration(duration.0 / 1000 * 1000) }
 }
 
-fn counted(count: u64, noun: &str) -> String {
+fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }

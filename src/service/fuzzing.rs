@@ -75,29 +75,29 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 ///
 /// The first byte of the input is the frame size, and the rest is the body.
 pub fn messages(bytes: &[u8]) {
-    let Some((&step, body)) = bytes.split_first() else { return };
+    let Some((&frame_size, body)) = bytes.split_first() else { return };
     let body = Bytes::copy_from_slice(body);
-    let read = |length: usize| {
+    let decode_in_frames_of = |length: usize| {
         let pieces: Vec<_> = body.chunks(length.max(1)).map(|piece| body.slice_ref(piece)).collect();
         let frames = pieces.into_iter().map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
         let frames = StreamBody::new(futures_util::stream::iter(frames));
         let decoder = BoundedCodec::<PublishRequest, PublishRequest>::default().decoder();
         let mut stream = Streaming::new_request(decoder, frames, None, Some(1 << 20));
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         // The whole body is available, so the stream is always ready.
         while let Some(next) = stream.message().now_or_never() {
             match next {
-                Ok(Some(message)) => found.push(Ok(message)),
-                Ok(None) => return found,
+                Ok(Some(message)) => results.push(Ok(message)),
+                Ok(None) => return results,
                 Err(status) => {
-                    found.push(Err(status.code()));
-                    return found;
+                    results.push(Err(status.code()));
+                    return results;
                 }
             }
         }
         panic!("the decoder is waiting for more than the complete body");
     };
-    assert_eq!(read(body.len()), read(usize::from(step)));
+    assert_eq!(decode_in_frames_of(body.len()), decode_in_frames_of(usize::from(frame_size)));
 }
 
 /// Sends one request through the service to the stub broker.
@@ -125,12 +125,12 @@ pub fn requests(bytes: &[u8]) {
     let code = RUNTIME.block_on(async {
         tokio::select! {
             biased;
-            code = code(services, call, request) => code,
+            code = call_service(services, call, request) => code,
             never = listener.listen() => match never {},
         }
     });
     assert_eq!(tokens.violations.load(Ordering::Relaxed), 0, "{call}: an invalid token was stored");
-    let token_calls = tokens.questions.load(Ordering::Relaxed);
+    let token_calls = tokens.calls.load(Ordering::Relaxed);
     match (listener.questions, token_calls) {
         // GetServer uses neither the broker nor the token store.
         (0, 0) if call == "AdminService/GetServer" => {
@@ -157,19 +157,22 @@ pub fn requests(bytes: &[u8]) {
 
 /// Checks the fields of an accepted request that never reach the broker.
 fn check_accepted(call: &str, request: &[u8]) {
-    let seconds = |duration: &prost_types::Duration| {
+    let to_nanoseconds = |duration: &prost_types::Duration| {
         i128::from(duration.seconds) * 1_000_000_000 + i128::from(duration.nanos)
     };
     match call {
         "QueueService/Receive" => {
             let request = proto::ReceiveRequest::decode(request).expect("the service accepted it");
-            request.wait.iter().for_each(|wait| assert!((0..=60_000_000_000).contains(&seconds(wait))));
+            request
+                .wait
+                .iter()
+                .for_each(|wait| assert!((0..=60_000_000_000).contains(&to_nanoseconds(wait))));
         }
         "AdminService/WatchStats" => {
             let proto::WatchStatsRequest { queue, interval, prefix } =
                 proto::WatchStatsRequest::decode(request).expect("the service accepted it");
             // Rounded up to whole milliseconds.
-            let interval = interval.as_ref().map_or(1_000_000_000, seconds);
+            let interval = interval.as_ref().map_or(1_000_000_000, to_nanoseconds);
             assert!((99_000_001..=3_600_000_000_000).contains(&interval));
             assert!(queue.is_empty() || prefix.is_empty());
         }
@@ -190,7 +193,7 @@ fn check_accepted(call: &str, request: &[u8]) {
 }
 
 /// Calls the service as a transport would, and returns the status code.
-async fn code(services: Services, call: &str, request: &[u8]) -> Code {
+async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
     let mut body = BytesMut::with_capacity(5 + request.len());
     body.put_u8(0);
     body.put_u32(u32::try_from(request.len()).expect("inputs are small"));
@@ -245,13 +248,13 @@ impl Principal for TestPrincipal {
 /// A token store that only counts calls. It does not assert, because it runs on blocking threads.
 #[derive(Default)]
 struct CountingTokenStore {
-    questions: AtomicUsize,
+    calls: AtomicUsize,
     violations: AtomicUsize,
 }
 
 impl CountingTokenStore {
     fn token(&self) -> TokenRecord {
-        self.questions.fetch_add(1, Ordering::Relaxed);
+        self.calls.fetch_add(1, Ordering::Relaxed);
         TokenRecord {
             id: "id".to_owned(),
             name: "name".to_owned(),
@@ -306,14 +309,14 @@ mod tests {
         let services = descriptors.file.iter().flat_map(|file| &file.service);
         // ClusterService has only scalar fields, and only admins can call it.
         let services = services.filter(|service| service.name() != "ClusterService");
-        let mut all: Vec<_> = services
+        let mut declared: Vec<_> = services
             .flat_map(|service| {
                 service.method.iter().map(|call| format!("{}/{}", service.name(), call.name()))
             })
             .collect();
-        all.sort();
-        let mut known = CALLS;
-        known.sort_unstable();
-        assert_eq!(all, known);
+        declared.sort();
+        let mut fuzzed = CALLS;
+        fuzzed.sort_unstable();
+        assert_eq!(declared, fuzzed);
     }
 }

@@ -3,8 +3,8 @@
 //! Each handler validates the request, authorizes the caller, and makes one broker call. `Transact` builds on
 //! the publish helpers and is in `transact.rs`.
 //!
-//! Invariants: messages stay encoded. They are decoded once for validation, and stored and delivered as
-//! received.
+//! Invariants: a message is stored and delivered in the encoding in which it was received. It is decoded only
+//! once, for validation.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -88,14 +88,14 @@ impl QueueService for Services {
 
 impl Services {
     async fn publish_all(&self, caller: &Caller, request: PublishRequest) -> Result<PublishResponse, Status> {
-        let call = producer_request(caller, &request)?;
+        let producer_request = parse_producer_request(caller, &request)?;
         let target = parse_target(&request)?;
         authorize_publish(caller, &target)?;
-        let mut hasher = call.is_some().then(|| request_hasher(&request));
+        let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
         let part = parse_messages(target, &request, &self.limits, hasher.as_mut())?;
         let count = part.messages.len();
-        let id = call.zip(hasher).map(|(call, hasher)| {
-            IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..call })
+        let id = producer_request.zip(hasher).map(|(producer_request, hasher)| {
+            IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..producer_request })
         });
         let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
         let results = self.broker.submit(submission).await.map_err(|error| caller.redact(error))?;
@@ -171,8 +171,8 @@ pub(super) fn digest_target(hasher: &mut Xxh3, request: &PublishRequest) {
 pub(super) fn publish_response(caller: &Caller, result: PartResult, count: usize) -> PublishResponse {
     let results = match result {
         PartResult::Queue(published) => {
-            let numbered = published.sequences(count);
-            numbered
+            let sequences = published.sequences(count);
+            sequences
                 .map(|(sequence, duplicate)| PublishResult {
                     sequence: sequence.0,
                     duplicate,
@@ -180,7 +180,9 @@ pub(super) fn publish_response(caller: &Caller, result: PartResult, count: usize
                 })
                 .collect()
         }
-        PartResult::Topic(results) => results.into_iter().map(|one| topic_result(caller, one)).collect(),
+        PartResult::Topic(results) => {
+            results.into_iter().map(|result| topic_result(caller, result)).collect()
+        }
     };
     PublishResponse { results }
 }
@@ -194,20 +196,19 @@ fn topic_result(caller: &Caller, result: TopicResult) -> proto::PublishResult {
 }
 
 /// The maximum length of a producer ID, in bytes.
-const PRODUCER_ID_MAX: usize = 64;
+const PRODUCER_ID_BYTES_MAX: usize = 64;
 
 /// Validates the idempotency fields of a publish. Returns `None` if there is no `producer_id`.
 ///
 /// The request hash is left at 0, because it is computed while the messages are validated.
-fn producer_request(
+fn parse_producer_request(
     caller: &Caller,
     request: &PublishRequest,
 ) -> Result<Option<ProducerRequest>, InvalidField> {
-    let &PublishRequest { request_sequence: number, first_unconfirmed_sequence: first_unconfirmed, .. } =
-        request;
+    let &PublishRequest { request_sequence, first_unconfirmed_sequence: first_unconfirmed, .. } = request;
     let id = request.producer_id.as_str();
     if id.is_empty() {
-        return match (number, first_unconfirmed) {
+        return match (request_sequence, first_unconfirmed) {
             (0, 0) => Ok(None),
             (0, _) => Err(InvalidField::new(
                 "first_unconfirmed_sequence",
@@ -216,18 +217,20 @@ fn producer_request(
             (_, _) => Err(InvalidField::new("request_sequence", "requires a producer_id")),
         };
     }
-    validate::max_len("producer_id", id, PRODUCER_ID_MAX)?;
-    if number == 0 {
+    validate::max_len("producer_id", id, PRODUCER_ID_BYTES_MAX)?;
+    if request_sequence == 0 {
         return Err(InvalidField::new("request_sequence", "must be at least 1 with a producer_id"));
     }
-    if first_unconfirmed > number {
-        let problem = format!("must be at most request_sequence ({number}), got {first_unconfirmed}");
+    if first_unconfirmed > request_sequence {
+        let problem =
+            format!("must be at most request_sequence ({request_sequence}), got {first_unconfirmed}");
         return Err(InvalidField::new("first_unconfirmed_sequence", problem));
     }
-    if number - first_unconfirmed.max(1) >= UNCONFIRMED_REQUESTS_MAX {
+    if request_sequence - first_unconfirmed.max(1) >= UNCONFIRMED_REQUESTS_MAX {
         let problem = format!(
-            "is {number} and first_unconfirmed_sequence is {}, but at most {UNCONFIRMED_REQUESTS_MAX} \
-             requests may be unconfirmed; wait for responses, then advance first_unconfirmed_sequence",
+            "is {request_sequence} and first_unconfirmed_sequence is {}, but at most \
+             {UNCONFIRMED_REQUESTS_MAX} requests may be unconfirmed; wait for responses, then advance \
+             first_unconfirmed_sequence",
             first_unconfirmed.max(1)
         );
         return Err(InvalidField::new("request_sequence", problem));
@@ -236,7 +239,7 @@ fn producer_request(
     let producer = ProducerName { owner, id: xxh3_128(id.as_bytes()).into() };
     Ok(Some(ProducerRequest {
         producer,
-        request_sequence: number,
+        request_sequence,
         first_unconfirmed_sequence: first_unconfirmed,
         request_hash: 0,
     }))
@@ -255,22 +258,22 @@ pub(super) fn reject_producer_fields(request: &PublishRequest) -> Result<(), Inv
 }
 
 /// The default of `SubscribeRequest.max_in_flight`.
-const IN_FLIGHT_MESSAGES: u32 = 100;
+const IN_FLIGHT_MESSAGES_DEFAULT: u32 = 100;
 /// The default of `SubscribeRequest.max_in_flight_bytes`.
-const IN_FLIGHT_BYTES: u64 = 16 << 20;
+const IN_FLIGHT_BYTES_DEFAULT: u64 = 16 << 20;
 const RECEIVE_MESSAGES_MAX: u32 = 1000;
 const RECEIVE_WAIT_MAX: Duration = Duration::seconds(60);
 
 /// The maximum length of a session ID, in bytes.
-const SESSION_MAX: usize = 64;
+const SESSION_ID_BYTES_MAX: usize = 64;
 
-/// A Subscribe stream. Dropping it requeues its unsettled messages.
+/// A Subscribe stream. Dropping it requeues the delivered messages that were neither acked nor nacked.
 pub struct Deliveries {
     subscription: Subscription,
     clock: ClockView,
     /// Fires when the connection reaches its maximum age.
-    end: Option<Pin<Box<Sleep>>>,
-    /// Receipts from the session's previous stream that could not be resumed. Sent as the first response.
+    max_age_timer: Option<Pin<Box<Sleep>>>,
+    /// The receipts from the session's previous stream whose leases were lost. The first response lists them.
     lost: Vec<ReceiptFailure>,
     forwarder_disconnected: Arc<AtomicBool>,
     principal: Arc<dyn Principal>,
@@ -299,13 +302,13 @@ impl Services {
             messages: validate::bounded(
                 "max_in_flight",
                 request.max_in_flight,
-                IN_FLIGHT_MESSAGES,
+                IN_FLIGHT_MESSAGES_DEFAULT,
                 limits.in_flight_messages,
             )?,
             bytes: validate::bounded(
                 "max_in_flight_bytes",
                 request.max_in_flight_bytes,
-                IN_FLIGHT_BYTES,
+                IN_FLIGHT_BYTES_DEFAULT,
                 limits.in_flight_bytes,
             )?,
         };
@@ -329,11 +332,11 @@ impl Services {
         }
         let (subscription, failed) = self.broker.resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
-        let end = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
+        let max_age_timer = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
         let deliveries = Deliveries {
             subscription,
             clock: self.broker.clock().clone(),
-            end,
+            max_age_timer,
             lost,
             forwarder_disconnected: Arc::clone(&caller.forwarder_disconnected),
             principal: Arc::clone(&caller.principal),
@@ -397,8 +400,8 @@ impl Services {
     ) -> Result<Vec<ReceiptFailure>, Status> {
         let queue = validate::queue_name("queue", queue)?;
         caller.authorize(&[Permission::Consume], &queue)?;
-        let checked = validate::receipts(receipts, &self.limits)?;
-        let failed = self.broker.settle(queue, checked, settlement).await?;
+        let parsed_receipts = validate::receipts(receipts, &self.limits)?;
+        let failed = self.broker.settle(queue, parsed_receipts, settlement).await?;
         Ok(receipt_failures(&failed, receipts))
     }
 }
@@ -430,10 +433,10 @@ fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidFie
     if id.is_empty() {
         return Ok(None);
     }
-    validate::max_len("session", id, SESSION_MAX)?;
+    validate::max_len("session", id, SESSION_ID_BYTES_MAX)?;
     let hash = xxh3_128(&[caller.principal.name().as_bytes(), b"\0", id.as_bytes()].concat());
-    let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
-    Ok(Some(SessionId([half(hash >> 64), half(hash)])))
+    let low_64_bits = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
+    Ok(Some(SessionId([low_64_bits(hash >> 64), low_64_bits(hash)])))
 }
 
 impl Stream for Deliveries {
@@ -444,8 +447,8 @@ impl Stream for Deliveries {
             let (deliveries, lost) = (Vec::new(), std::mem::take(&mut self.lost));
             return Poll::Ready(Some(Ok(SubscribeResponse { deliveries, lost })));
         }
-        if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
-            self.end = None;
+        if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            self.max_age_timer = None;
             self.subscription.detach();
             return Poll::Ready(Some(Err(status::max_connection_age())));
         }
@@ -516,14 +519,15 @@ fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto:
 }
 
 /// The maximum length of `NackRequest.reason`, in bytes.
-const REASON_MAX: usize = 1 << 10;
+const NACK_REASON_BYTES_MAX: usize = 1 << 10;
 
 fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
-    validate::max_len("reason", &request.reason, REASON_MAX)?;
+    validate::max_len("reason", &request.reason, NACK_REASON_BYTES_MAX)?;
     if request.unstarted {
-        let others = [("delay", request.delay.is_some()), ("dead_letter", request.dead_letter)];
-        let others = others.into_iter().chain([("reason", !request.reason.is_empty())]);
-        if let Some((field, _)) = others.into_iter().find(|&(_, is_set)| is_set) {
+        let conflicting_fields = [("delay", request.delay.is_some()), ("dead_letter", request.dead_letter)];
+        let conflicting_fields =
+            conflicting_fields.into_iter().chain([("reason", !request.reason.is_empty())]);
+        if let Some((field, _)) = conflicting_fields.into_iter().find(|&(_, is_set)| is_set) {
             let problem = "cannot be combined with unstarted";
             return Err(InvalidField::new(field, problem));
         }
@@ -572,23 +576,23 @@ mod tests {
     #[test]
     fn the_request_hash_identifies_a_retry() {
         let plain = Message { body: "x".into(), ..Default::default() };
-        let same = || request(message(&plain, 0..20));
-        let first = digest(&same());
-        assert_eq!(digest(&request(message(&plain, (0..20).rev()))), first, "maps have no order");
+        let original = || request(message(&plain, 0..20));
+        let original_hash = digest(&original());
+        assert_eq!(digest(&request(message(&plain, (0..20).rev()))), original_hash, "maps have no order");
         assert_eq!(
-            digest(&PublishRequest { first_unconfirmed_sequence: 7, ..same() }),
-            first,
+            digest(&PublishRequest { first_unconfirmed_sequence: 7, ..original() }),
+            original_hash,
             "a retry may advance first_unconfirmed_sequence"
         );
         let others = [
             request(message(&Message { body: "y".into(), ..plain.clone() }, 0..20)),
             request(message(&Message { priority: 1, ..plain.clone() }, 0..20)),
             request(message(&plain, 0..19)),
-            PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..same() },
-            PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..same() },
-            PublishRequest { routing_key: "k".to_owned(), ..same() },
-            PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..same() },
+            PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..original() },
+            PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..original() },
+            PublishRequest { routing_key: "k".to_owned(), ..original() },
+            PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..original() },
         ];
-        others.iter().for_each(|other| assert_ne!(digest(other), first, "{other:?}"));
+        others.iter().for_each(|other| assert_ne!(digest(other), original_hash, "{other:?}"));
     }
 }

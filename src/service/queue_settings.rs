@@ -38,11 +38,11 @@ macro_rules! settings {
         }
 
         /// Copies only `fields`, and leaves the others unset.
-        pub(super) fn masked(new: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
+        pub(super) fn masked(from: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
             let mut wire = proto::QueueSettings::default();
             for field in fields {
                 match field {
-                    $(SettingsField::$field => wire.$name.clone_from(&new.$name),)+
+                    $(SettingsField::$field => wire.$name.clone_from(&from.$name),)+
                 }
             }
             wire
@@ -83,17 +83,17 @@ pub(super) fn parse_fields(
         return reject(SettingsField::DeduplicationWindow, format!("must be at most 24h, got {window}"));
     }
     // A message moves between the two queues atomically, so they must share a namespace.
-    if let Some(dead) = dead_letter_queue
-        && dead.namespace() != name.namespace()
+    if let Some(dead_letter_queue) = dead_letter_queue
+        && dead_letter_queue.namespace() != name.namespace()
     {
-        let problem = format!("{dead} must be in the same namespace as {name}");
+        let problem = format!("{dead_letter_queue} must be in the same namespace as {name}");
         return reject(SettingsField::DeadLetterQueue, problem);
     }
     validate::max_len("settings.description", description, DESCRIPTION_MAX)?;
     Ok(settings)
 }
 
-macro_rules! choices {
+macro_rules! enum_fields {
     ($($type:ident as $wire:ident { $($choice:ident)+ })+) => {
         $(impl ProtoField for $type {
             type Value = i32;
@@ -114,14 +114,14 @@ macro_rules! choices {
         })+
     };
 }
-choices! {
+enum_fields! {
     Ordering as Ordering { Unordered Fifo ByKey }
     DeliveryMode as DeliveryMode { AtLeastOnce AtMostOnce }
     Durability as Durability { Synced Buffered }
     Overflow as Overflow { Reject DropOldest }
 }
 
-macro_rules! plain {
+macro_rules! identity_fields {
     ($($type:ty)+) => {
         $(impl ProtoField for $type {
             type Value = Self;
@@ -136,7 +136,7 @@ macro_rules! plain {
         })+
     };
 }
-plain!(u32 u64 bool String);
+identity_fields!(u32 u64 bool String);
 
 impl ProtoField for Duration {
     type Value = Option<prost_types::Duration>;
@@ -154,7 +154,7 @@ impl ProtoField for Option<RetryBackoff> {
     type Value = Option<proto::RetryBackoff>;
 
     fn read(_: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
-        value.map(backoff).transpose()
+        value.map(parse_backoff).transpose()
     }
 
     fn to_proto(&self) -> Self::Value {
@@ -178,7 +178,7 @@ impl ProtoField for Option<QueueName> {
     }
 }
 
-fn backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField> {
+fn parse_backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField> {
     let field = |name: &str| format!("settings.retry_backoff.{name}");
     let Some(initial) = wire.initial else {
         return Err(InvalidField::new(field("initial"), "is required"));
@@ -222,12 +222,13 @@ mod tests {
         assert_eq!(rejected_field(ordering), "settings.ordering");
         let delivery = proto::QueueSettings { delivery: 9, ..Default::default() };
         assert_eq!(rejected_field(delivery), "settings.delivery");
-        let once = proto::QueueSettings { delivery: 2, max_attempts: 3, ..Default::default() };
-        assert_eq!(rejected_field(once), "settings.max_attempts");
-        let elsewhere = proto::QueueSettings { dead_letter_queue: "n/dead".into(), ..Default::default() };
-        assert_eq!(rejected_field(elsewhere), "settings.dead_letter_queue");
-        let long = proto::QueueSettings { description: "x".repeat(257), ..Default::default() };
-        assert_eq!(rejected_field(long), "settings.description");
+        let at_most_once = proto::QueueSettings { delivery: 2, max_attempts: 3, ..Default::default() };
+        assert_eq!(rejected_field(at_most_once), "settings.max_attempts");
+        let other_namespace =
+            proto::QueueSettings { dead_letter_queue: "n/dead".into(), ..Default::default() };
+        assert_eq!(rejected_field(other_namespace), "settings.dead_letter_queue");
+        let long_description = proto::QueueSettings { description: "x".repeat(257), ..Default::default() };
+        assert_eq!(rejected_field(long_description), "settings.description");
         assert_eq!(parse_new(&name, None), Ok(QueueSettings::default()));
     }
 
@@ -240,8 +241,8 @@ mod tests {
     fn the_multiplier_is_stored_in_thousandths() {
         let expected =
             RetryBackoff { initial: Duration(2000), multiplier_thousandths: 1500, max: Duration(60_000) };
-        assert_eq!(backoff(wire(2, 1.5, Some(60))), Ok(expected));
-        let default = backoff(wire(1, 0.0, None)).unwrap();
+        assert_eq!(parse_backoff(wire(2, 1.5, Some(60))), Ok(expected));
+        let default = parse_backoff(wire(1, 0.0, None)).unwrap();
         assert_eq!((default.multiplier_thousandths, default.max), (1000, RETRY_DELAY_MAX));
     }
 
@@ -258,7 +259,7 @@ mod tests {
             (wire(2, 1.0, Some(1)), "max"),
             (wire(2, 1.0, Some(43_201)), "max"),
         ] {
-            assert_eq!(backoff(bad).unwrap_err().field, format!("settings.retry_backoff.{field}"));
+            assert_eq!(parse_backoff(bad).unwrap_err().field, format!("settings.retry_backoff.{field}"));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! `RedriveMessages`: moves dead letters back to their source queues.
 //!
 //! A redrive scans the dead-letter queue once, up to the last message that existed when it started, and moves
-//! the ready messages. Without a target queue, a message stays if it was published there directly or its
-//! source queue no longer exists.
+//! the ready messages. If the request names no target queue, a message stays in the dead-letter queue when it
+//! was published there directly, or when its source queue no longer exists.
 //!
 //! Invariants: each step moves a bounded batch in one journal entry, and other calls can run between steps.
 
@@ -21,9 +21,8 @@ use crate::broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, dead_letter_source,
 };
 
-/// The maximum number of messages and bytes per step.
-const STEP: usize = 256;
-const STEP_BYTES: usize = 1 << 20;
+const STEP_MESSAGES_MAX: usize = 256;
+const STEP_BYTES_MAX: usize = 1 << 20;
 /// The retry interval while the store applies backpressure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -37,15 +36,17 @@ struct RedriveRun {
     /// If set, overrides each message's source queue as the destination.
     target: Option<QueueName>,
     /// Caches whether each source queue exists.
-    sources: HashMap<QueueName, bool>,
+    source_exists_cache: HashMap<QueueName, bool>,
+    /// The sequence number at which the next step starts.
     from: Sequence,
+    /// The first sequence number that was not yet assigned when the redrive started.
     until: Sequence,
     moved: u64,
-    budget: u64,
+    moves_left: u64,
     /// The selected sequence numbers that are still to be processed, in descending order.
     selected: Option<Vec<u64>>,
     /// An error to return after the current progress has been reported.
-    failed: Option<Status>,
+    pending_error: Option<Status>,
 }
 
 impl Services {
@@ -56,12 +57,12 @@ impl Services {
     ) -> Result<ResponseStream<proto::RedriveMessagesResponse>, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
         caller.authorize(&[Permission::Manage], &queue)?;
-        let named = |field, name: &str| match name {
+        let parse_optional_queue = |field, name: &str| match name {
             "" => Ok(None),
             name => validate::queue_name(field, name).map(Some),
         };
-        let source = named("source_queue", &request.source_queue)?;
-        let target = named("target_queue", &request.target_queue)?;
+        let source = parse_optional_queue("source_queue", &request.source_queue)?;
+        let target = parse_optional_queue("target_queue", &request.target_queue)?;
         if let Some(target) = &target {
             if *target == queue || target.namespace() != queue.namespace() {
                 let problem = format!("{target} must be another queue in the namespace of {queue}");
@@ -71,7 +72,7 @@ impl Services {
             self.broker.show(target.clone()).await?;
         }
         let selected = match request.sequences {
-            none if none.is_empty() => None,
+            sequences if sequences.is_empty() => None,
             mut selected => {
                 validate::count("sequences", selected.len(), self.limits.batch_items)?;
                 selected.sort_unstable_by(|a, b| b.cmp(a));
@@ -80,20 +81,20 @@ impl Services {
             }
         };
         let view = self.broker.show(queue.clone()).await?;
-        let budget = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
+        let moves_left = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
         let run = RedriveRun {
             services: self.clone(),
             caller,
             queue,
             source,
             target,
-            sources: HashMap::new(),
+            source_exists_cache: HashMap::new(),
             from: Sequence(0),
             until: view.record.next_sequence,
             moved: 0,
-            budget,
+            moves_left,
             selected,
-            failed: None,
+            pending_error: None,
         };
         Ok(Box::pin(try_unfold(Some(run), |run| async {
             match run {
@@ -107,68 +108,75 @@ impl Services {
 impl RedriveRun {
     /// Processes one page. Returns the progress, and the state for the next step unless this was the last.
     async fn step(mut self) -> Result<(proto::RedriveMessagesResponse, Option<Self>), Status> {
-        if let Some(failed) = self.failed.take() {
-            return Err(failed);
+        if let Some(pending_error) = self.pending_error.take() {
+            return Err(pending_error);
         }
         let next = self.move_page().await?;
         let view = self.services.broker.show(self.queue.clone()).await?;
-        let next = next.filter(|&next| self.failed.is_some() || next < self.until && self.budget > 0);
-        let remaining = if next.is_some() { view.depth.ready.min(self.budget) } else { 0 };
+        let next =
+            next.filter(|&next| self.pending_error.is_some() || next < self.until && self.moves_left > 0);
+        let remaining = if next.is_some() { view.depth.ready.min(self.moves_left) } else { 0 };
         let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining };
         Ok((progress, next.map(|from| Self { from, ..self })))
     }
 
     /// Moves the eligible messages of the next page, and returns where the following page starts.
     async fn move_page(&mut self) -> Result<Option<Sequence>, Status> {
-        let page = self.page().await?;
-        let mut relocations = Vec::new();
+        let page = self.read_page().await?;
+        let mut moves = Vec::new();
         for peeked in page.items {
-            if relocations.len() as u64 == self.budget || peeked.message.sequence >= self.until {
+            if moves.len() as u64 == self.moves_left || peeked.message.sequence >= self.until {
                 break;
             }
-            relocations.extend(self.relocation(peeked).await?);
+            moves.extend(self.plan_move(peeked).await?);
         }
-        if relocations.is_empty() {
+        if moves.is_empty() {
             return Ok(page.next);
         }
-        let MoveResult { messages: moved, full } = self.relocate(relocations).await?;
+        let MoveResult { messages: moved, full } = self.move_with_retry(moves).await?;
         self.moved += moved;
-        self.budget = self.budget.saturating_sub(moved);
+        self.moves_left = self.moves_left.saturating_sub(moved);
         if let Some(full) = full {
-            self.failed = Some(full.into());
+            self.pending_error = Some(full.into());
             return Ok(Some(self.from));
         }
         Ok(page.next)
     }
 
     /// The ready messages of the next page.
-    async fn page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
+    async fn read_page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
         let Some(selected) = &mut self.selected else {
-            let window = PageRequest { from: self.from, count: STEP };
+            let page_request = PageRequest { from: self.from, count: STEP_MESSAGES_MAX };
             let state = Some(MessageState::Ready);
-            return Ok(self.services.broker.peek(self.queue.clone(), window, state, STEP_BYTES).await?);
+            return Ok(self
+                .services
+                .broker
+                .peek(self.queue.clone(), page_request, state, STEP_BYTES_MAX)
+                .await?);
         };
-        let part: Vec<_> = selected.iter().rev().take(STEP).map(|&sequence| Sequence(sequence)).collect();
-        let mut page = self.services.broker.find(self.queue.clone(), part.clone(), STEP_BYTES).await?;
+        let batch: Vec<_> =
+            selected.iter().rev().take(STEP_MESSAGES_MAX).map(|&sequence| Sequence(sequence)).collect();
+        let mut page = self.services.broker.find(self.queue.clone(), batch.clone(), STEP_BYTES_MAX).await?;
         page.items.retain(|peeked| peeked.state == MessageState::Ready);
-        let done = part.iter().filter(|&&sequence| page.next.is_none_or(|next| sequence < next)).count();
-        selected.truncate(selected.len() - done);
+        let scanned_count =
+            batch.iter().filter(|&&sequence| page.next.is_none_or(|next| sequence < next)).count();
+        selected.truncate(selected.len() - scanned_count);
         page.next = selected.last().map(|&next| Sequence(next));
         Ok(page)
     }
 
     /// Moves the messages, retrying while the store applies backpressure.
-    async fn relocate(&self, relocations: Vec<MessageMove>) -> Result<MoveResult, Status> {
+    async fn move_with_retry(&self, moves: Vec<MessageMove>) -> Result<MoveResult, Status> {
         loop {
-            match self.services.broker.move_messages(self.queue.clone(), relocations.clone()).await {
+            match self.services.broker.move_messages(self.queue.clone(), moves.clone()).await {
                 Err(BrokerError::StoreBehind) => tokio::time::sleep(RETRY_INTERVAL).await,
-                done => return done.map_err(Status::from),
+                result => return result.map_err(Status::from),
             }
         }
     }
 
     /// Chooses a message's destination. Returns `None` if it stays in the dead-letter queue.
-    async fn relocation(
+    async fn plan_move(
         &mut self,
         PeekedMessage { message, sub_queue, .. }: PeekedMessage,
     ) -> Result<Option<MessageMove>, Status> {
@@ -186,25 +194,25 @@ impl RedriveRun {
     }
 
     async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {
-        if let Some(&exists) = self.sources.get(name) {
+        if let Some(&exists) = self.source_exists_cache.get(name) {
             return Ok(exists);
         }
-        let allowed = self.caller.authorize(&[Permission::Publish, Permission::Manage], name);
-        allowed.map_err(|denied| {
-            if self.caller.can_see(name) { denied } else { hidden_source(&denied, &self.queue) }
+        let authorization = self.caller.authorize(&[Permission::Publish, Permission::Manage], name);
+        authorization.map_err(|denied| {
+            if self.caller.can_see(name) { denied } else { redact_hidden_source(&denied, &self.queue) }
         })?;
         let exists = match self.services.broker.show(name.clone()).await.map_err(Status::from) {
             Ok(_) => true,
             Err(error) if error.code() == Code::NotFound => false,
             Err(error) => return Err(error),
         };
-        self.sources.insert(name.clone(), exists);
+        self.source_exists_cache.insert(name.clone(), exists);
         Ok(exists)
     }
 }
 
 /// Redacts a permission error that would name a source queue the caller may not see.
-fn hidden_source(denied: &Status, queue: &QueueName) -> Status {
+fn redact_hidden_source(denied: &Status, queue: &QueueName) -> Status {
     let message = format!(
         "messages of {queue} came from a queue that you may not see; set a target_queue (`--target`) or \
          source_queue (`--source`) that you can publish to, or use a token with more permissions"

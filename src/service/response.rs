@@ -44,7 +44,8 @@ impl SharedLeaseGuard {
 
 /// Moves the lease guard and read permit, if any, from the response extensions into the body.
 ///
-/// The leases are kept once the body has been read to its end. The permit is released with the body.
+/// The leases become final once the body has been read to its end. The permit is released when the body is
+/// dropped.
 #[must_use]
 pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
     let extensions = response.extensions_mut();
@@ -53,20 +54,20 @@ pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
     if lease_guard.is_none() && permit.is_none() {
         return response;
     }
-    let keep_at_end = move |inner: &mut Body, context: &mut Context<'_>| {
+    let keep_leases_at_end = move |inner: &mut Body, context: &mut Context<'_>| {
         let _permit = &permit;
         let polled = body::poll(inner, context);
-        let ended = match &polled {
+        let has_ended = match &polled {
             Poll::Ready(Some(Ok(frame))) => frame.is_trailers(),
             Poll::Ready(None) => true,
             Poll::Ready(Some(Err(_))) | Poll::Pending => false,
         };
-        if ended {
+        if has_ended {
             lease_guard.take().into_iter().for_each(LeaseGuard::keep);
         }
         polled
     };
-    response.map(|inner| body::wrap(inner, keep_at_end))
+    response.map(|inner| body::wrap(inner, keep_leases_at_end))
 }
 
 pin_project! {
@@ -77,7 +78,7 @@ pin_project! {
         #[pin]
         inner: S,
         interval: Duration,
-        last: Instant,
+        last_sent_at: Instant,
         // `None` if heartbeats are disabled.
         timer: Option<Pin<Box<Sleep>>>,
     }
@@ -86,9 +87,9 @@ pin_project! {
 impl<S> Heartbeats<S> {
     /// An `interval_ms` of 0 disables heartbeats.
     pub(super) fn new(inner: S, interval_ms: u64) -> Self {
-        let (interval, last) = (Duration::from_millis(interval_ms), Instant::now());
-        let timer = (interval_ms > 0).then(|| Box::pin(sleep_until(last + interval)));
-        Self { inner, interval, last, timer }
+        let (interval, last_sent_at) = (Duration::from_millis(interval_ms), Instant::now());
+        let timer = (interval_ms > 0).then(|| Box::pin(sleep_until(last_sent_at + interval)));
+        Self { inner, interval, last_sent_at, timer }
     }
 }
 
@@ -102,19 +103,19 @@ where
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.project();
         if let Poll::Ready(next) = this.inner.poll_next(context) {
-            *this.last = Instant::now();
+            *this.last_sent_at = Instant::now();
             return Poll::Ready(next);
         }
         let Some(timer) = this.timer else { return Poll::Pending };
         while timer.as_mut().poll(context).is_ready() {
             // Reset the timer only when it fires, which is cheaper than resetting it for every message.
-            let due = *this.last + *this.interval;
-            if due <= Instant::now() {
-                *this.last = Instant::now();
-                timer.as_mut().reset(*this.last + *this.interval);
+            let heartbeat_at = *this.last_sent_at + *this.interval;
+            if heartbeat_at <= Instant::now() {
+                *this.last_sent_at = Instant::now();
+                timer.as_mut().reset(*this.last_sent_at + *this.interval);
                 return Poll::Ready(Some(Ok(T::default())));
             }
-            timer.as_mut().reset(due);
+            timer.as_mut().reset(heartbeat_at);
         }
         Poll::Pending
     }

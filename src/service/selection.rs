@@ -24,7 +24,7 @@ pub(super) struct Filter {
 
 impl Filter {
     pub(super) fn new(
-        field: &str,
+        field_prefix: &str,
         state: i32,
         attributes: HashMap<String, String>,
     ) -> Result<Self, InvalidField> {
@@ -35,9 +35,11 @@ impl Filter {
             Ok(proto::MessageState::Leased) => Some(MessageState::Leased),
             Ok(proto::MessageState::Blocked) => Some(MessageState::Blocked),
             Ok(proto::MessageState::Dead) => Some(MessageState::Dead),
-            Err(unknown) => return Err(InvalidField::new(format!("{field}state"), unknown.to_string())),
+            Err(unknown) => {
+                return Err(InvalidField::new(format!("{field_prefix}state"), unknown.to_string()));
+            }
         };
-        let attributes = validate::match_attributes(&format!("{field}attributes"), attributes)?;
+        let attributes = validate::match_attributes(&format!("{field_prefix}attributes"), attributes)?;
         Ok(Self { state, attributes })
     }
 
@@ -63,19 +65,19 @@ impl Services {
         &self,
         queue: &QueueName,
         filter: &Filter,
-        window: PageRequest<Sequence>,
+        page_request: PageRequest<Sequence>,
     ) -> Result<Page<PeekedMessage, Sequence>, Status> {
         if filter.attributes.is_empty() {
-            return Ok(self.broker.peek(queue.clone(), window, filter.state, PAGE_BYTES).await?);
+            return Ok(self.broker.peek(queue.clone(), page_request, filter.state, PAGE_BYTES).await?);
         }
-        let mut page = Page { items: Vec::new(), next: Some(window.from) };
+        let mut page = Page { items: Vec::new(), next: Some(page_request.from) };
         for _ in 0..SCAN_PAGES_MAX {
             let Some(from) = page.next.filter(|_| page.items.is_empty()) else { break };
-            let part = PageRequest { from, count: PAGE_MAX as usize };
-            let scanned = self.broker.peek(queue.clone(), part, filter.state, PAGE_BYTES).await?;
-            let mut found = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
-            page.items = found.by_ref().take(window.count).collect();
-            page.next = found.next().map_or(scanned.next, |more| Some(more.message.sequence));
+            let scan_request = PageRequest { from, count: PAGE_MAX as usize };
+            let scanned = self.broker.peek(queue.clone(), scan_request, filter.state, PAGE_BYTES).await?;
+            let mut matches = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
+            page.items = matches.by_ref().take(page_request.count).collect();
+            page.next = matches.next().map_or(scanned.next, |next_match| Some(next_match.message.sequence));
         }
         Ok(page)
     }
@@ -99,11 +101,11 @@ impl Services {
             }
             let page =
                 self.matching(queue, &filter, validate::window(&page_token, PAGE_MAX, PAGE_MAX)?).await?;
-            return Ok((page.items.iter().map(pick).collect(), wire::page_token(page.next)));
+            return Ok((page.items.iter().map(to_selected_message).collect(), wire::page_token(page.next)));
         }
         validate::count("sequences", sequences.len(), self.limits.batch_items)?;
         let mut candidates = Vec::new();
-        self.find(queue, sequences, |peeked| candidates.push(pick(&peeked))).await?;
+        self.find(queue, sequences, |peeked| candidates.push(to_selected_message(&peeked))).await?;
         Ok((candidates, String::new()))
     }
 
@@ -124,32 +126,32 @@ impl Services {
         selection: Selection,
     ) -> Result<proto::PromoteMessagesResponse, Status> {
         let (candidates, next_page_token) = self.select(&queue, selection).await?;
-        let sequences: Vec<_> = candidates.into_iter().map(|pick| pick.sequence).collect();
+        let sequences: Vec<_> = candidates.into_iter().map(|candidate| candidate.sequence).collect();
         let promoted =
             if sequences.is_empty() { 0 } else { self.broker.promote_messages(queue, sequences).await? };
         Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
     }
 
-    /// Calls `found` for each of `sequences` that is in the queue, in ascending order.
+    /// Calls `on_found` for each of `sequences` that is in the queue, in ascending order.
     pub(super) async fn find(
         &self,
         queue: &QueueName,
         sequences: Vec<u64>,
-        mut found: impl FnMut(PeekedMessage),
+        mut on_found: impl FnMut(PeekedMessage),
     ) -> Result<(), Status> {
         let mut remaining: Vec<_> = sequences.into_iter().map(Sequence).collect();
         remaining.sort_unstable();
         remaining.dedup();
         while !remaining.is_empty() {
             let page = self.broker.find(queue.clone(), remaining.clone(), PAGE_BYTES).await?;
-            page.items.into_iter().for_each(&mut found);
+            page.items.into_iter().for_each(&mut on_found);
             remaining.retain(|&sequence| page.next.is_some_and(|next| sequence >= next));
         }
         Ok(())
     }
 }
 
-fn pick(peeked: &PeekedMessage) -> SelectedMessage {
+fn to_selected_message(peeked: &PeekedMessage) -> SelectedMessage {
     let PeekedMessage { message, sub_queue, .. } = peeked;
     SelectedMessage { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
 }

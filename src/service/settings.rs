@@ -1,7 +1,7 @@
 //! The `[limits]` section of the configuration.
 //!
-//! The services enforce the limits on single requests, and the middleware those across calls. A *shared*
-//! limit is divided between token names: each name may use at most as much as it leaves free for the others.
+//! The services enforce the limits on a single request, and the middleware enforces those that span calls. A
+//! *shared* limit is divided between token names: each name may use at most as much as it leaves free.
 
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub struct RequestLimits {
     /// few KiB.
     pub calls: usize,
     /// The number of health and reflection calls in flight. Default: 512. At the limit, a new call evicts the
-    /// oldest call of the address that has the most.
+    /// oldest call of the IP address that has the most calls.
     pub unauthenticated_calls: usize,
     /// Extra capacity for admins' `AdminService` calls once `calls` is exhausted (shared). Default: 16.
     pub admin_calls: usize,
@@ -48,11 +48,11 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// The limits that `GetServer` reports.
     pub(super) fn to_proto(&self) -> proto::ServerLimits {
-        let size = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
+        let to_u64 = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
         proto::ServerLimits {
-            message_bytes: size(self.message_bytes),
-            request_bytes: size(self.request_bytes),
-            batch_items: size(self.batch_items),
+            message_bytes: to_u64(self.message_bytes),
+            request_bytes: to_u64(self.request_bytes),
+            batch_items: to_u64(self.batch_items),
             in_flight_messages: self.in_flight_messages,
             in_flight_bytes: self.in_flight_bytes,
         }

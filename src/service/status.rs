@@ -61,34 +61,42 @@ impl From<InvalidField> for Status {
 impl From<BrokerError> for Status {
     fn from(error: BrokerError) -> Self {
         let message = error.to_string();
-        let new = |reason: Reason| reason.error(&message);
-        let bad_delay = |reason| new(reason).with("field", "delay").violation("delay", &message);
-        let over_share = |reason, key: &str| new(reason).with("key", key);
+        let with_reason = |reason: Reason| reason.error(&message);
+        let bad_delay = |reason| with_reason(reason).with("field", "delay").violation("delay", &message);
+        let over_share = |reason, key: &str| with_reason(reason).with("key", key);
         let error = match error {
-            BrokerError::NoQueue(queue) => new(Reason::QueueNotFound).with("queue", queue),
-            BrokerError::SettingsConflict(queue, _) => new(Reason::QueueExists).with("queue", queue),
+            BrokerError::NoQueue(queue) => with_reason(Reason::QueueNotFound).with("queue", queue),
+            BrokerError::SettingsConflict(queue, _) => with_reason(Reason::QueueExists).with("queue", queue),
             BrokerError::NotEmpty(queue, field) => {
-                new(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
+                with_reason(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
             BrokerError::DeadLettersPending { queue, waits_for, .. } => {
-                new(Reason::DeadLettersPending).with("queue", queue).with("dead_letter_queue", waits_for)
+                with_reason(Reason::DeadLettersPending)
+                    .with("queue", queue)
+                    .with("dead_letter_queue", waits_for)
             }
-            BrokerError::Cycle(_) => new(Reason::DeadLetterCycle),
+            BrokerError::Cycle(_) => with_reason(Reason::DeadLetterCycle),
             BrokerError::InUse { queue, by } => {
-                new(Reason::QueueInUse).with("queue", queue).with("used_by", by)
+                with_reason(Reason::QueueInUse).with("queue", queue).with("used_by", by)
             }
             BrokerError::DiskLow { free, needed } => {
-                new(Reason::DiskLow).with("free_bytes", free).with("needed_bytes", needed)
+                with_reason(Reason::DiskLow).with("free_bytes", free).with("needed_bytes", needed)
             }
             BrokerError::TooManyDeleted { queue, .. } => {
                 over_share(Reason::TooManyDeletedMessages, "broker.tracked_messages_max").with("queue", queue)
             }
-            BrokerError::ClusterFull => new(Reason::DiskLow),
-            BrokerError::Quota(quota) => new(Reason::QuotaExceeded).with("namespace", &quota.namespace),
-            BrokerError::Full(queue, _) => new(Reason::QueueFull).with("queue", queue),
-            BrokerError::NoDeduplication(queue) => new(Reason::DeduplicationDisabled).with("queue", queue),
-            BrokerError::NoPriorities(queue) => new(Reason::PriorityNotSupported).with("queue", queue),
-            BrokerError::NoKeys(queue) => new(Reason::OrderingKeyNotSupported).with("queue", queue),
+            BrokerError::ClusterFull => with_reason(Reason::DiskLow),
+            BrokerError::Quota(quota) => {
+                with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
+            }
+            BrokerError::Full(queue, _) => with_reason(Reason::QueueFull).with("queue", queue),
+            BrokerError::NoDeduplication(queue) => {
+                with_reason(Reason::DeduplicationDisabled).with("queue", queue)
+            }
+            BrokerError::NoPriorities(queue) => {
+                with_reason(Reason::PriorityNotSupported).with("queue", queue)
+            }
+            BrokerError::NoKeys(queue) => with_reason(Reason::OrderingKeyNotSupported).with("queue", queue),
             BrokerError::NoDelays(queue) => bad_delay(Reason::DelayNotSupported).with("queue", queue),
             BrokerError::DelayTooLong { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
@@ -107,24 +115,27 @@ impl From<BrokerError> for Status {
             BrokerError::TooManyTopics { limit, .. } => {
                 over_share(Reason::TooManyTopics, "broker.bindings_max").with("limit", limit)
             }
-            BrokerError::NoTopic(topic) => new(Reason::TopicNotFound).with("topic", topic),
+            BrokerError::NoTopic(topic) => with_reason(Reason::TopicNotFound).with("topic", topic),
             BrokerError::NoBinding { topic, queue, .. } => {
-                new(Reason::BindingNotFound).with("topic", topic).with("queue", queue)
+                with_reason(Reason::BindingNotFound).with("topic", topic).with("queue", queue)
             }
-            BrokerError::TooManyBindings { topic, .. } => new(Reason::TooManyBindings).with("topic", topic),
-            BrokerError::QueueBound { queue, topic, pattern, .. } => {
-                new(Reason::QueueBound).with("queue", queue).with("topic", topic).with("pattern", pattern)
+            BrokerError::TooManyBindings { topic, .. } => {
+                with_reason(Reason::TooManyBindings).with("topic", topic)
             }
+            BrokerError::QueueBound { queue, topic, pattern, .. } => with_reason(Reason::QueueBound)
+                .with("queue", queue)
+                .with("topic", topic)
+                .with("pattern", pattern),
             BrokerError::TransactionIdReused(id) => {
-                new(Reason::TransactionIdReused).with("transaction_id", id)
+                with_reason(Reason::TransactionIdReused).with("transaction_id", id)
             }
-            BrokerError::SessionTaken => new(Reason::SessionTaken),
-            BrokerError::SequenceReused(_) => new(Reason::SequenceReused),
-            BrokerError::SequenceTooOld(_) => new(Reason::SequenceTooOld),
+            BrokerError::SessionTaken => with_reason(Reason::SessionTaken),
+            BrokerError::SequenceReused(_) => with_reason(Reason::SequenceReused),
+            BrokerError::SequenceTooOld(_) => with_reason(Reason::SequenceTooOld),
             // Its code is INTERNAL, so that no client concludes that nothing was stored.
-            BrokerError::OutcomeUnknown(_) => new(Reason::OutcomeUnknown),
-            BrokerError::TooManyProducers { .. } => new(Reason::TooManyProducers),
-            BrokerError::BackupRunning => new(Reason::BackupRunning),
+            BrokerError::OutcomeUnknown(_) => with_reason(Reason::OutcomeUnknown),
+            BrokerError::TooManyProducers { .. } => with_reason(Reason::TooManyProducers),
+            BrokerError::BackupRunning => with_reason(Reason::BackupRunning),
             BrokerError::Settings(error) => return InvalidField::from(error).into(),
             BrokerError::Stale { queue, why, .. } => return stale_receipt(queue.as_str(), "", why, &message),
             BrokerError::LargeTransaction { .. } => {
@@ -135,12 +146,12 @@ impl From<BrokerError> for Status {
             | BrokerError::TooManyComparisons(_) => {
                 return InvalidField::over_limit("messages", message).into();
             }
-            BrokerError::StoreBehind => new(Reason::StoreBehind),
-            BrokerError::Draining => new(Reason::Draining),
-            BrokerError::LeaderChanged => new(Reason::LeaderChanged),
-            BrokerError::StoreFailed => new(Reason::StoreFailed),
-            BrokerError::Backup => new(Reason::BackupFailed),
-            BrokerError::Read => new(Reason::StoreReadFailed),
+            BrokerError::StoreBehind => with_reason(Reason::StoreBehind),
+            BrokerError::Draining => with_reason(Reason::Draining),
+            BrokerError::LeaderChanged => with_reason(Reason::LeaderChanged),
+            BrokerError::StoreFailed => with_reason(Reason::StoreFailed),
+            BrokerError::Backup => with_reason(Reason::BackupFailed),
+            BrokerError::Read => with_reason(Reason::StoreReadFailed),
         };
         error.into()
     }
@@ -175,12 +186,13 @@ pub(super) fn redacted(status: &Status, message: String) -> Status {
 /// `object` is the kind (`queue` or `topic`) and the name of the object, or `None` for a server-wide
 /// permission.
 pub(super) fn denied(caller: &str, any_of: &[&str], object: Option<(&str, &str)>) -> Status {
-    let on = object.map_or(String::new(), |(kind, name)| format!(" on {kind} {name}"));
+    let on_object = object.map_or(String::new(), |(kind, name)| format!(" on {kind} {name}"));
     let permissions = any_of.join(" or ");
-    let message = format!("token {caller} lacks the permission {permissions}{on}; use a token that has it");
+    let message =
+        format!("token {caller} lacks the permission {permissions}{on_object}; use a token that has it");
     let (kind, name) = object.unwrap_or(("queue", ""));
-    let first = any_of.first().copied().unwrap_or_default();
-    Reason::PermissionMissing.error(message).with("permission", first).with(kind, name).into()
+    let first_permission = any_of.first().copied().unwrap_or_default();
+    Reason::PermissionMissing.error(message).with("permission", first_permission).with(kind, name).into()
 }
 
 pub(super) fn no_caller() -> Status {

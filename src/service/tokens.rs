@@ -111,7 +111,7 @@ impl From<TokenError> for Status {
 }
 
 /// The default of `RotateTokenRequest.overlap`: one hour.
-const OVERLAP: Duration = Duration(3_600_000);
+const OVERLAP_DEFAULT: Duration = Duration(3_600_000);
 
 impl Services {
     pub(super) async fn add_token(
@@ -143,7 +143,7 @@ impl Services {
             pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
         let tokens = self.tokens.clone();
         let created = blocking(move || tokens.create(&name, &grants, time_to_live, pattern)).await??;
-        caller.audit.set_detail(describe(&created.token));
+        caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
 
@@ -153,10 +153,10 @@ impl Services {
         request: proto::RotateTokenRequest,
     ) -> Result<proto::RotateTokenResponse, Status> {
         let overlap =
-            request.overlap.map_or(Ok(OVERLAP), |overlap| validate::duration("overlap", overlap))?;
+            request.overlap.map_or(Ok(OVERLAP_DEFAULT), |overlap| validate::duration("overlap", overlap))?;
         let tokens = self.tokens.clone();
         let created = blocking(move || tokens.rotate(&request.id, overlap)).await??;
-        caller.audit.set_detail(describe(&created.token));
+        caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
 
@@ -164,21 +164,21 @@ impl Services {
         &self,
         request: &proto::ListTokensRequest,
     ) -> Result<proto::ListTokensResponse, Status> {
-        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
         let mut rest = self.tokens.list().into_iter().filter(|token| token.id >= request.page_token);
-        let count = usize::try_from(count).unwrap_or(1);
-        let tokens = rest.by_ref().take(count).map(token_to_proto).collect();
+        let page_size = usize::try_from(page_size).unwrap_or(1);
+        let tokens = rest.by_ref().take(page_size).map(token_to_proto).collect();
         let next_page_token = rest.next().map(|token| token.id).unwrap_or_default();
         Ok(proto::ListTokensResponse { tokens, next_page_token })
     }
 }
 
 /// Describes a new token for the audit log.
-fn describe(token: &TokenRecord) -> String {
-    let text = |grant: &TokenGrant| {
+fn describe_for_audit(token: &TokenRecord) -> String {
+    let format_grant = |grant: &TokenGrant| {
         format!("{}:{}", grant.permission.as_str(), grant.queues).trim_end_matches(':').to_owned()
     };
-    let grants: Vec<_> = token.grants.iter().map(text).collect();
+    let grants: Vec<_> = token.grants.iter().map(format_grant).collect();
     let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
     format!("new token {}{}: {}", token.id, certificate.unwrap_or_default(), grants.join(" "))
 }

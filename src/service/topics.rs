@@ -14,7 +14,7 @@ use super::{Services, proto, validate, wire};
 use crate::broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
 /// The number of topics fetched per broker request while listing.
-const LIST_STEP: usize = 100;
+const LIST_BATCH_SIZE: usize = 100;
 
 impl Services {
     pub(super) async fn add_topic(
@@ -45,19 +45,19 @@ impl Services {
         caller: &Caller,
         request: proto::ListTopicsRequest,
     ) -> Result<proto::ListTopicsResponse, Status> {
-        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
-        let count = usize::try_from(count).unwrap_or(1);
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = usize::try_from(page_size).unwrap_or(1);
         if !request.page_token.is_empty() {
             validate::topic_name("page_token", &request.page_token)?;
         }
         let mut from = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let (mut topics, mut bytes) = (Vec::<proto::Topic>::new(), 0);
         loop {
-            let page = self.broker.topics(PageRequest { from, count: LIST_STEP }).await?;
+            let page = self.broker.topics(PageRequest { from, count: LIST_BATCH_SIZE }).await?;
             for view in page.items.into_iter().filter(|view| caller.can_see_name(view.name.as_str())) {
                 let topic = topic_to_proto(caller, view, self.broker.clock());
                 bytes += topic.encoded_len();
-                if topics.len() == count || (bytes > PAGE_BYTES && !topics.is_empty()) {
+                if topics.len() == page_size || (bytes > PAGE_BYTES && !topics.is_empty()) {
                     let next_page_token = topics.last().map(|topic| topic.name.clone()).unwrap_or_default();
                     return Ok(proto::ListTopicsResponse { topics, next_page_token });
                 }
@@ -72,7 +72,7 @@ impl Services {
 }
 
 /// Validates a binding, and requires the MANAGE permission on both the topic and the queue.
-pub(super) fn binding(
+pub(super) fn authorize_binding(
     caller: &Caller,
     topic: &str,
     binding: Option<proto::Binding>,
@@ -107,14 +107,14 @@ fn binding_attributes(
 fn topic_to_proto(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
     let TopicView { name, created_at, bindings } = view;
     let bindings = bindings.into_iter().filter(|binding| caller.can_see(&binding.queue));
-    let binding = |NamedBinding { queue, pattern, attributes }| proto::Binding {
+    let binding_to_proto = |NamedBinding { queue, pattern, attributes }| proto::Binding {
         queue: queue.to_string(),
         pattern: pattern.to_string(),
         attributes: attributes.into_iter().collect(),
     };
     proto::Topic {
         name: name.to_string(),
-        bindings: bindings.map(binding).collect(),
+        bindings: bindings.map(binding_to_proto).collect(),
         created_at: Some(wire::timestamp(clock.wall(created_at))),
     }
 }

@@ -17,7 +17,7 @@ use super::{Services, queue_service, status, validate};
 use crate::broker::{BrokerError, Part, Receipts, Submission, Target};
 
 /// The maximum length of a transaction ID, in bytes.
-const TRANSACTION_ID_MAX: usize = 256;
+const TRANSACTION_ID_BYTES_MAX: usize = 256;
 
 impl Services {
     pub(super) async fn transact_all(
@@ -27,16 +27,16 @@ impl Services {
     ) -> Result<TransactResponse, Status> {
         let TransactRequest { acks, publishes, transaction_id } = request;
         self.check_transaction_limits(&acks, &publishes, &transaction_id)?;
-        let mut namespace = Namespace(None);
+        let mut namespace = TransactionNamespace(None);
         let mut hasher = Xxh3::new();
-        let mut checked = Vec::with_capacity(acks.len());
+        let mut validated_acks = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
             hasher.update(&ack.encode_to_vec());
-            checked.push(self.checked_ack(caller, index, ack, &mut namespace)?);
+            validated_acks.push(self.validate_ack(caller, index, ack, &mut namespace)?);
         }
         let mut parts = SmallList::with_capacity(publishes.len());
         for (index, publish) in publishes.iter().enumerate() {
-            parts.push(self.checked_publish(caller, index, publish, &mut namespace, &mut hasher)?);
+            parts.push(self.validate_publish(caller, index, publish, &mut namespace, &mut hasher)?);
         }
         let id = (!transaction_id.is_empty()).then(|| {
             let name = TransactionName {
@@ -46,10 +46,10 @@ impl Services {
             };
             IdempotencyKey::Transaction(TransactionId {
                 name: Arc::new(name),
-                request_hash: halves(hasher.digest128()),
+                request_hash: split_hash(hasher.digest128()),
             })
         });
-        let results = self.broker.submit(Submission { id, acks: checked, parts }).await;
+        let results = self.broker.submit(Submission { id, acks: validated_acks, parts }).await;
         let results = results.map_err(|error| transact_error(caller, error, &acks))?;
         let counts = publishes.iter().map(|publish| publish.messages.len());
         let publishes = results.into_iter().zip(counts);
@@ -68,7 +68,7 @@ impl Services {
         if acks.is_empty() && publishes.is_empty() {
             return Err(InvalidField::new("publishes", "at least one publish or ack is required"));
         }
-        validate::max_len("transaction_id", id, TRANSACTION_ID_MAX)?;
+        validate::max_len("transaction_id", id, TRANSACTION_ID_BYTES_MAX)?;
         let receipts: usize = acks.iter().map(|ack| ack.receipts.len()).sum();
         let messages: usize = publishes.iter().map(|publish| publish.messages.len()).sum();
         let (items, limit) = (receipts + messages, self.limits.batch_items);
@@ -82,32 +82,32 @@ impl Services {
         Ok(())
     }
 
-    fn checked_ack(
+    fn validate_ack(
         &self,
         caller: &Caller,
         index: usize,
         ack: &AckRequest,
-        namespace: &mut Namespace,
+        namespace: &mut TransactionNamespace,
     ) -> Result<Receipts, Status> {
-        let within = |invalid: InvalidField| invalid.within(&format!("acks[{index}]"));
-        let queue = validate::queue_name("queue", &ack.queue).map_err(within)?;
+        let prefix_field = |invalid: InvalidField| invalid.within(&format!("acks[{index}]"));
+        let queue = validate::queue_name("queue", &ack.queue).map_err(prefix_field)?;
         namespace.require_same(queue.namespace(), queue.as_str(), &format!("acks[{index}].queue"))?;
         caller.authorize(&[Permission::Consume], &queue)?;
-        let receipts = validate::receipts(&ack.receipts, &self.limits).map_err(within)?;
+        let receipts = validate::receipts(&ack.receipts, &self.limits).map_err(prefix_field)?;
         Ok((queue, receipts))
     }
 
-    fn checked_publish(
+    fn validate_publish(
         &self,
         caller: &Caller,
         index: usize,
         publish: &PublishRequest,
-        namespace: &mut Namespace,
+        namespace: &mut TransactionNamespace,
         hasher: &mut Xxh3,
     ) -> Result<Part, Status> {
-        let within = |invalid: InvalidField| invalid.within(&format!("publishes[{index}]"));
-        queue_service::reject_producer_fields(publish).map_err(within)?;
-        let target = queue_service::parse_target(publish).map_err(within)?;
+        let prefix_field = |invalid: InvalidField| invalid.within(&format!("publishes[{index}]"));
+        queue_service::reject_producer_fields(publish).map_err(prefix_field)?;
+        let target = queue_service::parse_target(publish).map_err(prefix_field)?;
         let (target_namespace, name, kind) = match &target {
             Target::Queue(queue) => (queue.namespace(), queue.as_str(), "queue"),
             Target::Topic(topic, _) => (topic.namespace(), topic.as_str(), "topic"),
@@ -115,36 +115,36 @@ impl Services {
         namespace.require_same(target_namespace, name, &format!("publishes[{index}].{kind}"))?;
         queue_service::authorize_publish(caller, &target)?;
         queue_service::digest_target(hasher, publish);
-        let part =
-            queue_service::parse_messages(target, publish, &self.limits, Some(hasher)).map_err(within)?;
+        let part = queue_service::parse_messages(target, publish, &self.limits, Some(hasher))
+            .map_err(prefix_field)?;
         hasher.update(&[0]);
         Ok(part)
     }
 }
 
 /// The namespace of a transaction, set by the first queue or topic in the request.
-struct Namespace(Option<String>);
+struct TransactionNamespace(Option<String>);
 
-impl Namespace {
+impl TransactionNamespace {
     fn require_same(&mut self, namespace: &str, name: &str, field: &str) -> Result<(), InvalidField> {
         let first = self.0.get_or_insert_with(|| namespace.to_owned());
         if first == namespace {
             return Ok(());
         }
-        let shown = |namespace: &str| match namespace {
+        let describe = |namespace: &str| match namespace {
             "" => "the default namespace".to_owned(),
             namespace => format!("namespace {namespace}"),
         };
         let problem = format!(
             "{name} is in {}, but earlier items are in {}; a transaction must stay in one namespace",
-            shown(namespace),
-            shown(first)
+            describe(namespace),
+            describe(first)
         );
         Err(InvalidField::new(field, problem))
     }
 }
 
-fn halves(hash: u128) -> [u64; 2] {
+fn split_hash(hash: u128) -> [u64; 2] {
     bbq_types::DeduplicationId::from(hash).0
 }
 
@@ -152,8 +152,9 @@ fn halves(hash: u128) -> [u64; 2] {
 fn transact_error(caller: &Caller, error: BrokerError, acks: &[AckRequest]) -> Status {
     match &error {
         BrokerError::Stale { queue, ack, receipt, why } => {
-            let sent = acks.get(*ack).and_then(|ack| ack.receipts.get(*receipt)).map_or("", String::as_str);
-            status::stale_receipt(queue.as_str(), sent, *why, &error.to_string())
+            let receipt_text =
+                acks.get(*ack).and_then(|ack| ack.receipts.get(*receipt)).map_or("", String::as_str);
+            status::stale_receipt(queue.as_str(), receipt_text, *why, &error.to_string())
         }
         // Tell the worker to wait for capacity. If it nacked instead, it would immediately receive the
         // same message and fail again.

@@ -31,8 +31,9 @@ use super::status;
 use super::status::InvalidField;
 use crate::broker::PageRequest;
 
-/// The maximum and the default page size.
+/// The maximum number of items in a page.
 pub(super) const PAGE_MAX: u32 = 1000;
+/// The number of items in a page if the request does not set `page_size`.
 pub(super) const PAGE_DEFAULT: u32 = 100;
 /// The maximum size of a page in bytes. It stays below gRPC's default receive limit of 4 MiB.
 pub(super) const PAGE_BYTES: usize = (4 << 20) - (64 << 10);
@@ -41,13 +42,14 @@ pub(super) const PAGE_BYTES: usize = (4 << 20) - (64 << 10);
 const ATTRIBUTES_MAX: usize = 64;
 /// The maximum total size of a message's attribute keys and values.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// The maximum number and total size of the attributes in a binding or filter.
+/// The maximum number of attributes in a binding or filter.
 const MATCH_ATTRIBUTES_MAX: usize = 16;
+/// The maximum total size of the attribute keys and values in a binding or filter.
 const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
 /// The allowance for a message's other fields and its protobuf framing.
 const OVERHEAD_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of a buffer that several messages share.
-const SHARED_BYTES: usize = 32 << 10;
+const SHARED_BUFFER_BYTES_MAX: usize = 32 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 const DEDUPLICATION_ID_MAX: usize = 256;
 const CONSUMER_NAME_MAX: usize = 128;
@@ -86,39 +88,39 @@ pub(super) fn messages(
     count("messages", messages.len(), limits.batch_items)?;
     let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
     let mut rest = messages;
-    // Each message is a slice of the request buffer and would keep all of it alive, so copy runs of
-    // messages into smaller buffers.
+    // Each message is a slice of the request buffer and would keep that whole buffer alive, so copy runs
+    // of consecutive messages into smaller buffers.
     while let [first, others @ ..] = rest {
-        let mut bytes = first.len();
+        let mut run_bytes = first.len();
         let fits = |next: &&Bytes| {
-            bytes += next.len();
-            bytes <= SHARED_BYTES
+            run_bytes += next.len();
+            run_bytes <= SHARED_BUFFER_BYTES_MAX
         };
         let (run, after) = rest.split_at(1 + others.iter().take_while(fits).count());
-        let mut shared = Vec::with_capacity(run.iter().map(Bytes::len).sum());
+        let mut buffer = Vec::with_capacity(run.iter().map(Bytes::len).sum());
         let mut sizes = SmallList::<usize>::new();
         for encoded in run {
             let index = contents.len() + sizes.len();
-            let mut decoded = message(index, encoded, limits)?;
+            let mut decoded = decode_message(index, encoded, limits)?;
             if let Some(hasher) = &mut hasher {
-                digest(hasher, encoded, &mut decoded);
+                hash_message(hasher, encoded, &mut decoded);
             }
-            let start = shared.len();
-            envelope(index, &decoded)?.encode(&mut shared);
-            shared.extend_from_slice(encoded);
-            sizes.push(shared.len() - start);
+            let start = buffer.len();
+            parse_envelope(index, &decoded)?.encode(&mut buffer);
+            buffer.extend_from_slice(encoded);
+            sizes.push(buffer.len() - start);
             attributes.push(decoded.attributes);
         }
-        shared.shrink_to_fit();
-        let mut shared = Bytes::from(shared);
-        contents.extend(sizes.into_iter().map(|size| Content(shared.split_to(size))));
+        buffer.shrink_to_fit();
+        let mut buffer = Bytes::from(buffer);
+        contents.extend(sizes.into_iter().map(|size| Content(buffer.split_to(size))));
         rest = after;
     }
     Ok((contents, attributes))
 }
 
 /// Hashes a message independently of the order in which its attributes were encoded.
-fn digest(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
+fn hash_message(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
     if decoded.attributes.len() < 2 {
         // There is only one possible order, so a retry has the same encoding.
         hasher.update(encoded);
@@ -131,7 +133,11 @@ fn digest(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
     hasher.update(&decoded.encode_length_delimited_to_vec());
 }
 
-fn message(index: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<DecodedMessage, InvalidField> {
+fn decode_message(
+    index: usize,
+    encoded: &Bytes,
+    limits: &RequestLimits,
+) -> Result<DecodedMessage, InvalidField> {
     let decoded = DecodedMessage::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;
@@ -152,7 +158,7 @@ fn message(index: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<Deco
     Ok(decoded)
 }
 
-fn envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
+fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
     let DecodedMessage { ordering_key, priority, delay, time_to_live, deduplication_id, .. } = decoded;
     if ordering_key.is_empty()
         && *priority == 0
@@ -163,21 +169,22 @@ fn envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidF
         return Ok(Envelope::default());
     }
     let field = |name: &str| format!("messages[{index}].{name}");
-    let key = id(&field("ordering_key"), ordering_key, ORDERING_KEY_MAX)?.map(OrderingKey::from);
-    let deduplication = id(&field("deduplication_id"), deduplication_id, DEDUPLICATION_ID_MAX)?;
+    let key = hash_id(&field("ordering_key"), ordering_key, ORDERING_KEY_MAX)?.map(OrderingKey::from);
+    let deduplication = hash_id(&field("deduplication_id"), deduplication_id, DEDUPLICATION_ID_MAX)?;
     let priority = Priority::new(*priority)
         .ok_or_else(|| InvalidField::new(field("priority"), format!("must be 0 to 9, got {priority}")))?;
-    let delay = self::delay(&field("delay"), *delay)?;
-    let time_to_live = time_to_live.map(|time| duration(&field("time_to_live"), time)).transpose()?;
-    if let Some(time) = time_to_live {
-        if time == Duration::default() {
+    let delay = parse_delay(&field("delay"), *delay)?;
+    let time_to_live = time_to_live.map(|lifetime| duration(&field("time_to_live"), lifetime)).transpose()?;
+    if let Some(lifetime) = time_to_live {
+        if lifetime == Duration::default() {
             return Err(InvalidField::new(
                 field("time_to_live"),
                 "must not be 0; leave it unset for no limit",
             ));
         }
-        if delay >= time {
-            let problem = format!("the message would expire after {time}, before its delay of {delay} ends");
+        if delay >= lifetime {
+            let problem =
+                format!("the message would expire after {lifetime}, before its delay of {delay} ends");
             return Err(InvalidField::new(field("delay"), problem));
         }
     }
@@ -190,7 +197,7 @@ fn envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidF
     })
 }
 
-fn delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
+fn parse_delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
     let delay = duration(field, delay.unwrap_or_default())?;
     if delay > DELAY_MAX {
         return Err(InvalidField::new(field, format!("must be at most 30 days, got {delay}")));
@@ -199,7 +206,7 @@ fn delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Duration, 
 }
 
 /// Checks the length of a client-chosen ID and hashes it. Returns `None` if it is empty.
-fn id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
+fn hash_id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
     max_len(field, text, limit)?;
     Ok((!text.is_empty()).then(|| xxh3_128(text.as_bytes())))
 }
@@ -358,7 +365,7 @@ const FIELDS_MAX: usize = 1_001_000;
 /// The field limit of any other request, including nested fields.
 const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
 
-/// From this size, decoding takes long enough to delay other tasks on the same worker thread.
+/// Decoding a request of this size or more takes long enough to delay other tasks on the same worker thread.
 const BLOCKING_DECODE_BYTES: usize = 1 << 20;
 
 /// A prost codec that rejects requests with too many fields. `build.rs` installs it in the server stubs.
@@ -411,7 +418,7 @@ impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
 impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
     fn decode_counted(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
         let FieldLimit { max, nested } = FieldLimit::of::<D::Item>();
-        if fields(request.chunk(), nested, max) > max {
+        if count_fields(request.chunk(), nested, max) > max {
             return Err(status::too_many_fields(max));
         }
         self.0.decode(request)
@@ -421,20 +428,20 @@ impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
 /// The maximum number of fields in a request.
 struct FieldLimit {
     max: usize,
-    /// Whether fields one level down count. They do not in a publish, whose messages stay encoded.
+    /// Whether nested fields, one level down, count too. In a publish they do not: its messages stay encoded.
     nested: bool,
 }
 
 impl FieldLimit {
     fn of<T>() -> Self {
-        let flat = [
+        let flat_batch_requests = [
             type_name::<PublishRequest>(),
             type_name::<SubscribeRequest>(),
             type_name::<AckRequest>(),
             type_name::<NackRequest>(),
             type_name::<ExtendRequest>(),
         ];
-        if flat.contains(&type_name::<T>()) {
+        if flat_batch_requests.contains(&type_name::<T>()) {
             return Self { max: FIELDS_MAX, nested: false };
         }
         let has_batches = type_name::<T>() == type_name::<TransactRequest>();
@@ -450,41 +457,43 @@ fn is_multi_threaded() -> bool {
 /// Counts the fields of a protobuf message, and those one level down if `nested` is set.
 ///
 /// Stops once the count exceeds `max`, or at malformed input, which prost rejects later.
-fn fields(mut message: &[u8], nested: bool, max: usize) -> usize {
+fn count_fields(mut message: &[u8], nested: bool, max: usize) -> usize {
     let mut count = 0;
     while count <= max
-        && let Some(tag) = varint(&mut message)
+        && let Some(tag) = read_varint(&mut message)
     {
         count += 1;
-        let skipped = match tag & 7 {
-            0 => varint(&mut message).map(|_| 0),
+        let payload_length = match tag & 7 {
+            0 => read_varint(&mut message).map(|_| 0),
             1 => Some(8),
-            2 => varint(&mut message),
+            2 => read_varint(&mut message),
             // Group markers have no payload. The fields between them are counted individually.
             3 | 4 => Some(0),
             5 => Some(4),
             _ => None,
         };
-        let part = skipped.and_then(|length| usize::try_from(length).ok());
-        let Some((part, rest)) = part.and_then(|length| message.split_at_checked(length)) else { break };
+        let payload = payload_length.and_then(|length| usize::try_from(length).ok());
+        let Some((payload, rest)) = payload.and_then(|length| message.split_at_checked(length)) else {
+            break;
+        };
         if nested && tag & 7 == 2 {
-            count += fields(part, false, max);
+            count += count_fields(payload, false, max);
         }
         message = rest;
     }
     count
 }
 
-fn varint(from: &mut &[u8]) -> Option<u64> {
-    // Fast path: max varints are one byte, and a request can have a million of them.
-    if let [byte @ ..0x80, rest @ ..] = *from {
-        *from = rest;
+fn read_varint(input: &mut &[u8]) -> Option<u64> {
+    // Fast path: most varints are one byte, and a request can have a million of them.
+    if let [byte @ ..0x80, rest @ ..] = *input {
+        *input = rest;
         return Some(u64::from(*byte));
     }
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let (&byte, rest) = from.split_first()?;
-        *from = rest;
+        let (&byte, rest) = input.split_first()?;
+        *input = rest;
         value |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Some(value);
@@ -604,35 +613,35 @@ mod tests {
         assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
     }
 
-    fn fields(message: &[u8], nested: bool) -> usize {
-        super::fields(message, nested, FIELDS_MAX)
+    fn count_fields(message: &[u8], nested: bool) -> usize {
+        super::count_fields(message, nested, FIELDS_MAX)
     }
 
     #[test]
     fn fields_are_counted_at_both_levels() {
         let receipts = |count| vec![String::new(); count];
         let ack = |count| AckRequest { queue: "q".to_owned(), receipts: receipts(count) };
-        assert_eq!(fields(&ack(5).encode_to_vec(), false), 6);
+        assert_eq!(count_fields(&ack(5).encode_to_vec(), false), 6);
         let publish = PublishRequest { messages: vec![bytes::Bytes::new(); 7], ..PublishRequest::default() };
         let acks = vec![ack(5), ack(0)];
         let transact = TransactRequest { acks, publishes: vec![publish], ..TransactRequest::default() };
-        assert_eq!(fields(&transact.encode_to_vec(), false), 3);
-        assert_eq!(fields(&transact.encode_to_vec(), true), 3 + 6 + 1 + 7);
+        assert_eq!(count_fields(&transact.encode_to_vec(), false), 3);
+        assert_eq!(count_fields(&transact.encode_to_vec(), true), 3 + 6 + 1 + 7);
     }
 
     #[test]
     fn only_requests_with_batches_may_have_many_fields() {
-        let decode = |request: &[u8]| {
+        let is_within_limit = |request: &[u8]| {
             let FieldLimit { max, nested } = FieldLimit::of::<UpdateQueueRequest>();
-            super::fields(request, nested, max) <= max
+            super::count_fields(request, nested, max) <= max
         };
         let update = |paths: usize| UpdateQueueRequest {
             update_mask: Some(FieldMask { paths: vec![String::new(); paths] }),
             ..UpdateQueueRequest::default()
         };
-        assert!(decode(&update(14).encode_to_vec()));
+        assert!(is_within_limit(&update(14).encode_to_vec()));
         assert!(
-            !decode(&update(SMALL_REQUEST_FIELDS_MAX).encode_to_vec()),
+            !is_within_limit(&update(SMALL_REQUEST_FIELDS_MAX).encode_to_vec()),
             "nested fields count towards the limit"
         );
         assert_eq!(FieldLimit::of::<GetQueueRequest>().max, SMALL_REQUEST_FIELDS_MAX);
@@ -641,9 +650,9 @@ mod tests {
 
     #[test]
     fn counting_stops_at_malformed_input() {
-        assert_eq!(fields(&[8, 1, 8, 1, 0xff], false), 2);
-        assert_eq!(fields(&[0x12, 200, 1, 2], false), 1);
-        assert_eq!(fields(&[0xff; 40], true), 0);
-        assert_eq!(fields(&[0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1], false), 1);
+        assert_eq!(count_fields(&[8, 1, 8, 1, 0xff], false), 2);
+        assert_eq!(count_fields(&[0x12, 200, 1, 2], false), 1);
+        assert_eq!(count_fields(&[0xff; 40], true), 0);
+        assert_eq!(count_fields(&[0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1], false), 1);
     }
 }

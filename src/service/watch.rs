@@ -1,7 +1,7 @@
 //! `WatchStats`: periodic reports of queue depths and rates.
 //!
-//! All watchers share the broker's statistics snapshot. Each one keeps only the counters from its previous
-//! report, from which it computes the rates.
+//! All watchers share the broker's statistics snapshot. Each watcher keeps only the counters of its previous
+//! report, and computes the rates from the difference.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use super::status::InvalidField;
 use super::{Services, proto, validate, wire};
 use crate::broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
 
-/// The minimum, maximum and default report interval.
+/// The shortest report interval that a request may ask for.
 const INTERVAL_MIN: Duration = Duration(100);
+/// The longest report interval that a request may ask for.
 const INTERVAL_MAX: Duration = Duration::seconds(60 * 60);
-const INTERVAL: Duration = Duration::seconds(1);
+const INTERVAL_DEFAULT: Duration = Duration::seconds(1);
 /// The maximum number of queues per report, which is then about 100 KiB.
 const QUEUES_MAX: usize = 1000;
 
@@ -56,7 +57,8 @@ impl Services {
         request: proto::WatchStatsRequest,
     ) -> Result<impl Stream<Item = Result<proto::WatchStatsResponse, Status>> + use<>, Status> {
         let proto::WatchStatsRequest { queue, interval, prefix } = request;
-        let interval = interval.map_or(Ok(INTERVAL), |interval| validate::duration("interval", interval))?;
+        let interval =
+            interval.map_or(Ok(INTERVAL_DEFAULT), |interval| validate::duration("interval", interval))?;
         if interval < INTERVAL_MIN || interval > INTERVAL_MAX {
             let problem = format!("must be 100ms to 1h, got {interval}");
             return Err(InvalidField::new("interval", problem).into());
@@ -86,21 +88,21 @@ impl Services {
 
 impl Watcher {
     async fn report(&mut self) -> Result<proto::WatchStatsResponse, Status> {
-        let mut after = None;
+        let mut oldest_acceptable = None;
         if let Some(next_report_at) = self.next_report_at {
             self.watch.until(next_report_at).await?;
             // Reuse a snapshot that another watcher requested within the last tenth of the interval.
             let now = self.services.broker.clock().now();
-            after = Some(Timestamp(now.0.saturating_sub(self.interval.0 / 10)));
+            oldest_acceptable = Some(Timestamp(now.0.saturating_sub(self.interval.0 / 10)));
         }
-        let stats = self.watch.stats(after).await?;
-        let next = next(stats.at, self.interval);
-        self.next_report_at = Some(Instant::now() + self.services.broker.clock().until(next).into());
+        let stats = self.watch.stats(oldest_acceptable).await?;
+        let next_at = next_report_time(stats.at, self.interval);
+        self.next_report_at = Some(Instant::now() + self.services.broker.clock().until(next_at).into());
         let (rows, truncated) = self.rows(&stats)?;
         let mut queues = Vec::with_capacity(rows.len());
         let clock = self.services.broker.clock();
         for row in &rows {
-            queues.push(report(row, self.previous.as_ref(), stats.at, clock));
+            queues.push(queue_report(row, self.previous.as_ref(), stats.at, clock));
         }
         if let (Scope::One(name), [row], [report]) = (&self.scope, &rows[..], &mut queues[..])
             && row.oldest.is_none()
@@ -136,13 +138,13 @@ impl Watcher {
 
 /// The time of the next report. It is aligned to a multiple of `interval`, so that watchers with the same
 /// interval share one snapshot.
-fn next(at: Timestamp, interval: Duration) -> Timestamp {
+fn next_report_time(at: Timestamp, interval: Duration) -> Timestamp {
     let aligned = Timestamp((at.0 / interval.0 + 1) * interval.0);
     // Skip a tick that is less than half an interval away.
     if aligned.since(at) < Duration(interval.0 / 2) { aligned.after(interval) } else { aligned }
 }
 
-fn report(
+fn queue_report(
     row: &StatsRow,
     previous: Option<&PreviousReport>,
     at: Timestamp,
@@ -152,14 +154,14 @@ fn report(
     stats.oldest_published_at = row.oldest.map(|at| wire::timestamp(clock.wall(at)));
     let baseline = previous.and_then(|previous| {
         // The counters of a queue created since the previous report start at zero.
-        let new = row.created_at > previous.at;
-        let activity = previous.activities.get(&row.id).copied().or(new.then(Activity::default))?;
+        let is_new_queue = row.created_at > previous.at;
+        let activity = previous.activities.get(&row.id).copied().or(is_new_queue.then(Activity::default))?;
         Some((activity, at.since(previous.at)))
     });
-    let rate = |part: fn(&Activity) -> u64| {
-        baseline
-            .as_ref()
-            .map_or(0.0, |(activity, elapsed)| per_second(part(&row.activity) - part(activity), *elapsed))
+    let rate = |counter: fn(&Activity) -> u64| {
+        baseline.as_ref().map_or(0.0, |(activity, elapsed)| {
+            per_second(counter(&row.activity) - counter(activity), *elapsed)
+        })
     };
     proto::QueueReport {
         queue: row.name.to_string(),
@@ -200,14 +202,14 @@ mod tests {
 
     #[test]
     fn reports_are_aligned_to_the_interval() {
-        let next = |at| next(Timestamp(at), Duration(1000)).0;
+        let next = |at| next_report_time(Timestamp(at), Duration(1000)).0;
         assert_eq!([2000, 2100, 2500, 2501, 2999].map(next), [3000, 3000, 3000, 4000, 4000]);
     }
 
     #[test]
     fn rates_are_measured_since_the_previous_report() {
         let rate = |previous: Option<PreviousReport>, at| {
-            let report = report(&row(30), previous.as_ref(), Timestamp(at), &ClockView::default());
+            let report = queue_report(&row(30), previous.as_ref(), Timestamp(at), &ClockView::default());
             assert_eq!(report.stats.unwrap().ready, 7);
             report.published_per_second.to_string()
         };

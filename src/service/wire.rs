@@ -60,7 +60,7 @@ pub(super) fn page_token(next: Option<Sequence>) -> String {
 
 pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-    WireTimestamp { seconds, nanos: nanos(at.0) }
+    WireTimestamp { seconds, nanos: subsecond_nanos(at.0) }
 }
 
 /// Formats a time as RFC 3339, truncated to seconds.
@@ -68,11 +68,11 @@ pub(super) fn time_text(at: WallTime) -> String {
     timestamp(WallTime(at.0 / 1000 * 1000)).to_string()
 }
 
-pub(super) fn duration(time_to_live: Duration) -> WireDuration {
-    let seconds = i64::try_from(time_to_live.0 / 1000).unwrap_or(i64::MAX);
-    WireDuration { seconds, nanos: nanos(time_to_live.0) }
+pub(super) fn duration(duration: Duration) -> WireDuration {
+    let seconds = i64::try_from(duration.0 / 1000).unwrap_or(i64::MAX);
+    WireDuration { seconds, nanos: subsecond_nanos(duration.0) }
 }
 
-fn nanos(ms: u64) -> i32 {
+fn subsecond_nanos(ms: u64) -> i32 {
     i32::try_from(ms % 1000 * 1_000_000).unwrap_or(0)
 }

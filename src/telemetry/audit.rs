@@ -19,7 +19,7 @@ const LINES_MAX: usize = 10_000;
 /// The number of denied calls logged per second, so that guessing tokens cannot fill the disk.
 const DENIED_PER_SECOND_MAX: u64 = 10;
 
-const LOST: &str = "bbq_audit_lines_lost_total";
+const LINES_LOST_METRIC: &str = "bbq_audit_lines_lost_total";
 
 /// The `[audit]` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ struct AuditLine<'a> {
 /// The rate limiter state for the current second.
 #[derive(Default)]
 struct DeniedCalls {
-    since: Option<Instant>,
+    window_start: Option<Instant>,
     written: u64,
     left_out: u64,
 }
@@ -80,14 +80,14 @@ struct AuditFile {
 
 impl Write for AuditFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let written = self.file.write_all(line);
-        if let Err(error) = &written {
-            metrics::counter!(LOST, "reason" => "write").increment(1);
+        let result = self.file.write_all(line);
+        if let Err(error) = &result {
+            metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(1);
             if !self.is_failing {
                 tracing::error!(%error, "cannot write the audit log (audit.file); lines are being lost");
             }
         }
-        self.is_failing = written.is_err();
+        self.is_failing = result.is_err();
         Ok(line.len())
     }
 
@@ -98,8 +98,8 @@ impl Write for AuditFile {
 
 pub struct AuditLog {
     writer: NonBlocking,
-    /// Separate limits for unauthenticated and authenticated callers, so that the first cannot hide the
-    /// second.
+    /// The rate limiters for unauthenticated and for authenticated callers. They are separate so that a flood
+    /// of anonymous calls cannot suppress the lines about known tokens.
     denied: [Mutex<DeniedCalls>; 2],
 }
 
@@ -117,7 +117,7 @@ impl AuditLog {
         let (writer, guard) = NonBlockingBuilder::default()
             .buffered_lines_limit(LINES_MAX)
             .finish(AuditFile { file, is_failing: false });
-        metrics::counter!(LOST, "reason" => "write").increment(0);
+        metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(0);
         Ok(Some((Self { writer, denied: Default::default() }, guard)))
     }
 
@@ -129,9 +129,10 @@ impl AuditLog {
     pub fn write_denied(&self, entry: AuditEntry<'_>) {
         let mut denied =
             self.denied[usize::from(entry.token.is_some())].lock().unwrap_or_else(PoisonError::into_inner);
-        let is_over = denied.since.is_none_or(|since| since.elapsed().as_secs() > 0);
-        if is_over {
-            (denied.since, denied.written) = (Some(Instant::now()), 0);
+        let is_window_over =
+            denied.window_start.is_none_or(|window_start| window_start.elapsed().as_secs() > 0);
+        if is_window_over {
+            (denied.window_start, denied.written) = (Some(Instant::now()), 0);
         }
         if denied.written == DENIED_PER_SECOND_MAX {
             denied.left_out += 1;
@@ -148,7 +149,7 @@ impl AuditLog {
             line.push(b'\n');
             // The writer is lossy, so this never blocks or fails.
             _ = self.writer.clone().write_all(&line);
-            metrics::counter!(LOST, "reason" => "slow")
+            metrics::counter!(LINES_LOST_METRIC, "reason" => "slow")
                 .absolute(self.writer.error_counter().dropped_lines() as u64);
         }
     }

@@ -3,7 +3,8 @@
 //! Libraries' warnings about misbehaving clients are suppressed by default, so that one client cannot flood
 //! the log.
 //!
-//! Invariants: logging never blocks. A background thread writes the lines, and drops them if nobody reads.
+//! Invariants: logging never blocks. A background thread writes the lines, and lines are dropped if standard
+//! error is not being read.
 
 use std::io::{self, IsTerminal as _};
 
@@ -67,23 +68,23 @@ impl LogSettings {
     }
 
     fn filter(&self) -> Result<EnvFilter, LogsError> {
-        let bad = |reason: String| LogsError::Level { level: self.level.clone(), reason };
+        let invalid_level = |reason: String| LogsError::Level { level: self.level.clone(), reason };
         // `EnvFilter` would take a misspelled level for a module name, and silently log nothing.
-        let is_word = |part: &&str| !part.contains(['=', '[']);
+        let is_bare_word = |part: &&str| !part.contains(['=', '[']);
         let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
-        let mut words = self.level.split(',').map(str::trim).filter(is_word);
+        let mut words = self.level.split(',').map(str::trim).filter(is_bare_word);
         if let Some(word) = words.find(|word| !is_level(word)) {
-            return Err(bad(format!("{word:?} is not a level")));
+            return Err(invalid_level(format!("{word:?} is not a level")));
         }
-        let filter = EnvFilter::try_new(&self.level).map_err(|error| bad(error.to_string()))?;
+        let filter = EnvFilter::try_new(&self.level).map_err(|error| invalid_level(error.to_string()))?;
         // Keep the library warnings when debugging.
         if !matches!(filter.max_level_hint(), Some(LevelFilter::INFO | LevelFilter::WARN)) {
             return Ok(filter);
         }
-        let is_named = |directive: &str| self.level.contains(directive.trim_end_matches("error"));
-        let quiet = NOISY_LIBRARIES.iter().filter(|directive| !is_named(directive));
-        let quiet = quiet.filter_map(|directive| directive.parse().ok());
-        Ok(quiet.fold(filter, EnvFilter::add_directive))
+        let is_set_by_user = |directive: &str| self.level.contains(directive.trim_end_matches("error"));
+        let quiet_directives = NOISY_LIBRARIES.iter().filter(|directive| !is_set_by_user(directive));
+        let quiet_directives = quiet_directives.filter_map(|directive| directive.parse().ok());
+        Ok(quiet_directives.fold(filter, EnvFilter::add_directive))
     }
 
     fn resolved_format(&self) -> ResolvedFormat {

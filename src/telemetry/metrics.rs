@@ -7,13 +7,13 @@ use std::time::Duration;
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-/// From an in-memory response to the longest long poll.
-const SECONDS: [f64; 16] = [
+/// The buckets range from a response served from memory to the longest long poll.
+const SECONDS_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 20.0,
     60.0,
 ];
-/// From one small message to the largest request.
-const BYTES: [f64; 10] = [
+/// The buckets range from one small message to the largest request.
+const BYTES_BUCKETS: [f64; 10] = [
     256.0,
     1024.0,
     4096.0,
@@ -25,8 +25,8 @@ const BYTES: [f64; 10] = [
     16_777_216.0,
     67_108_864.0,
 ];
-/// From one message to the largest batch.
-const MESSAGES: [f64; 9] = [1.0, 2.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1000.0, 10_000.0];
+/// The buckets range from one message to the largest batch.
+const MESSAGES_BUCKETS: [f64; 9] = [1.0, 2.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1000.0, 10_000.0];
 
 /// How often buffered samples are folded into their histograms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,13 +46,13 @@ pub fn install() -> Result<PrometheusHandle, MetricsError> {
 
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
-        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES)?
-        .set_buckets_for_metric(Matcher::Suffix("_messages".to_owned()), &MESSAGES)
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_messages".to_owned()), &MESSAGES_BUCKETS)
 }
 
-/// Folds samples into their buckets, so that memory stays bounded without scrapes. Never returns. Cancel
-/// safe.
+/// Periodically folds buffered samples into their histograms, so that memory stays bounded even if nobody
+/// scrapes the metrics. Never returns. Cancel safe.
 pub async fn upkeep(handle: PrometheusHandle) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     loop {

@@ -60,23 +60,23 @@ impl Readiness {
     /// Sets the phase. `Failed` is final.
     pub fn set(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
-            let changes = *current != Phase::Failed && *current != phase;
-            if changes {
+            let is_change = *current != Phase::Failed && *current != phase;
+            if is_change {
                 *current = phase;
             }
-            changes
+            is_change
         });
     }
 
     /// Sets the phase, unless the server is draining or has failed.
     pub fn set_unless_stopping(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
-            let changes =
+            let is_change =
                 matches!(current, Phase::Starting | Phase::Leaderless | Phase::Ready) && *current != phase;
-            if changes {
+            if is_change {
                 *current = phase;
             }
-            changes
+            is_change
         });
     }
 
@@ -120,9 +120,9 @@ pub struct Operations {
 
 impl Operations {
     pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
-        let failed = |error| ListenError { address, error };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let listen_error = |error| ListenError { address, error };
+        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         Ok(Self { listener, address })
     }
 
@@ -142,11 +142,11 @@ impl Operations {
 pub fn router(readiness: Readiness, metrics: Exported) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(ready).with_state(readiness))
-        .route("/metrics", get(exported).with_state(metrics))
+        .route("/readyz", get(serve_readiness).with_state(readiness))
+        .route("/metrics", get(serve_metrics).with_state(metrics))
 }
 
-async fn ready(State(readiness): State<Readiness>) -> impl IntoResponse {
+async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoResponse {
     let phase = readiness.phase();
     let code = match phase {
         Phase::Ready => StatusCode::OK,
@@ -157,7 +157,7 @@ async fn ready(State(readiness): State<Readiness>) -> impl IntoResponse {
     (code, format!("{}\n", phase.as_str()))
 }
 
-async fn exported(State(metrics): State<Exported>) -> impl IntoResponse {
+async fn serve_metrics(State(metrics): State<Exported>) -> impl IntoResponse {
     let text = metrics.recorded.render() + &(metrics.per_queue)();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }

@@ -35,13 +35,13 @@ pub struct TraceSettings {
 }
 
 /// The maximum number of spans per export request.
-const BATCH: usize = 512;
+const BATCH_SPANS_MAX: usize = 512;
 /// The pause after a partial batch, which lets more spans accumulate.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How long shutdown waits for the remaining spans to be exported.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest `tracestate` that is kept. W3C Trace Context asks vendors to propagate at least this much.
-const STATE_BYTES_MAX: usize = 512;
+const TRACESTATE_BYTES_MAX: usize = 512;
 /// The codes that OpenTelemetry's RPC conventions treat as server errors.
 const SERVER_ERRORS: [&str; 6] =
     ["UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"];
@@ -74,7 +74,7 @@ pub struct Spans {
 /// The span of a call in flight.
 #[derive(Debug)]
 pub struct CallSpan {
-    caller: SpanContext,
+    parent: SpanContext,
     method: &'static str,
     start: SystemTime,
     spans: Spans,
@@ -83,7 +83,7 @@ pub struct CallSpan {
 /// The handle of the export task.
 #[derive(Debug)]
 pub struct Exporter {
-    end: CancellationToken,
+    shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
@@ -101,10 +101,10 @@ pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, Expo
     collector.set_resource(&resource());
     metrics::describe_counter!("bbq_spans_dropped_total", "Spans that could not be exported");
     let dropped = metrics::counter!("bbq_spans_dropped_total");
-    let (buffer, waiting) = mpsc::channel(settings.buffer_spans);
-    let end = CancellationToken::new();
-    let task = tokio::spawn(send(waiting, collector, dropped.clone(), end.clone()));
-    Ok(Some((Spans { buffer, dropped }, Exporter { end, task })))
+    let (buffer, receiver) = mpsc::channel(settings.buffer_spans);
+    let shutdown = CancellationToken::new();
+    let task = tokio::spawn(export_batches(receiver, collector, dropped.clone(), shutdown.clone()));
+    Ok(Some((Spans { buffer, dropped }, Exporter { shutdown, task })))
 }
 
 /// Describes this process, from `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`.
@@ -125,9 +125,9 @@ impl Spans {
             return None;
         }
         let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers));
-        let caller = context.span().span_context().clone();
+        let parent = context.span().span_context().clone();
         let start = now();
-        caller.is_sampled().then(|| CallSpan { caller, method, start, spans: self.clone() })
+        parent.is_sampled().then(|| CallSpan { parent, method, start, spans: self.clone() })
     }
 }
 
@@ -137,22 +137,22 @@ impl CallSpan {
         if code == "UNAUTHENTICATED" {
             return;
         }
-        let Self { caller, method, start, spans } = self;
+        let Self { parent, method, start, spans } = self;
         let method = method.trim_start_matches('/');
         let mut attributes = vec![
             KeyValue::new("rpc.system.name", "grpc"),
             KeyValue::new("rpc.method", method),
             KeyValue::new("rpc.response.status_code", code),
         ];
-        let failed = SERVER_ERRORS.contains(&code);
-        if failed {
+        let is_server_error = SERVER_ERRORS.contains(&code);
+        if is_server_error {
             attributes.push(KeyValue::new("error.type", code));
         }
         let id = RandomIdGenerator::default().new_span_id();
-        let (trace, flags, state) = (caller.trace_id(), caller.trace_flags(), caller.trace_state().clone());
+        let (trace, flags, state) = (parent.trace_id(), parent.trace_flags(), parent.trace_state().clone());
         let span = SpanData {
             span_context: SpanContext::new(trace, id, flags, false, state),
-            parent_span_id: caller.span_id(),
+            parent_span_id: parent.span_id(),
             parent_span_is_remote: true,
             span_kind: SpanKind::Server,
             name: method.into(),
@@ -162,7 +162,7 @@ impl CallSpan {
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
-            status: if failed { Status::error("") } else { Status::Unset },
+            status: if is_server_error { Status::error("") } else { Status::Unset },
             instrumentation_scope: InstrumentationScope::builder("bbq").build(),
         };
         if spans.buffer.try_send(span).is_err() {
@@ -182,7 +182,7 @@ impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         let Self(headers) = self;
         let value = headers.get(key)?.to_str().ok()?;
-        (value.len() <= STATE_BYTES_MAX).then_some(value)
+        (value.len() <= TRACESTATE_BYTES_MAX).then_some(value)
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -193,31 +193,31 @@ impl Extractor for Headers<'_> {
 impl Exporter {
     /// Flushes the buffered spans, waiting at most [`FLUSH_TIMEOUT`].
     pub async fn finish(self) {
-        self.end.cancel();
+        self.shutdown.cancel();
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
     }
 }
 
 /// The export task. The next batch accumulates while one is being sent.
-async fn send(
-    mut waiting: mpsc::Receiver<SpanData>,
+async fn export_batches(
+    mut receiver: mpsc::Receiver<SpanData>,
     collector: SpanExporter,
     dropped: Counter,
-    end: CancellationToken,
+    shutdown: CancellationToken,
 ) {
     let mut is_healthy = true;
     loop {
         let mut batch = Vec::new();
-        if end.run_until_cancelled(waiting.recv_many(&mut batch, BATCH)).await.is_none() {
-            waiting.close();
-            waiting.recv_many(&mut batch, BATCH).await;
+        if shutdown.run_until_cancelled(receiver.recv_many(&mut batch, BATCH_SPANS_MAX)).await.is_none() {
+            receiver.close();
+            receiver.recv_many(&mut batch, BATCH_SPANS_MAX).await;
         }
         let count = batch.len();
         if count == 0 {
             return;
         }
-        let sent = collector.export(batch).await;
-        if let Err(error) = &sent {
+        let result = collector.export(batch).await;
+        if let Err(error) = &result {
             dropped.increment(count as u64);
             if is_healthy {
                 tracing::warn!(%error, "cannot export spans (tracing.otlp_endpoint); dropping them");
@@ -225,9 +225,9 @@ async fn send(
         } else if !is_healthy {
             tracing::info!("exporting spans succeeded again");
         }
-        is_healthy = sent.is_ok();
-        if count < BATCH {
-            end.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
+        is_healthy = result.is_ok();
+        if count < BATCH_SPANS_MAX {
+            shutdown.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
         }
     }
 }
@@ -242,8 +242,8 @@ mod tests {
     const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331";
 
     fn spans(capacity: usize) -> (Spans, mpsc::Receiver<SpanData>) {
-        let (buffer, waiting) = mpsc::channel(capacity);
-        (Spans { buffer, dropped: metrics::counter!("bbq_spans_dropped_total") }, waiting)
+        let (buffer, receiver) = mpsc::channel(capacity);
+        (Spans { buffer, dropped: metrics::counter!("bbq_spans_dropped_total") }, receiver)
     }
 
     fn headers(traceparent: &str) -> HeaderMap {
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_call_has_a_span_if_its_caller_is_traced() {
-        let (spans, mut waiting) = spans(10);
+        let (spans, mut receiver) = spans(10);
         let traced = headers(&format!("{TRACE}-01"));
         for headers in [HeaderMap::new(), headers("nonsense"), headers(&format!("{TRACE}-00"))] {
             assert!(spans.begin(PUBLISH, &headers).is_none(), "{headers:?}");
@@ -263,7 +263,7 @@ mod tests {
             [("OK", Status::Unset), ("NOT_FOUND", Status::Unset), ("UNAVAILABLE", Status::error(""))]
         {
             spans.begin(PUBLISH, &traced).unwrap().end(code);
-            let span = waiting.try_recv().unwrap();
+            let span = receiver.try_recv().unwrap();
             assert_eq!(span.name, "bbq.v1.QueueService/Publish");
             assert_eq!(span.parent_span_id.to_string(), "b7ad6b7169203331");
             assert_eq!(span.span_context.trace_id().to_string(), "0af7651916cd43dd8448eb211c80319c");
@@ -277,7 +277,7 @@ mod tests {
     fn spans_beyond_the_buffer_are_dropped_and_counted() {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
-            let (spans, _waiting) = spans(2);
+            let (spans, _receiver) = spans(2);
             for _ in 0..5 {
                 spans.begin(PUBLISH, &headers(&format!("{TRACE}-01"))).unwrap().end("OK");
             }
@@ -288,13 +288,13 @@ mod tests {
 
     #[test]
     fn an_invalid_endpoint_is_named_in_the_error() {
-        let at =
+        let with_endpoint =
             |endpoint: &str| TraceSettings { otlp_endpoint: endpoint.to_owned(), ..TraceSettings::default() };
         for good in ["", "http://localhost:4317", "https://collector.example.com"] {
-            assert_eq!(at(good).check(), Ok(()));
+            assert_eq!(with_endpoint(good).check(), Ok(()));
         }
         for bad in ["localhost:4317", "yes", "grpc://localhost:4317"] {
-            assert!(at(bad).check().unwrap_err().contains(bad));
+            assert!(with_endpoint(bad).check().unwrap_err().contains(bad));
         }
     }
 }

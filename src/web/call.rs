@@ -20,16 +20,16 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::response::{Envelopes, WebResponse, end, error_json, error_response};
+use super::response::{Envelopes, WebResponse, end_of_stream_envelope, error_json, error_response};
 use super::schema;
 use super::schema::Schema;
 use super::upload::{ErrorSlot, Framing, upload};
 use crate::reason::Reason;
 use crate::service::status::{InvalidField, leader_lost};
 
-const UNARY: &str = "application/json";
-const STREAM: &str = "application/connect+json";
-const TIMEOUT: &str = "connect-timeout-ms";
+const UNARY_CONTENT_TYPE: &str = "application/json";
+const STREAM_CONTENT_TYPE: &str = "application/connect+json";
+const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 
 /// The state shared by all translated calls.
 pub(super) struct Translator {
@@ -44,8 +44,8 @@ impl Translator {
         Ok(Self { schema: Schema::new()?, envelopes: Envelopes::default(), request_bytes })
     }
 
-    /// Translates `request`, sends it to `calls`, and translates the response.
-    pub(super) async fn handle<S>(self: &Arc<Self>, calls: S, request: Request<Body>) -> Response<Body>
+    /// Translates `request`, sends it to `grpc_service`, and translates the response.
+    pub(super) async fn handle<S>(self: &Arc<Self>, grpc_service: S, request: Request<Body>) -> Response<Body>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
@@ -57,18 +57,19 @@ impl Translator {
             let message = format!("{} is client-streaming, which is not supported", method.full_name());
             return error_response(&Reason::MethodNotFound.status(message), &self.schema);
         }
-        let (framing, expected) = match method.is_server_streaming() {
-            true => (Framing::Envelope, STREAM),
-            false => (Framing::None, UNARY),
+        let (framing, expected_type) = match method.is_server_streaming() {
+            true => (Framing::Envelope, STREAM_CONTENT_TYPE),
+            false => (Framing::None, UNARY_CONTENT_TYPE),
         };
-        if !is_type(request.headers(), expected) {
-            return unsupported_media_type(expected);
+        if !has_content_type(request.headers(), expected_type) {
+            return unsupported_media_type(expected_type);
         }
         let error_slot = ErrorSlot::default();
-        let reply = match translated(request, (framing, &method), self.request_bytes, &error_slot) {
+        let reply = match to_grpc_request(request, (framing, &method), self.request_bytes, &error_slot) {
             Ok(request) => {
-                let response = calls.oneshot(request).await.unwrap_or_else(|never| match never {});
-                // Prefer the local error, because a leader only sees an aborted upload.
+                let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
+                // Prefer the local conversion error. If the call was forwarded, the leader only reports that
+                // the upload was aborted.
                 WebResponse::new(response).map_err(|status| error_slot.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
@@ -78,29 +79,30 @@ impl Translator {
                 Ok(json) => Response::new(Body::new(Full::new(Bytes::from(json)))),
                 Err(status) => error_response(&status, &self.schema),
             },
-            Framing::Envelope => Response::new(stream(reply, method.output(), Arc::clone(self))),
+            Framing::Envelope => Response::new(stream_envelopes(reply, method.output(), Arc::clone(self))),
         };
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(expected));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(expected_type));
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     }
 }
 
-/// These content types require a CORS preflight, which is never granted, so other sites cannot send them.
-fn is_type(headers: &HeaderMap, expected: &str) -> bool {
-    let given = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    given.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(expected)
+/// Checks the content type. The accepted types require a CORS preflight, which this server never grants, so
+/// other sites cannot send them.
+fn has_content_type(headers: &HeaderMap, expected_type: &str) -> bool {
+    let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(expected_type)
 }
 
-fn unsupported_media_type(expected: &'static str) -> Response<Body> {
+fn unsupported_media_type(expected_type: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-    response.headers_mut().insert("accept-post", HeaderValue::from_static(expected));
+    response.headers_mut().insert("accept-post", HeaderValue::from_static(expected_type));
     response
 }
 
 /// Builds the gRPC request, keeping the transport's extensions.
-fn translated(
+fn to_grpc_request(
     request: Request<Body>,
     (framing, method): (Framing, &MethodDescriptor),
     limit: usize,
@@ -115,8 +117,8 @@ fn translated(
             headers.insert(name, value);
         }
     }
-    if let Some(value) = head.headers.get(TIMEOUT) {
-        headers.insert("grpc-timeout", timeout(value)?);
+    if let Some(value) = head.headers.get(TIMEOUT_HEADER) {
+        headers.insert("grpc-timeout", to_grpc_timeout(value)?);
     }
     head.headers = headers;
     head.version = Version::HTTP_2;
@@ -124,46 +126,50 @@ fn translated(
 }
 
 /// Converts `connect-timeout-ms` to `grpc-timeout`, which allows at most 8 digits.
-fn timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
+fn to_grpc_timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
     let digits = value.to_str().ok().filter(|digits| digits.len() <= 10);
     let ms = digits.and_then(|digits| digits.parse::<u64>().ok());
     let text = ms.map(|ms| if ms < 100_000_000 { format!("{ms}m") } else { format!("{}S", ms / 1000) });
     text.and_then(|text| HeaderValue::try_from(text).ok()).ok_or_else(|| {
         let problem = format!("must be a number of milliseconds with at most 10 digits, got {value:?}");
-        InvalidField::new(TIMEOUT, problem).into()
+        InvalidField::new(TIMEOUT_HEADER, problem).into()
     })
 }
 
 /// Reads a unary response and converts it to JSON.
 async fn unary_json(
     reply: Result<WebResponse, Status>,
-    message: MessageDescriptor,
+    descriptor: MessageDescriptor,
 ) -> Result<Vec<u8>, Status> {
     let mut reply = reply?;
     let first = reply.next().await?;
-    let json = first.and_then(|first| schema::json(message, &first, 0)).ok_or_else(unreadable)?;
+    let json =
+        first.and_then(|first| schema::json(descriptor, &first, 0)).ok_or_else(undecodable_response)?;
     // The status follows the message and can still be an error.
     reply.next().await?;
     Ok(json)
 }
 
-fn unreadable() -> Status {
+fn undecodable_response() -> Status {
     leader_lost("cannot decode the response; the leader may run a different version".to_owned())
 }
 
 /// Converts a streaming response to one envelope per message, followed by the end-of-stream envelope.
-fn stream(
+fn stream_envelopes(
     reply: Result<WebResponse, Status>,
-    message: MessageDescriptor,
+    descriptor: MessageDescriptor,
     translator: Arc<Translator>,
 ) -> Body {
     let envelopes = unfold(Some(reply), move |reply| {
-        let (message, translator) = (message.clone(), Arc::clone(&translator));
+        let (descriptor, translator) = (descriptor.clone(), Arc::clone(&translator));
         async move {
-            let (envelope, rest) = match next(reply?, &message, &translator.envelopes).await {
+            let (envelope, rest) = match next_envelope(reply?, &descriptor, &translator.envelopes).await {
                 Ok(Some((envelope, reply))) => (envelope, Some(Ok(reply))),
-                Ok(None) => (end(&json!({})), None),
-                Err(status) => (end(&json!({ "error": error_json(&status, &translator.schema) })), None),
+                Ok(None) => (end_of_stream_envelope(&json!({})), None),
+                Err(status) => (
+                    end_of_stream_envelope(&json!({ "error": error_json(&status, &translator.schema) })),
+                    None,
+                ),
             };
             Some((Ok::<_, Infallible>(Frame::data(envelope)), rest))
         }
@@ -172,13 +178,13 @@ fn stream(
 }
 
 /// Returns the next envelope and the rest of the response, or `None` at the end.
-async fn next(
+async fn next_envelope(
     reply: Result<WebResponse, Status>,
-    message: &MessageDescriptor,
+    descriptor: &MessageDescriptor,
     envelopes: &Envelopes,
 ) -> Result<Option<(Bytes, WebResponse)>, Status> {
     let mut reply = reply?;
     let Some(bytes) = reply.next().await? else { return Ok(None) };
-    let envelope = envelopes.of(message, bytes).ok_or_else(unreadable)?;
+    let envelope = envelopes.get_or_build(descriptor, bytes).ok_or_else(undecodable_response)?;
     Ok(Some((envelope, reply)))
 }

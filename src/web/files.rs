@@ -21,29 +21,29 @@ pub(super) fn serve<B>(request: &Request<B>) -> Response<Body> {
         "/" => "index.html",
         path => path.trim_start_matches('/'),
     };
-    let Some(file) = Files::get(name) else { return status(StatusCode::NOT_FOUND) };
-    let tag = tag(&file);
-    let is_known = request.headers().get(IF_NONE_MATCH).is_some_and(|known| *known == tag);
-    let mut response = match (is_known, request.method()) {
-        (true, _) => status(StatusCode::NOT_MODIFIED),
-        (false, &Method::HEAD) => status(StatusCode::OK),
+    let Some(file) = Files::get(name) else { return empty_response(StatusCode::NOT_FOUND) };
+    let etag = etag(&file);
+    let is_cached = request.headers().get(IF_NONE_MATCH).is_some_and(|cached_etag| *cached_etag == etag);
+    let mut response = match (is_cached, request.method()) {
+        (true, _) => empty_response(StatusCode::NOT_MODIFIED),
+        (false, &Method::HEAD) => empty_response(StatusCode::OK),
         (false, _) => Response::new(Body::new(Full::new(Bytes::from(file.data.into_owned())))),
     };
     let headers = response.headers_mut();
-    headers.insert(ETAG, tag);
+    headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type(name)));
     response
 }
 
-fn tag(file: &EmbeddedFile) -> HeaderValue {
-    let mut tag = String::from("\"");
+fn etag(file: &EmbeddedFile) -> HeaderValue {
+    let mut etag = String::from("\"");
     for byte in file.metadata.sha256_hash() {
         // Writing to a `String` cannot fail.
-        let _ = write!(tag, "{byte:02x}");
+        let _ = write!(etag, "{byte:02x}");
     }
-    tag.push('"');
-    HeaderValue::from_str(&tag).unwrap_or(HeaderValue::from_static("\"\""))
+    etag.push('"');
+    HeaderValue::from_str(&etag).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
 fn content_type(name: &str) -> &'static str {
@@ -60,7 +60,7 @@ fn content_type(name: &str) -> &'static str {
     }
 }
 
-fn status(status: StatusCode) -> Response<Body> {
+fn empty_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response

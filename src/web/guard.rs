@@ -1,8 +1,8 @@
 //! Checks the `Host` and `Origin` headers against DNS rebinding and cross-site requests.
 //!
 //! In a rebinding attack, another site points its own name at this machine so that its page can read the
-//! responses. On loopback there is no TLS, so the host name is checked. Elsewhere the certificate covers
-//! this.
+//! responses. On loopback there is no TLS, so the `Host` header is checked. On other addresses the attack
+//! fails anyway, because the server's certificate does not match the attacker's name.
 
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
@@ -19,7 +19,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Accepts `names` in addition to the loopback names, and to the request's own host as an origin.
+    /// Besides `names`, the guard accepts loopback names as hosts, and the request's own host as an origin.
     #[must_use]
     pub fn new(on_loopback: bool, names: Vec<String>) -> Self {
         Self { on_loopback, names }
@@ -27,11 +27,15 @@ impl Guard {
 
     /// Fails with `ORIGIN_NOT_ALLOWED` for an unknown host, or a POST from another origin.
     pub(super) fn admit<B>(&self, request: &Request<B>) -> Result<(), Status> {
-        let host_header = request.uri().authority().cloned().or_else(|| authority(request.headers(), &HOST));
+        let host_header =
+            request.uri().authority().cloned().or_else(|| authority_header(request.headers(), &HOST));
         let Some(host_header) = host_header else {
             return Err(Reason::OriginNotAllowed.status("the request has no `host` header"));
         };
-        if self.on_loopback && !is_loopback(host_header.host()) && !self.knows(host_header.host()) {
+        if self.on_loopback
+            && !is_loopback(host_header.host())
+            && !self.is_configured_name(host_header.host())
+        {
             return Err(Reason::OriginNotAllowed.status(format!(
                 "the host name {:?} is not allowed; use localhost, or add the name to tls.names",
                 host_header.host()
@@ -40,9 +44,11 @@ impl Guard {
         let Some(origin) = request.headers().get(ORIGIN).filter(|_| *request.method() == Method::POST) else {
             return Ok(());
         };
-        let from = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
-        let from = from.as_ref().and_then(Uri::authority);
-        if from.is_some_and(|from| *from == host_header || self.knows(from.host())) {
+        let origin_authority = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
+        let origin_authority = origin_authority.as_ref().and_then(Uri::authority);
+        if origin_authority
+            .is_some_and(|authority| *authority == host_header || self.is_configured_name(authority.host()))
+        {
             return Ok(());
         }
         Err(Reason::OriginNotAllowed.status(format!(
@@ -50,22 +56,22 @@ impl Guard {
         )))
     }
 
-    fn knows(&self, host: &str) -> bool {
-        self.names.iter().any(|name| name.eq_ignore_ascii_case(bare(host)))
+    fn is_configured_name(&self, host: &str) -> bool {
+        self.names.iter().any(|name| name.eq_ignore_ascii_case(strip_brackets(host)))
     }
 }
 
-fn authority(headers: &HeaderMap, name: &HeaderName) -> Option<Authority> {
+fn authority_header(headers: &HeaderMap, name: &HeaderName) -> Option<Authority> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 fn is_loopback(host: &str) -> bool {
-    let host = bare(host);
+    let host = strip_brackets(host);
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// Strips the brackets from an IPv6 host.
-fn bare(host: &str) -> &str {
+fn strip_brackets(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 

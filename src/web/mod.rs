@@ -29,7 +29,7 @@ use tonic::body::Body;
 use tower_service::Service;
 
 /// Security headers: no external resources, no inline scripts and no framing.
-const HEADERS: [(HeaderName, &str); 6] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,
         "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; \
@@ -45,7 +45,7 @@ const HEADERS: [(HeaderName, &str); 6] = [
 /// The HTTP service of the web listener.
 #[derive(Clone)]
 pub struct Web<S> {
-    calls: S,
+    grpc_service: S,
     shared: Arc<WebContext>,
 }
 
@@ -55,13 +55,17 @@ struct WebContext {
 }
 
 impl<S> Web<S> {
-    /// Forwards the requests that `guard` admits to `calls`. `request_bytes` limits the size of a request.
+    /// Forwards the requests that `guard` admits to `grpc_service`. `request_bytes` limits a request's size.
     ///
     /// # Errors
     /// If the built-in protobuf descriptors cannot be decoded.
-    pub fn new(calls: S, guard: Guard, request_bytes: usize) -> Result<Self, prost_reflect::DescriptorError> {
+    pub fn new(
+        grpc_service: S,
+        guard: Guard,
+        request_bytes: usize,
+    ) -> Result<Self, prost_reflect::DescriptorError> {
         let translator = Arc::new(Translator::new(request_bytes)?);
-        Ok(Self { calls, shared: Arc::new(WebContext { guard, translator }) })
+        Ok(Self { grpc_service, shared: Arc::new(WebContext { guard, translator }) })
     }
 }
 
@@ -79,10 +83,10 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self { calls, shared } = self.clone();
+        let Self { grpc_service, shared } = self.clone();
         Box::pin(async move {
-            let mut response = shared.handle(calls, request).await;
-            for (name, value) in HEADERS {
+            let mut response = shared.handle(grpc_service, request).await;
+            for (name, value) in SECURITY_HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
             Ok(response)
@@ -91,7 +95,7 @@ where
 }
 
 impl WebContext {
-    async fn handle<S>(&self, calls: S, request: Request<Body>) -> Response<Body>
+    async fn handle<S>(&self, grpc_service: S, request: Request<Body>) -> Response<Body>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
@@ -100,7 +104,7 @@ impl WebContext {
         }
         match *request.method() {
             Method::GET | Method::HEAD => files::serve(&request),
-            Method::POST => self.translator.handle(calls, request).await,
+            Method::POST => self.translator.handle(grpc_service, request).await,
             _ => {
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;

@@ -1,7 +1,7 @@
 //! Converts gRPC responses to the Connect protocol: messages, stream envelopes and errors.
 //!
 //! An envelope is one byte of flags, a 4-byte big-endian length, and JSON. Recent large envelopes are cached,
-//! because all pages that watch the same queues receive identical `WatchStats` reports.
+//! because all browser tabs that watch the same queues receive identical `WatchStats` reports.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -21,44 +21,46 @@ use tonic::{Code, Status};
 use super::schema::{PREFIX_LEN, Schema, json};
 use crate::service::status::leader_lost;
 
-/// The flag of the end-of-stream envelope.
-const END: u8 = 2;
-/// The number of cached envelopes, and the range of protobuf sizes that are cached.
-const CACHED: usize = 8;
-const CACHED_BYTES: std::ops::Range<usize> = 4 << 10..1 << 20;
+const END_OF_STREAM_FLAG: u8 = 2;
+/// The maximum number of cached envelopes.
+const CACHE_ENTRIES_MAX: usize = 8;
+/// An envelope is cached only if the size of its protobuf message, in bytes, is in this range.
+const CACHEABLE_SIZES: std::ops::Range<usize> = 4 << 10..1 << 20;
 
 /// Builds envelopes, and caches the most recent large ones.
 #[derive(Default)]
 pub(super) struct Envelopes {
     /// The message type, the protobuf bytes and the envelope, newest first.
-    last: Mutex<VecDeque<(MessageDescriptor, Bytes, Bytes)>>,
+    cache: Mutex<VecDeque<(MessageDescriptor, Bytes, Bytes)>>,
 }
 
 impl Envelopes {
     /// Returns the envelope for a message, or `None` if the message cannot be decoded.
-    pub(super) fn of(&self, message: &MessageDescriptor, bytes: Bytes) -> Option<Bytes> {
-        if !CACHED_BYTES.contains(&bytes.len()) {
-            return json(message.clone(), &bytes, PREFIX_LEN).map(|json| finish_envelope(0, json));
+    pub(super) fn get_or_build(&self, descriptor: &MessageDescriptor, bytes: Bytes) -> Option<Bytes> {
+        if !CACHEABLE_SIZES.contains(&bytes.len()) {
+            return json(descriptor.clone(), &bytes, PREFIX_LEN).map(|json| finish_envelope(0, json));
         }
-        let is_match = |(kind, known, _): &&(_, Bytes, _)| kind == message && *known == bytes;
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = last().iter().find(is_match).map(|(.., envelope)| envelope.clone());
-        if known.is_some() {
-            return known;
+        let is_match = |(cached_descriptor, cached_bytes, _): &&(_, Bytes, _)| {
+            cached_descriptor == descriptor && *cached_bytes == bytes
+        };
+        let lock_cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached_envelope = lock_cache().iter().find(is_match).map(|(.., envelope)| envelope.clone());
+        if cached_envelope.is_some() {
+            return cached_envelope;
         }
-        let envelope = finish_envelope(0, json(message.clone(), &bytes, PREFIX_LEN)?);
-        let mut last = last();
-        last.truncate(CACHED - 1);
-        last.push_front((message.clone(), bytes, envelope.clone()));
+        let envelope = finish_envelope(0, json(descriptor.clone(), &bytes, PREFIX_LEN)?);
+        let mut cache = lock_cache();
+        cache.truncate(CACHE_ENTRIES_MAX - 1);
+        cache.push_front((descriptor.clone(), bytes, envelope.clone()));
         Some(envelope)
     }
 }
 
 /// Builds the end-of-stream envelope.
-pub(super) fn end(json: &serde_json::Value) -> Bytes {
+pub(super) fn end_of_stream_envelope(json: &serde_json::Value) -> Bytes {
     let mut envelope = vec![0; PREFIX_LEN];
     envelope.extend_from_slice(json.to_string().as_bytes());
-    finish_envelope(END, envelope)
+    finish_envelope(END_OF_STREAM_FLAG, envelope)
 }
 
 /// Fills in the prefix that was reserved at the start of `envelope`.
@@ -72,7 +74,7 @@ fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
 /// Reads the messages and the final status of a gRPC response.
 pub(super) struct WebResponse {
     body: Body,
-    read: BytesMut,
+    buffer: BytesMut,
 }
 
 impl WebResponse {
@@ -83,13 +85,13 @@ impl WebResponse {
         {
             return Err(status);
         }
-        Ok(Self { body: response.into_body(), read: BytesMut::new() })
+        Ok(Self { body: response.into_body(), buffer: BytesMut::new() })
     }
 
     /// Returns the next message, or `None` after an OK status. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(message) = self.message() {
+            if let Some(message) = self.take_message() {
                 return Ok(Some(message));
             }
             let Some(frame) = self.body.frame().await else {
@@ -98,9 +100,9 @@ impl WebResponse {
                 ));
             };
             match frame?.into_data() {
-                Ok(data) => self.read.extend_from_slice(&data),
-                Err(last) => {
-                    let status = last.trailers_ref().and_then(Status::from_header_map);
+                Ok(data) => self.buffer.extend_from_slice(&data),
+                Err(trailers) => {
+                    let status = trailers.trailers_ref().and_then(Status::from_header_map);
                     return match status {
                         Some(status) if status.code() != Code::Ok => Err(status),
                         Some(_) | None => Ok(None),
@@ -110,14 +112,14 @@ impl WebResponse {
         }
     }
 
-    fn message(&mut self) -> Option<Bytes> {
-        let (&[_, ref length @ ..], rest) = self.read.split_first_chunk::<PREFIX_LEN>()?;
+    fn take_message(&mut self) -> Option<Bytes> {
+        let (&[_, ref length @ ..], rest) = self.buffer.split_first_chunk::<PREFIX_LEN>()?;
         let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
         if rest.len() < length {
             return None;
         }
-        self.read.advance(PREFIX_LEN);
-        Some(self.read.split_to(length).freeze())
+        self.buffer.advance(PREFIX_LEN);
+        Some(self.buffer.split_to(length).freeze())
     }
 }
 
@@ -182,12 +184,12 @@ mod tests {
             Bytes::from(proto::WatchStatsResponse { queues, ..Default::default() }.encode_to_vec())
         };
         let envelopes = Envelopes::default();
-        let first = envelopes.of(&report, bytes("a")).unwrap();
-        assert_eq!(envelopes.of(&report, bytes("a")).unwrap().as_ptr(), first.as_ptr());
-        assert_ne!(envelopes.of(&report, bytes("b")).unwrap(), first);
+        let first = envelopes.get_or_build(&report, bytes("a")).unwrap();
+        assert_eq!(envelopes.get_or_build(&report, bytes("a")).unwrap().as_ptr(), first.as_ptr());
+        assert_ne!(envelopes.get_or_build(&report, bytes("b")).unwrap(), first);
         for n in 0..100 {
-            envelopes.of(&report, bytes(&n.to_string())).unwrap();
+            envelopes.get_or_build(&report, bytes(&n.to_string())).unwrap();
         }
-        assert_eq!(envelopes.last.lock().unwrap().len(), CACHED);
+        assert_eq!(envelopes.cache.lock().unwrap().len(), CACHE_ENTRIES_MAX);
     }
 }

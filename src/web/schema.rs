@@ -35,7 +35,7 @@ impl Schema {
     pub(super) fn method(&self, path: &str) -> Option<MethodDescriptor> {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;
         let service = self.services.iter().find_map(|pool| pool.get_service_by_name(service))?;
-        service.methods().find(|known| known.name() == method)
+        service.methods().find(|candidate| candidate.name() == method)
     }
 
     /// Converts an error detail to JSON, if its type is known.
@@ -46,14 +46,14 @@ impl Schema {
 }
 
 /// Converts a JSON request to a length-prefixed gRPC message.
-pub(super) fn framed(message: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
-    let name = message.full_name().to_owned();
+pub(super) fn framed(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
+    let name = descriptor.full_name().to_owned();
     let invalid = |error: serde_json::Error| {
         let problem = format!("not valid JSON for {name}: {error}");
         Status::from(InvalidField::new("request", problem))
     };
     let mut json = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize(message, &mut json).map_err(invalid)?;
+    let message = DynamicMessage::deserialize(descriptor, &mut json).map_err(invalid)?;
     json.end().map_err(invalid)?;
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
@@ -66,8 +66,8 @@ pub(super) fn framed(message: MessageDescriptor, json: &[u8]) -> Result<Bytes, S
 /// Converts a response to JSON, after `prefix_len` zero bytes that the caller fills in.
 ///
 /// Returns `None` if it does not match the descriptor, which can happen if the leader runs another version.
-pub(super) fn json(message: MessageDescriptor, bytes: &[u8], prefix_len: usize) -> Option<Vec<u8>> {
-    let message = DynamicMessage::decode(message, bytes).ok()?;
+pub(super) fn json(descriptor: MessageDescriptor, bytes: &[u8], prefix_len: usize) -> Option<Vec<u8>> {
+    let message = DynamicMessage::decode(descriptor, bytes).ok()?;
     let mut json = vec![0; prefix_len];
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &SerializeOptions::new())

@@ -17,15 +17,17 @@ use tonic::body::Body;
 use super::schema::{PREFIX_LEN, framed};
 use crate::service::status::{InvalidField, oversize, too_many_fields};
 
-/// The maximum number of JSON values in a request. An empty object takes 3 bytes, but over 100 in memory.
+/// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
+/// in memory.
 const VALUES_MAX: usize = 100_000;
 /// Converting a larger request on the async runtime would delay other tasks, including Raft heartbeats.
-const SMALL_MAX: usize = 16 << 10;
+const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
 /// Large requests are converted one at a time, on the blocking thread pool.
-static CONVERSION: Semaphore = Semaphore::const_new(1);
+static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
 
-/// Records a conversion error, because a leader that the call is forwarded to only sees an aborted upload.
+/// Records a conversion error for the response. If the call is forwarded, the leader sees only an aborted
+/// upload and cannot report the cause.
 pub(super) type ErrorSlot = Arc<OnceLock<Status>>;
 
 /// How the JSON is framed in the request body.
@@ -39,25 +41,25 @@ pub(super) enum Framing {
 
 struct UploadReader {
     body: Body,
-    read: BytesMut,
+    buffer: BytesMut,
     limit: usize,
     framing: Framing,
-    message: MessageDescriptor,
+    descriptor: MessageDescriptor,
 }
 
 /// Wraps `body` so that it yields one gRPC message.
 pub(super) fn upload(
     body: Body,
-    (framing, message): (Framing, MessageDescriptor),
+    (framing, descriptor): (Framing, MessageDescriptor),
     limit: usize,
     error_slot: ErrorSlot,
 ) -> Body {
-    let reading = UploadReader { body, read: BytesMut::new(), limit, framing, message };
-    let frames = try_unfold(Some(reading), move |reading| {
+    let reader = UploadReader { body, buffer: BytesMut::new(), limit, framing, descriptor };
+    let frames = try_unfold(Some(reader), move |reader| {
         let error_slot = Arc::clone(&error_slot);
         async move {
-            let Some(reading) = reading else { return Ok(None) };
-            let next = reading.next().await;
+            let Some(reader) = reader else { return Ok(None) };
+            let next = reader.next().await;
             next.map(Some).inspect_err(|status| _ = error_slot.set(status.clone()))
         }
     });
@@ -71,46 +73,46 @@ impl UploadReader {
             return Ok((Frame::data(self.finish().await?), None));
         };
         if let Ok(data) = frame?.into_data() {
-            if self.read.len() + data.len() > self.limit {
+            if self.buffer.len() + data.len() > self.limit {
                 return Err(oversize(self.limit));
             }
-            self.read.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
         Ok((Frame::data(Bytes::new()), Some(self)))
     }
 
     async fn finish(self) -> Result<Bytes, Status> {
-        if self.read.len() <= SMALL_MAX {
-            return self.message();
+        if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
+            return self.convert();
         }
-        let permit = CONVERSION.acquire().await;
-        let translated = tokio::task::spawn_blocking(move || {
+        let permit = CONVERSION_LOCK.acquire().await;
+        let conversion = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            self.message()
+            self.convert()
         });
-        translated.await.unwrap_or_else(|error| Err(Status::from_error(error.into())))
+        conversion.await.unwrap_or_else(|error| Err(Status::from_error(error.into())))
     }
 
-    fn message(&self) -> Result<Bytes, Status> {
+    fn convert(&self) -> Result<Bytes, Status> {
         let json = match self.framing {
-            Framing::None => &self.read[..],
-            Framing::Envelope => unwrap(&self.read)?,
+            Framing::None => &self.buffer[..],
+            Framing::Envelope => strip_envelope(&self.buffer)?,
         };
-        if values(json) > VALUES_MAX {
+        if estimate_value_count(json) > VALUES_MAX {
             return Err(too_many_fields(VALUES_MAX));
         }
-        framed(self.message.clone(), json)
+        framed(self.descriptor.clone(), json)
     }
 }
 
 /// Estimates the number of values by counting commas and opening brackets outside strings.
-fn values(json: &[u8]) -> usize {
-    let (mut count, mut is_string, mut bytes) = (0, false, json.iter());
+fn estimate_value_count(json: &[u8]) -> usize {
+    let (mut count, mut in_string, mut bytes) = (0, false, json.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
-            b'"' => is_string = !is_string,
-            b',' | b'[' | b'{' if !is_string => count += 1,
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => count += 1,
             _ => {}
         }
     }
@@ -118,16 +120,16 @@ fn values(json: &[u8]) -> usize {
 }
 
 /// Extracts the JSON from a body that must consist of exactly one envelope.
-fn unwrap(read: &[u8]) -> Result<&[u8], Status> {
-    let error_slot = |problem: &str| Err(InvalidField::new("request", problem).into());
-    let Some((&[flags, ref length @ ..], json)) = read.split_first_chunk::<PREFIX_LEN>() else {
-        return error_slot("must be an envelope: a byte of flags, 4 bytes of length, JSON");
+fn strip_envelope(buffer: &[u8]) -> Result<&[u8], Status> {
+    let invalid_request = |problem: &str| Err(InvalidField::new("request", problem).into());
+    let Some((&[flags, ref length @ ..], json)) = buffer.split_first_chunk::<PREFIX_LEN>() else {
+        return invalid_request("must be an envelope: a byte of flags, 4 bytes of length, JSON");
     };
     if flags != 0 {
-        return error_slot("the envelope flags must be 0; compression is not supported");
+        return invalid_request("the envelope flags must be 0; compression is not supported");
     }
     if usize::try_from(u32::from_be_bytes(*length)) != Ok(json.len()) {
-        return error_slot("must be exactly one envelope of the declared length");
+        return invalid_request("must be exactly one envelope of the declared length");
     }
     Ok(json)
 }

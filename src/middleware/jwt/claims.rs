@@ -34,22 +34,25 @@ pub(super) fn verify(
     validation.set_required_spec_claims(&["iss", "aud"]);
     // Check `exp` below against `now`; the library would use the system clock.
     validation.validate_exp = false;
-    let decoded = jsonwebtoken::decode::<Value>(jwt, &key.decoding, &validation);
-    let claims = decoded.map_err(|error| problem(error.kind(), settings))?.claims;
+    let decoded = jsonwebtoken::decode::<Value>(jwt, &key.decoding_key, &validation);
+    let claims = decoded.map_err(|error| describe_error(error.kind(), settings))?.claims;
 
     let leeway = Duration::from_millis(settings.leeway_ms);
-    let expires_at =
-        time(&claims["exp"]).and_then(|at| at.checked_add(leeway)).ok_or("`exp` is missing or invalid")?;
+    let expires_at = parse_numeric_date(&claims["exp"])
+        .and_then(|at| at.checked_add(leeway))
+        .ok_or("`exp` is missing or invalid")?;
     if expires_at <= now {
         return Err("it has expired; get a new one".to_owned());
     }
-    if claims.get("nbf").is_some_and(|from| time(from).is_none_or(|from| from > now + leeway)) {
+    if claims.get("nbf").is_some_and(|not_before| {
+        parse_numeric_date(not_before).is_none_or(|not_before| not_before > now + leeway)
+    }) {
         return Err("it is not valid yet (`nbf`); check the clocks, or raise jwt.leeway_ms".to_owned());
     }
-    Ok((identity(&claims, settings)?, expires_at))
+    Ok((identity_from_claims(&claims, settings)?, expires_at))
 }
 
-fn problem(error: &ErrorKind, settings: &JwtSettings) -> String {
+fn describe_error(error: &ErrorKind, settings: &JwtSettings) -> String {
     match error {
         ErrorKind::InvalidSignature => "its signature is invalid".to_owned(),
         ErrorKind::InvalidIssuer => format!("its `iss` must be {} (jwt.issuer)", settings.issuer),
@@ -59,25 +62,25 @@ fn problem(error: &ErrorKind, settings: &JwtSettings) -> String {
     }
 }
 
-fn time(seconds: &Value) -> Option<SystemTime> {
+fn parse_numeric_date(seconds: &Value) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds.as_f64()?).ok()?)
 }
 
-fn identity(
+fn identity_from_claims(
     claims: &Value,
     JwtSettings { name_claim, grants_claim, .. }: &JwtSettings,
 ) -> Result<Identity, String> {
     let claim = |name: &str| claims.get(name).or_else(|| claims.pointer(name));
-    let text =
+    let short_string_claim =
         |name| claim(name).and_then(Value::as_str).filter(|text| (1..=NAME_BYTES_MAX).contains(&text.len()));
-    let Some(name) = text(name_claim) else {
+    let Some(name) = short_string_claim(name_claim) else {
         return Err(format!(
             "it needs a name of 1 to {NAME_BYTES_MAX} bytes in `{name_claim}` (jwt.name_claim)"
         ));
     };
     let grants: Vec<_> = match claim(grants_claim) {
-        Some(Value::String(words)) => words.split(' ').filter_map(grant).collect(),
-        Some(Value::Array(words)) => words.iter().filter_map(Value::as_str).filter_map(grant).collect(),
+        Some(Value::String(words)) => words.split(' ').filter_map(parse_grant).collect(),
+        Some(Value::Array(words)) => words.iter().filter_map(Value::as_str).filter_map(parse_grant).collect(),
         _ => Vec::new(),
     };
     if !(1..=GRANTS_MAX).contains(&grants.len()) {
@@ -85,13 +88,14 @@ fn identity(
             "it needs 1 to {GRANTS_MAX} grants such as publish:jobs in `{grants_claim}` (jwt.grants_claim)"
         ));
     }
-    // The issuer chooses the name. The prefix keeps it from sharing sessions and limits with a local token.
-    Ok(Identity::new(text("jti").unwrap_or_default().to_owned(), format!("jwt:{name}"), grants))
+    // The issuer chooses the name. Without the `jwt:` prefix, a JWT could share the sessions and limits of a
+    // local token that has the same name.
+    Ok(Identity::new(short_string_claim("jti").unwrap_or_default().to_owned(), format!("jwt:{name}"), grants))
 }
 
 /// Parses one grant. The claim may contain scopes for other services, so anything else, including a
 /// near match such as `admin:billing`, is ignored.
-fn grant(word: &str) -> Option<Grant> {
+fn parse_grant(word: &str) -> Option<Grant> {
     let (name, queues) = word.split_once(':').unwrap_or((word, "*"));
     let permission = Permission::ALL.into_iter().find(|permission| permission.as_str() == name)?;
     let queues = queues.parse().ok().filter(|_| !queues.is_empty())?;

@@ -20,7 +20,7 @@ pub struct KeySet(Vec<Arc<IssuerKey>>);
 #[derive(Debug)]
 pub(super) struct IssuerKey {
     jwk: Jwk,
-    pub(super) decoding: DecodingKey,
+    pub(super) decoding_key: DecodingKey,
 }
 
 impl KeySet {
@@ -55,16 +55,16 @@ impl KeySet {
 impl IssuerKey {
     fn parse(jwk: serde_json::Value) -> Option<Self> {
         let jwk: Jwk = serde_json::from_value(jwk).ok()?;
-        let decoding =
+        let decoding_key =
             DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-        (jwk.common.public_key_use != Some(PublicKeyUse::Encryption)).then_some(Self { jwk, decoding })
+        (jwk.common.public_key_use != Some(PublicKeyUse::Encryption)).then_some(Self { jwk, decoding_key })
     }
 
     /// Checks the JWT's `alg` against the key, which prevents algorithm confusion attacks.
     pub(super) fn signs_with(&self, algorithm: Algorithm) -> bool {
-        let named = self.jwk.common.key_algorithm.as_ref();
-        self.decoding.family().algorithms().contains(&algorithm)
-            && named.is_none_or(|named| named.to_string().parse().ok() == Some(algorithm))
+        let declared_algorithm = self.jwk.common.key_algorithm.as_ref();
+        self.decoding_key.family().algorithms().contains(&algorithm)
+            && declared_algorithm.is_none_or(|declared| declared.to_string().parse().ok() == Some(algorithm))
     }
 }
 
@@ -74,7 +74,7 @@ impl PartialEq for IssuerKey {
     }
 }
 
-static RING: CryptoProvider = CryptoProvider {
+static RING_PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
     verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
     // Only needed to export keys.
@@ -84,7 +84,7 @@ static RING: CryptoProvider = CryptoProvider {
 /// Installs ring as `jsonwebtoken`'s crypto provider.
 pub(super) fn install() {
     // This fails only if a provider is already installed.
-    _ = RING.install_default();
+    _ = RING_PROVIDER.install_default();
 }
 
 struct RingVerifier(Algorithm, DecodingKey);
@@ -96,7 +96,7 @@ impl JwtVerifier for RingVerifier {
 }
 
 impl Verifier<Vec<u8>> for RingVerifier {
-    fn verify(&self, message: &[u8], signed: &Vec<u8>) -> Result<(), Error> {
+    fn verify(&self, message: &[u8], signature_bytes: &Vec<u8>) -> Result<(), Error> {
         let verified = match self.1.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 let parameters = match self.0 {
@@ -110,7 +110,7 @@ impl Verifier<Vec<u8>> for RingVerifier {
                 };
                 // Some issuers add a leading zero byte to the modulus, which ring rejects.
                 let n = n.strip_prefix(&[0]).unwrap_or(n);
-                RsaPublicKeyComponents { n, e: e.as_slice() }.verify(parameters, message, signed)
+                RsaPublicKeyComponents { n, e: e.as_slice() }.verify(parameters, message, signature_bytes)
             }
             DecodingKeyKind::SecretOrDer(point) => {
                 let curve: &dyn VerificationAlgorithm = match self.0 {
@@ -119,7 +119,7 @@ impl Verifier<Vec<u8>> for RingVerifier {
                     Algorithm::EdDSA => &signature::ED25519,
                     _ => return Err(Error::new()),
                 };
-                UnparsedPublicKey::new(curve, point).verify(message, signed)
+                UnparsedPublicKey::new(curve, point).verify(message, signature_bytes)
             }
         };
         verified.map_err(|_| Error::new())

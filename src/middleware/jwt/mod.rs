@@ -26,7 +26,7 @@ use super::identity::Identity;
 use super::rejection::{Rejection, SharedLimit};
 use crate::limits::FairSemaphore;
 
-/// The cache size, not counting the JWTs of calls in flight, which `limits.calls` bounds.
+/// The maximum number of cached JWTs. JWTs of calls in flight do not count; `limits.calls` bounds those.
 const CACHE_MAX: usize = 10_000;
 /// The number of calls that may wait for verification, shared fairly by address.
 const WAITING_MAX: usize = 512;
@@ -38,20 +38,20 @@ pub type KeyRequests = mpsc::Receiver<oneshot::Sender<()>>;
 pub struct JwtVerifier {
     settings: JwtSettings,
     cache: Mutex<JwtCache>,
-    waiting: FairSemaphore<Owner>,
-    verifying: Semaphore,
+    waiting_calls: FairSemaphore<Owner>,
+    verification_lock: Semaphore,
     requests: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 #[derive(Default)]
 struct JwtCache {
     keys: KeySet,
-    by_hash: HashMap<[u8; 32], Verified>,
+    by_hash: HashMap<[u8; 32], VerifiedJwt>,
     /// The number of entries that survived the last eviction because they were in use.
     in_use: usize,
 }
 
-struct Verified {
+struct VerifiedJwt {
     identity: Arc<Identity>,
     expires_at: SystemTime,
     key: Arc<IssuerKey>,
@@ -62,11 +62,17 @@ impl JwtVerifier {
     #[must_use]
     pub fn new(settings: JwtSettings) -> (Self, KeyRequests) {
         keys::install();
-        let (requests, received) = mpsc::channel(WAITING_MAX);
-        let waiting = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
+        let (requests, receiver) = mpsc::channel(WAITING_MAX);
+        let waiting_calls = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
         (
-            Self { settings, cache: Mutex::default(), waiting, verifying: Semaphore::new(1), requests },
-            received,
+            Self {
+                settings,
+                cache: Mutex::default(),
+                waiting_calls,
+                verification_lock: Semaphore::new(1),
+                requests,
+            },
+            receiver,
         )
     }
 
@@ -85,26 +91,26 @@ impl JwtVerifier {
         self.cache()
             .by_hash
             .get(&hash)
-            .filter(|cache| now < cache.expires_at)
-            .map(|cache| Arc::clone(&cache.identity))
+            .filter(|verified| now < verified.expires_at)
+            .map(|verified| Arc::clone(&verified.identity))
     }
 
     /// Verifies a JWT. Anyone can send forged JWTs, so they are verified one at a time to limit the CPU cost.
     pub(super) async fn verify(
         &self,
         jwt: &str,
-        from: &Owner,
+        owner: &Owner,
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Rejection> {
-        let no_share =
-            |usage| Rejection::ShareExceeded { limit: SharedLimit::NEW_JWTS, owner: from.clone(), usage };
-        let permit = self.waiting.try_acquire(from, 1).map_err(no_share)?;
+        let share_exceeded =
+            |usage| Rejection::ShareExceeded { limit: SharedLimit::NEW_JWTS, owner: owner.clone(), usage };
+        let permit = self.waiting_calls.try_acquire(owner, 1).map_err(share_exceeded)?;
         match self.verify_serially(jwt, clock).await {
             Err(Rejection::UnknownKey) => drop(permit),
-            checked => return checked,
+            result => return result,
         }
-        // Fetching can take seconds and has its own limit. The permit was released above, so that JWTs with
-        // made-up key IDs cannot lock out valid ones.
+        // Fetching can take seconds, and the `requests` channel limits how many calls wait for it. The permit
+        // was released above, so that JWTs with made-up key IDs cannot lock out valid ones.
         self.fetch_keys().await?;
         self.verify_serially(jwt, clock).await
     }
@@ -114,14 +120,14 @@ impl JwtVerifier {
         jwt: &str,
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Rejection> {
-        let _permit = self.verifying.acquire().await;
+        let _permit = self.verification_lock.acquire().await;
         tokio::task::yield_now().await;
         self.authenticate(jwt, clock())
     }
 
     fn authenticate(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Rejection> {
-        if let Some(cache) = self.cached(jwt, now) {
-            return Ok(cache);
+        if let Some(identity) = self.cached(jwt, now) {
+            return Ok(identity);
         }
         let header =
             jsonwebtoken::decode_header(jwt).map_err(|_| Rejection::BadJwt(claims::MALFORMED.to_owned()))?;
@@ -139,7 +145,7 @@ impl JwtVerifier {
                 .evict(|jwt| Arc::strong_count(&jwt.identity) == 1 && !jwt.identity.abort_signal.is_in_use());
             cache.in_use = cache.by_hash.len();
         }
-        let verified = Verified { identity: Arc::new(identity), expires_at, key };
+        let verified = VerifiedJwt { identity: Arc::new(identity), expires_at, key };
         Ok(Arc::clone(&cache.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).identity))
     }
 
@@ -160,7 +166,7 @@ impl JwtVerifier {
 }
 
 impl JwtCache {
-    fn evict(&mut self, should_evict: impl Fn(&Verified) -> bool) {
+    fn evict(&mut self, should_evict: impl Fn(&VerifiedJwt) -> bool) {
         self.by_hash.extract_if(|_, jwt| should_evict(jwt)).for_each(|(_, jwt)| jwt.identity.expire());
     }
 }

@@ -46,15 +46,16 @@ impl TokenEntry {
     }
 
     /// Replaces the token's metadata but keeps its identity, which open streams watch for revocation.
-    pub(super) fn with(&self, token: Token) -> Arc<Self> {
+    pub(super) fn with_token(&self, token: Token) -> Arc<Self> {
         Arc::new(Self { token, ..self.clone() })
     }
 
     pub(super) fn is_valid(&self, now: SystemTime) -> bool {
-        self.token.expires_at.is_none_or(|end| now < end)
+        self.token.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 
-    /// Certificate tokens do not count, because there may be no matching certificate.
+    /// Whether this is a valid admin token with a secret. A certificate token does not count, because nobody
+    /// may hold a certificate that matches it.
     pub(super) fn is_admin(&self, now: SystemTime) -> bool {
         self.identity.is_admin() && self.hash.is_some() && self.is_valid(now)
     }
@@ -82,7 +83,7 @@ impl TokenLookup {
         }
         by_certificate
             .values_mut()
-            .for_each(|same| same.sort_by_key(|entry| Reverse(entry.token.created_at)));
+            .for_each(|entries| entries.sort_by_key(|entry| Reverse(entry.token.created_at)));
         Self { by_id, by_certificate }
     }
 }
@@ -106,7 +107,7 @@ impl SecretHash {
     }
 
     pub(super) fn to_hexadecimal(&self) -> String {
-        hexadecimal(&self.0)
+        encode_hexadecimal(&self.0)
     }
 
     pub(super) fn from_hexadecimal(text: &str) -> Option<Self> {
@@ -114,8 +115,8 @@ impl SecretHash {
         if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
             return None;
         }
-        for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
-            *byte = u8::from_str_radix(text.get(at..at + 2)?, 16).ok()?;
+        for (byte, offset) in bytes.iter_mut().zip((0..64).step_by(2)) {
+            *byte = u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok()?;
         }
         Some(Self(bytes))
     }
@@ -134,7 +135,7 @@ pub(super) fn is_id(id: &str) -> bool {
 /// Generates an unused ID and a secret for it.
 pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
     loop {
-        let id = hexadecimal(&rand::random::<[u8; ID_CHARACTERS / 2]>());
+        let id = encode_hexadecimal(&rand::random::<[u8; ID_CHARACTERS / 2]>());
         if !is_taken(&id) {
             let random = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
             let secret = format!("{PREFIX}{id}_{random}");
@@ -143,7 +144,7 @@ pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
     }
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn encode_hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").expect("writing to a string never fails");
         text

@@ -5,8 +5,9 @@
 //!   "expires_at_ms": null, "grants": [{"permission": "publish", "queues": "orders*"}]}]}
 //! ```
 //!
-//! A token may also have `last_used_at_ms` and `replaced_by`, and `certificate` instead of `sha256`. `xxh3`
-//! is the XXH3-64 of `tokens` as compact JSON, in 16 hexadecimal digits.
+//! A token may also have the fields `last_used_at_ms` and `replaced_by`. A token for client certificates has
+//! `certificate` instead of `sha256`. `xxh3` is the XXH3-64 hash of the `tokens` array, serialized as compact
+//! JSON, and is written as 16 hexadecimal digits.
 //!
 //! Invariants: the file is replaced atomically (write, fsync, rename, fsync the directory), and a file with a
 //! wrong checksum or an unknown version is rejected.
@@ -30,7 +31,7 @@ use super::{Token, TokenFileError};
 
 const VERSION: u32 = 2;
 /// The end of the year 9999, the largest `google.protobuf.Timestamp`.
-const END_MS: u64 = 253_402_300_799_999;
+const TIMESTAMP_MS_MAX: u64 = 253_402_300_799_999;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -94,18 +95,18 @@ fn checksum(rows: &[TokenRow]) -> serde_json::Result<String> {
 }
 
 impl TokenRow {
-    fn of(entry: &TokenEntry) -> Self {
+    fn from_entry(entry: &TokenEntry) -> Self {
         let Token { id, name, grants, created_at, expires_at, certificate, last_used_at, replaced_by } =
             entry.token.clone();
         Self {
             id,
             name,
             sha256: entry.hash.as_ref().map(SecretHash::to_hexadecimal),
-            created_at_ms: milliseconds(created_at),
-            expires_at_ms: expires_at.map(milliseconds),
+            created_at_ms: to_unix_ms(created_at),
+            expires_at_ms: expires_at.map(to_unix_ms),
             grants,
             certificate,
-            last_used_at_ms: last_used_at.map(milliseconds),
+            last_used_at_ms: last_used_at.map(to_unix_ms),
             replaced_by,
         }
     }
@@ -116,15 +117,15 @@ impl TokenRow {
             (None, Some(_)) => None,
             (Some(_), Some(_)) | (None, None) => return None,
         };
-        let if_any = |at: Option<u64>| at.map_or(Some(None), |at| time(at).map(Some));
+        let parse_optional_time = |at: Option<u64>| at.map_or(Some(None), |at| from_unix_ms(at).map(Some));
         let token = Token {
             id: self.id,
             name: self.name,
             grants: self.grants,
-            created_at: time(self.created_at_ms)?,
-            expires_at: if_any(self.expires_at_ms)?,
+            created_at: from_unix_ms(self.created_at_ms)?,
+            expires_at: parse_optional_time(self.expires_at_ms)?,
             certificate: self.certificate,
-            last_used_at: if_any(self.last_used_at_ms)?,
+            last_used_at: parse_optional_time(self.last_used_at_ms)?,
             replaced_by: self.replaced_by,
         };
         is_id(&token.id).then(|| TokenEntry::new(token, hash))
@@ -133,7 +134,7 @@ impl TokenRow {
 
 /// Serializes the tokens for the file.
 pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
-    let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::of(entry)).collect();
+    let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::from_entry(entry)).collect();
     let contents = Contents { version: VERSION, xxh3: checksum(&rows)?, tokens: rows };
     let mut text = serde_json::to_vec_pretty(&contents)?;
     text.push(b'\n');
@@ -160,23 +161,23 @@ pub(super) fn write(path: &Path, tokens: &TokensById) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn milliseconds(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).map_or(END_MS, |ms| ms.min(END_MS))
+fn to_unix_ms(at: SystemTime) -> u64 {
+    let since_epoch = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).map_or(TIMESTAMP_MS_MAX, |ms| ms.min(TIMESTAMP_MS_MAX))
 }
 
-fn time(milliseconds: u64) -> Option<SystemTime> {
-    (milliseconds <= END_MS).then(|| UNIX_EPOCH + Duration::from_millis(milliseconds))
+fn from_unix_ms(milliseconds: u64) -> Option<SystemTime> {
+    (milliseconds <= TIMESTAMP_MS_MAX).then(|| UNIX_EPOCH + Duration::from_millis(milliseconds))
 }
 
 /// Truncates a time to the file's precision.
 pub(super) fn whole_milliseconds(at: SystemTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(milliseconds(at))
+    UNIX_EPOCH + Duration::from_millis(to_unix_ms(at))
 }
 
 /// Returns `start + length` in whole milliseconds, or `None` if `length` is below 1 ms or the sum overflows.
-pub(super) fn end(begin: SystemTime, length: Duration) -> Option<SystemTime> {
+pub(super) fn expiry_time(start: SystemTime, length: Duration) -> Option<SystemTime> {
     let length_ms = u64::try_from(length.as_millis()).ok()?;
-    let end_ms = milliseconds(begin).checked_add(length_ms)?;
-    if length_ms == 0 { None } else { time(end_ms) }
+    let end_ms = to_unix_ms(start).checked_add(length_ms)?;
+    if length_ms == 0 { None } else { from_unix_ms(end_ms) }
 }

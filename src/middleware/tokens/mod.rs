@@ -68,7 +68,7 @@ impl fmt::Debug for Secret {
 pub struct TokenTable {
     path: PathBuf,
     /// Serializes changes. It is separate from `tokens` so that lookups never wait for the disk.
-    writing: Mutex<()>,
+    change_lock: Mutex<()>,
     tokens: RwLock<TokenLookup>,
     replicate: OnceLock<Replicate>,
 }
@@ -90,7 +90,7 @@ impl TokenTable {
         let tokens = file::read(path)?;
         Ok(Self {
             path: path.to_owned(),
-            writing: Mutex::new(()),
+            change_lock: Mutex::new(()),
             tokens: RwLock::new(TokenLookup::new(tokens)),
             replicate: OnceLock::new(),
         })
@@ -113,17 +113,19 @@ impl TokenTable {
     pub fn adopt(&self, contents: &[u8]) -> Result<(), TokenFileError> {
         let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
         let mut tokens = file::parse(contents).map_err(corrupt)?;
-        let (_writing, before) = self.begin_change();
-        if tokens.values().map(|entry| &entry.token).eq(before.values().map(|entry| &entry.token)) {
+        let (_change_guard, old_tokens) = self.begin_change();
+        if tokens.values().map(|entry| &entry.token).eq(old_tokens.values().map(|entry| &entry.token)) {
             return Ok(());
         }
-        for (id, entry) in &before {
+        for (id, entry) in &old_tokens {
             match tokens.get_mut(id) {
-                Some(known) if known.hash == entry.hash => *known = entry.with(known.token.clone()),
+                Some(new_entry) if new_entry.hash == entry.hash => {
+                    *new_entry = entry.with_token(new_entry.token.clone())
+                }
                 Some(_) | None => entry.identity.revoke(),
             }
         }
-        self.set(tokens.clone());
+        self.set_lookup(tokens.clone());
         file::write(&self.path, &tokens)
             .map_err(|error| TokenFileError::Read { path: self.path.clone(), error })
     }
@@ -135,7 +137,8 @@ impl TokenTable {
         (entry.hash.as_ref()?.verify(secret) && entry.is_valid(now)).then(|| entry.record_use(now))
     }
 
-    /// Finds the identity for a verified certificate: the most specific pattern, and then the newest token.
+    /// Finds the identity for a verified certificate. If several tokens match, the one with the most specific
+    /// pattern wins, and among those the newest.
     #[must_use]
     pub fn authenticate_certificate(
         &self,
@@ -143,8 +146,9 @@ impl TokenTable {
         now: SystemTime,
     ) -> Option<Arc<Identity>> {
         let tokens = self.read();
-        let mut found = names.patterns().filter_map(|pattern| tokens.by_certificate.get(&pattern)).flatten();
-        found.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
+        let mut candidates =
+            names.patterns().filter_map(|pattern| tokens.by_certificate.get(&pattern)).flatten();
+        candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
     /// Creates a token. A `time_to_live` of `None` means that it never expires.
@@ -168,7 +172,7 @@ impl TokenTable {
         now: SystemTime,
         save_secret: impl FnOnce(&str) -> io::Result<()>,
     ) -> Result<(Token, Secret), CreateError> {
-        let (_writing, mut tokens) = self.begin_change();
+        let (_change_guard, mut tokens) = self.begin_change();
         let (token, secret) = new_token(&mut tokens, name, grants, time_to_live, now)?;
         save_secret(&secret.0).map_err(|error| CreateError::Write { path: self.path.clone(), error })?;
         self.add(tokens, &token, Some(&secret)).map(|()| (token, secret))
@@ -183,7 +187,7 @@ impl TokenTable {
         time_to_live: Option<Duration>,
         now: SystemTime,
     ) -> Result<Token, CreateError> {
-        let (_writing, mut tokens) = self.begin_change();
+        let (_change_guard, mut tokens) = self.begin_change();
         let (token, _) = new_token(&mut tokens, name, grants, time_to_live, now)?;
         let token = Token { certificate: Some(certificate), ..token };
         self.add(tokens, &token, None).map(|()| token)
@@ -191,7 +195,8 @@ impl TokenTable {
 
     /// Creates a replacement for token `id`, which then expires after `overlap`.
     ///
-    /// The replacement has the same lifetime, capped at `ttl_max` unless it is the last admin token.
+    /// The replacement has the same lifetime as the old token. That lifetime is capped at `ttl_max`, unless
+    /// the old token is the last admin token.
     pub fn rotate(
         &self,
         id: &str,
@@ -199,29 +204,30 @@ impl TokenTable {
         ttl_max: Option<Duration>,
         now: SystemTime,
     ) -> Result<(Token, Secret), RotateError> {
-        let (_writing, mut tokens) = self.begin_change();
+        let (_change_guard, mut tokens) = self.begin_change();
         let old = Arc::clone(tokens.get(id).ok_or(RotateError::NotFound)?);
         let Token { name, grants, created_at, expires_at, replaced_by, .. } = &old.token;
         if old.hash.is_none() {
             return Err(RotateError::NoSecret);
         }
-        if let Some(next) = replaced_by {
-            return Err(RotateError::Replaced(next.clone()));
+        if let Some(replacement_id) = replaced_by {
+            return Err(RotateError::Replaced(replacement_id.clone()));
         }
-        let lifetime = expires_at.and_then(|end| end.duration_since(*created_at).ok());
+        let lifetime = expires_at.and_then(|expiry| expiry.duration_since(*created_at).ok());
         let ttl_max = ttl_max.filter(|_| !is_last_admin(&tokens, &old, now));
         let (token, secret) =
             new_token(&mut tokens, name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
-        let end = now.checked_add(overlap).map(file::whole_milliseconds);
-        let (expires_at, replaced_by) = (end.into_iter().chain(*expires_at).min(), Some(token.id.clone()));
-        tokens.insert(id.to_owned(), old.with(Token { expires_at, replaced_by, ..old.token.clone() }));
+        let overlap_end = now.checked_add(overlap).map(file::whole_milliseconds);
+        let (expires_at, replaced_by) =
+            (overlap_end.into_iter().chain(*expires_at).min(), Some(token.id.clone()));
+        tokens.insert(id.to_owned(), old.with_token(Token { expires_at, replaced_by, ..old.token.clone() }));
         self.add(tokens, &token, Some(&secret))?;
         Ok((token, secret))
     }
 
     /// Deletes a token and aborts its open streams.
     pub fn revoke(&self, id: &str, now: SystemTime) -> Result<(), RevokeError> {
-        let (_writing, mut tokens) = self.begin_change();
+        let (_change_guard, mut tokens) = self.begin_change();
         let Some(entry) = tokens.remove(id) else { return Err(RevokeError::NotFound { id: id.to_owned() }) };
         if is_last_admin(&tokens, &entry, now) {
             return Err(RevokeError::LastAdmin { id: id.to_owned() });
@@ -233,11 +239,13 @@ impl TokenTable {
 
     /// Persists the tokens' last-use times, if any has changed.
     pub fn save_last_use(&self) -> io::Result<()> {
-        let (_writing, tokens) = self.begin_change();
+        let (_change_guard, tokens) = self.begin_change();
         if tokens.values().all(|entry| entry.with_last_use() == entry.token) {
             return Ok(());
         }
-        self.commit(tokens.into_iter().map(|(id, entry)| (id, entry.with(entry.with_last_use()))).collect())
+        self.commit(
+            tokens.into_iter().map(|(id, entry)| (id, entry.with_token(entry.with_last_use()))).collect(),
+        )
     }
 
     /// Aborts the streams of expired tokens. Must be called periodically.
@@ -270,7 +278,7 @@ impl TokenTable {
     }
 
     fn begin_change(&self) -> (MutexGuard<'_, ()>, TokensById) {
-        (self.writing.lock().unwrap_or_else(PoisonError::into_inner), self.snapshot())
+        (self.change_lock.lock().unwrap_or_else(PoisonError::into_inner), self.snapshot())
     }
 
     fn add(&self, mut tokens: TokensById, token: &Token, secret: Option<&Secret>) -> Result<(), CreateError> {
@@ -284,11 +292,11 @@ impl TokenTable {
             replicate(&file::contents(&tokens)?)?;
         }
         file::write(&self.path, &tokens)?;
-        self.set(tokens);
+        self.set_lookup(tokens);
         Ok(())
     }
 
-    fn set(&self, tokens: TokensById) {
+    fn set_lookup(&self, tokens: TokensById) {
         let tokens = TokenLookup::new(tokens);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
     }
@@ -309,9 +317,10 @@ fn new_token(
         return Err(CreateError::Grants { count: grants.len() });
     }
     let created_at = file::whole_milliseconds(now);
-    let end =
-        |time_to_live| file::end(created_at, time_to_live).ok_or(CreateError::TimeToLive { time_to_live });
-    let expires_at = time_to_live.map(end).transpose()?;
+    let expiry_after = |time_to_live| {
+        file::expiry_time(created_at, time_to_live).ok_or(CreateError::TimeToLive { time_to_live })
+    };
+    let expires_at = time_to_live.map(expiry_after).transpose()?;
     if tokens.len() >= TOKENS_MAX {
         tokens.extract_if(.., |_, entry| !entry.is_valid(now)).for_each(|(_, entry)| entry.identity.expire());
     }
