@@ -1,4 +1,4 @@
-//! What fuzzing found so far goes through every target without harm: `fuzz/corpus/` has a directory for each.
+//! Runs every fuzz target on its corpus in `fuzz/corpus/`, and on mutations of it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,7 @@ use bbq::fuzzing::{FuzzTarget, TARGETS};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// All corpora together.
+/// The size limit of all corpora together.
 const BYTES_MAX: u64 = 1 << 20;
 
 fn corpora() -> PathBuf {
@@ -25,16 +25,16 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Runs a target, and says of which input it broke.
-fn run(target: FuzzTarget, bytes: &[u8], what: &str) {
+/// Runs a target, and prints the input if it panics.
+fn run(target: FuzzTarget, bytes: &[u8], label: &str) {
     if catch_unwind(|| target(bytes)).is_err() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        panic!("{what}: {hex}");
+        panic!("{label}: {hex}");
     }
 }
 
 #[test]
-fn every_target_takes_its_corpus() {
+fn no_target_panics_on_its_corpus() {
     let mut bytes = 0;
     for (name, target) in TARGETS {
         let files = files(&corpora().join(name));
@@ -51,15 +51,14 @@ fn every_target_takes_its_corpus() {
 #[test]
 fn every_corpus_has_a_target() {
     let known: BTreeSet<_> = TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let there: BTreeSet<_> =
+    let present: BTreeSet<_> =
         files(&corpora()).iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect();
-    assert_eq!(there, known);
+    assert_eq!(present, known);
 }
 
-/// Two thousand changed inputs for each target, as a fuzzer makes them, with a fixed seed: what a fuzzer finds in its first moments is found
-/// here.
+/// Runs 2,000 seeded mutations per target, to catch what a fuzzer would find in its first seconds.
 #[test]
-fn every_target_takes_what_is_near_its_corpus() {
+fn no_target_panics_on_mutations_of_its_corpus() {
     let mut rng = SmallRng::seed_from_u64(5);
     for (name, target) in TARGETS {
         let inputs: Vec<_> =

@@ -1,10 +1,10 @@
-//! The server is killed at random moments, under load, again and again; what was told must stay true.
+//! Kills the server at random moments under load and checks that every confirmed operation survives.
 //!
-//! So are its producers and consumers: most of them are in processes of their own, one for each transport, that run this same program
-//! and record in one file with it.
+//! Producers and consumers are killed too. They run in one child process per transport, which executes this
+//! same test binary and appends to the same history file.
 //!
-//! `BBQ_SOAK_ROUNDS` is how often; `BBQ_SOAK_SEED` repeats a run as far as chance allows. Checkpoints are frequent and
-//! segments small, so that checkpoints, sweeps and the journal's purges are often under way when the kill comes.
+//! `BBQ_SOAK_ROUNDS` sets the number of kills. `BBQ_SOAK_SEED` repeats a run's random choices, though not its
+//! timing.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,35 +19,35 @@ use tokio::task::JoinSet;
 
 use crate::history::Event;
 use crate::rig::{self, Rig};
-use crate::support::{Process, variable};
+use crate::support::{Process, env_number};
 use crate::workload::{self, Remote, Tally, Workload};
 
-/// Kills between one drain with its check and the next: the history of a run is kept in memory.
-const ROUNDS_A_RUN: u64 = 10;
+/// Kills between two checks. Bounded because a run's history is kept in memory.
+const ROUNDS_PER_RUN: u64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_told_stays_true_however_often_the_server_is_killed() {
-    let mut rounds = variable("BBQ_SOAK_ROUNDS").unwrap_or(ROUNDS_A_RUN);
-    let mut seed = variable("BBQ_SOAK_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let (is_long, mut tally) = (rounds > ROUNDS_A_RUN, Tally::default());
+async fn confirmed_operations_survive_repeated_kills() {
+    let mut rounds = env_number("BBQ_SOAK_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
+    let mut seed = env_number("BBQ_SOAK_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let (is_long, mut tally) = (rounds > ROUNDS_PER_RUN, Tally::default());
     while rounds > 0 {
-        let these = rounds.min(ROUNDS_A_RUN);
-        eprintln!("BBQ_SOAK_SEED={seed} BBQ_SOAK_ROUNDS={these}");
-        run(seed, these, &mut tally).await;
-        rounds -= these;
+        let run_rounds = rounds.min(ROUNDS_PER_RUN);
+        eprintln!("BBQ_SOAK_SEED={seed} BBQ_SOAK_ROUNDS={run_rounds}");
+        run(seed, run_rounds, &mut tally).await;
+        rounds -= run_rounds;
         seed += 1;
     }
     assert_eq!(tally.missing(&["confirmed", "acked", "clients killed", "hashes compared"]), None);
-    // A short run on a busy machine may end before there was time for them.
+    // A short run on a busy machine may end before these occur.
     if is_long {
         assert_eq!(tally.missing(&["redelivered", "nacked", "extended", "transactions", "restored"]), None);
     }
 }
 
-/// One data directory, some kills, one check.
+/// Kills the server `rounds` times on one data directory, then checks the history.
 async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
     let mut rng = StdRng::seed_from_u64(seed);
-    // It stays if something is wrong, to be looked at.
+    // The directory is kept for inspection if the run fails.
     let mut directory =
         tempfile::Builder::new().prefix("bbq-kills-").disable_cleanup(true).tempdir().unwrap();
     eprintln!("in {}", directory.path().display());
@@ -75,7 +75,7 @@ async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
         }
         server.kill().await;
         clients.kill_all(&rig).await;
-        // What consumers have in their buffers may still be recorded; nobody waits for a server that is not coming back.
+        // Abort the tasks instead of letting them wait for the dead server.
         rig::end(tasks).await;
         rig.workload.history.record(Event::Down);
         rig.compare(&server.log());
@@ -85,17 +85,17 @@ async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
     directory.disable_cleanup(false);
 }
 
-/// Producers and consumers in processes of their own.
+/// Child processes that run producers and consumers.
 struct Clients<'a> {
     directory: &'a Path,
     profile: PathBuf,
     running: Vec<(u32, Transport, Process)>,
-    /// How many there were.
+    /// How many processes have been started; also the last process id.
     processes: &'a mut u32,
 }
 
-/// What a process of clients has to know: its number, the transport, the directory of the records, and the profile.
-const CLIENT: &str = "BBQ_KILLS_CLIENT";
+/// Passes a child its id, transport, history directory and profile, one per line.
+const CLIENT_ENV: &str = "BBQ_KILLS_CLIENT";
 
 impl<'a> Clients<'a> {
     fn new(directory: &'a Path, profile: PathBuf, processes: &'a mut u32) -> Self {
@@ -111,12 +111,12 @@ impl<'a> Clients<'a> {
         let over = if transport == Transport::Http3 { "h3" } else { "h2" };
         let (directory, profile) = (self.directory.display(), self.profile.display());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "kills::clients_that_may_be_killed", "--nocapture"]);
-        command.env(CLIENT, format!("{}\n{over}\n{directory}\n{profile}", self.processes));
+        command.args(["--exact", "kills::client_process_main", "--nocapture"]);
+        command.env(CLIENT_ENV, format!("{}\n{over}\n{directory}\n{profile}", self.processes));
         self.running.push((*self.processes, transport, Process::spawn(command)));
     }
 
-    /// Kills one of them at whatever it is doing, and starts another in its place.
+    /// Kills a random client process and starts a replacement.
     async fn kill_one(&mut self, rig: &Rig, rng: &mut StdRng) {
         let (number, transport, mut process) = self.running.remove(rng.random_range(0..self.running.len()));
         rig.workload.history.record(Event::Killing { process: number });
@@ -132,28 +132,28 @@ impl<'a> Clients<'a> {
     }
 }
 
-/// Not a test, but what those processes do, until they are killed or whoever started them is gone.
+/// Not a test: the entry point of the child processes. Runs until killed or until the parent exits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_may_be_killed() {
-    let Ok(told) = std::env::var(CLIENT) else { return };
-    let told: Vec<_> = told.lines().collect();
-    let number: u32 = told[0].parse().unwrap();
-    let transport = if told[1] == "h3" { Transport::Http3 } else { Transport::Http2 };
-    let workload = Arc::new(Workload::of_process(Path::new(told[2]), number));
-    let profile = Profile::load(told[3]).unwrap();
+async fn client_process_main() {
+    let Ok(params) = std::env::var(CLIENT_ENV) else { return };
+    let params: Vec<_> = params.lines().collect();
+    let number: u32 = params[0].parse().unwrap();
+    let transport = if params[1] == "h3" { Transport::Http3 } else { Transport::Http2 };
+    let workload = Arc::new(Workload::of_process(Path::new(params[2]), number));
+    let profile = Profile::load(params[3]).unwrap();
     let actor = workload.over(Remote::new(&profile, transport, number.into()));
     let mut tasks = JoinSet::from_iter(workload::clients(&actor));
-    let (mut nothing, mut stdin) = (Vec::new(), tokio::io::stdin());
+    let (mut discarded, mut stdin) = (Vec::new(), tokio::io::stdin());
     tokio::select! {
-        ended = tasks.join_next() => panic!("clients never end: {ended:?}"),
-        _ = stdin.read_to_end(&mut nothing) => {}
+        ended = tasks.join_next() => panic!("a client task exited: {ended:?}"),
+        _ = stdin.read_to_end(&mut discarded) => {}
     }
 }
 
-/// Killed before anybody can have talked to it.
+/// Kills the server during startup, before any client connects.
 async fn kill_while_starting(rig: &mut Rig, rng: &mut StdRng) {
     let mut process = rig.setup(rng).spawn();
     tokio::time::sleep(Duration::from_millis(rng.random_range(0..150))).await;
     process.kill().await;
-    rig.compare(&process.stderr.now());
+    rig.compare(&process.stderr.text());
 }

@@ -1,24 +1,24 @@
-//! Every link of the pages leads somewhere: to a file of the repository, and to a heading that is there.
+//! Checks the Markdown documentation: relative links resolve, and code blocks are covered by a test.
 //!
-//! Links to the web are not followed; a test must not depend on someone else's server.
+//! External links are not followed, so that the test needs no network.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 #[test]
-fn links_of_the_pages_lead_somewhere() {
+fn relative_links_resolve() {
     let pages = pages();
     assert!(pages.len() >= 5, "README.md, CHANGELOG.md and docs/ were not found, only {pages:?}");
     let broken: Vec<_> = pages.iter().flat_map(|page| broken_links(page, &read(page))).collect();
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// A block of commands or code stands behind the marker of the test that runs it.
+/// Each code block must follow the marker of the test that runs it.
 #[test]
-fn each_block_of_the_pages_is_run_by_a_test() {
-    let runs = |marker: &str| {
+fn every_code_block_has_a_test_marker() {
+    let is_marker = |marker: &str| {
         let name = marker.strip_prefix("<!-- test:").and_then(|rest| rest.strip_suffix(" -->"));
-        // `elsewhere`: CI runs it.
+        // `elsewhere` marks a block that CI runs.
         let known = [
             "run",
             "quick-start",
@@ -39,8 +39,9 @@ fn each_block_of_the_pages_is_run_by_a_test() {
     let unmarked = |page: &PathBuf| {
         let text = read(page);
         let lines: Vec<&str> = text.lines().collect();
-        let pairs =
-            lines.windows(2).filter(|pair| pair[1].starts_with("```") && pair[1].len() > 3 && !runs(pair[0]));
+        let pairs = lines
+            .windows(2)
+            .filter(|pair| pair[1].starts_with("```") && pair[1].len() > 3 && !is_marker(pair[0]));
         pairs.map(|pair| format!("{}: {} {}", page.display(), pair[0], pair[1])).collect::<Vec<_>>()
     };
     let unmarked: Vec<String> = pages().iter().flat_map(unmarked).collect();
@@ -48,9 +49,10 @@ fn each_block_of_the_pages_is_run_by_a_test() {
 }
 
 #[test]
-fn a_link_to_nowhere_is_seen() {
+fn broken_links_are_detected() {
     let page = root().join("README.md");
-    let text = "# A heading, and `code`\n[file](Cargo.toml) [web](https://example.com/x) [here](#a-heading-and-code)";
+    let text = "# A heading, and `code`\n\
+                [file](Cargo.toml) [web](https://example.com/x) [here](#a-heading-and-code)";
     assert_eq!(broken_links(&page, text), Vec::<String>::new());
     for broken in ["[file](docs/nowhere.md)", "[heading](#nowhere)", "[both](README.md#nowhere-at-all)"] {
         assert_eq!(broken_links(&page, broken).len(), 1, "{broken}");
@@ -58,18 +60,18 @@ fn a_link_to_nowhere_is_seen() {
 }
 
 fn broken_links(page: &Path, text: &str) -> Vec<String> {
-    let leads_somewhere = |target: &str| {
+    let resolves = |target: &str| {
         let (file, heading) = target.split_once('#').unwrap_or((target, ""));
         let path = page.parent().expect("a page is in a directory").join(file);
         let path = if file.is_empty() { page.to_owned() } else { path };
-        let there = path.exists();
+        let file_exists = path.exists();
         let text =
             if file.is_empty() { text.to_owned() } else { fs::read_to_string(&path).unwrap_or_default() };
-        there && (heading.is_empty() || headings(&text).any(|anchor| anchor == heading))
+        file_exists && (heading.is_empty() || headings(&text).any(|anchor| anchor == heading))
     };
     links(text)
-        .filter(|target| !target.contains("://") && !leads_somewhere(target))
-        .map(|target| format!("{}: ({target}) leads nowhere", page.display()))
+        .filter(|target| !target.contains("://") && !resolves(target))
+        .map(|target| format!("{}: ({target}) is a broken link", page.display()))
         .collect()
 }
 
@@ -77,7 +79,7 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target)
 }
 
-/// The anchors that a renderer makes of headings: lower case, words joined by dashes, no punctuation.
+/// Returns the anchor of each heading: lower case, spaces replaced by dashes, punctuation removed.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     let anchor = |line: &str| {
         let text = line.trim_start_matches('#').trim().to_lowercase();

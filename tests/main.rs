@@ -1,8 +1,9 @@
-//! All tests from outside, in one program. CONTRIBUTING.md says which is for what.
+//! The black-box tests, linked into one binary. CONTRIBUTING.md describes each module.
 //!
-//! `histories` and `transport` are programs of their own: they run the store and the listeners within their process.
+//! `histories` and `transport` are separate binaries, because they run the store and the listeners in
+//! process.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod clients;
 mod corpora;

@@ -1,7 +1,8 @@
-//! One data directory, under load, through many starts of the server; then a drain, and the check.
+//! A harness for crash tests: runs a workload against one data directory across many restarts, then drains
+//! the queues and checks the history.
 //!
-//! Checkpoints are frequent and segments small, so that checkpoints, sweeps and the journal's purges are often under way when
-//! something happens.
+//! Checkpoints are frequent and segments small, so that a fault often hits a checkpoint, a sweep or a journal
+//! purge.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,24 +14,24 @@ use tokio::task::JoinSet;
 
 use crate::history::{Event, Outcome, Verdict};
 use crate::support::ports::non_ephemeral_address;
-use crate::support::server::GREETING;
+use crate::support::server::READY_BANNER;
 use crate::support::state_hashes::StateHashes;
 use crate::support::{Cli, Process, Server, Setup, eventually};
 use crate::workload::{self, Actor, Remote, Tally, Workload};
 
-/// How a panic begins that says that a server does not start on what it finds.
-pub const REFUSED: &str = "the server does not start: ";
-/// How one begins that says that a replay does not give the state that was there.
-pub const DIFFERS: &str = "a replay differs";
-/// How one begins that says that a queue came back whose deletion was confirmed.
-pub const THERE_AGAIN: &str = "deleted, and there again";
+/// Panic prefix: the server refuses to start on the data directory.
+pub const START_FAILED: &str = "the server does not start: ";
+/// Panic prefix: a replay did not reproduce the state.
+pub const REPLAY_DIFFERS: &str = "a replay differs";
+/// Panic prefix: a queue exists although its deletion was confirmed.
+pub const QUEUE_REAPPEARED: &str = "a deleted queue reappeared";
 
-/// Waits until a server answers. If it ends instead, panics with the reason that it gave.
-pub async fn until_it_answers(process: &mut Process) {
-    if !process.stdout.comes(GREETING).await {
-        process.ended().await;
-        let log = process.stderr.now();
-        panic!("{REFUSED}{}", log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or(&log));
+/// Waits until the server is ready. Panics with its error if it exits instead.
+pub async fn wait_until_ready(process: &mut Process) {
+    if !process.stdout.prints(READY_BANNER).await {
+        process.wait().await;
+        let log = process.stderr.text();
+        panic!("{START_FAILED}{}", log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or(&log));
     }
 }
 
@@ -51,7 +52,7 @@ pub fn start_all(workload: &Arc<Workload>, profile: &Profile, rng: &mut StdRng) 
     tasks
 }
 
-/// Ends the tasks of a workload. Panics if one of them did.
+/// Aborts the workload's tasks. Panics if one of them had already ended.
 pub async fn end(mut tasks: JoinSet<()>) {
     tasks.abort_all();
     while let Some(ended) = tasks.join_next().await {
@@ -70,7 +71,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Over a data directory; hashes, records and backups are in another one.
+    /// `scratch` holds the state hashes, the history and backups.
     pub fn new(data: &Path, scratch: &Path) -> Self {
         Self {
             base: Setup::at(data),
@@ -83,7 +84,7 @@ impl Rig {
         }
     }
 
-    /// The same directory, with other bounds and on another port each time.
+    /// Returns a setup for the same directory with random limits and a new port.
     pub fn setup(&self, rng: &mut StdRng) -> Setup {
         let interval = if rng.random_bool(0.7) { rng.random_range(10..100) } else { 5_000 };
         let journal = 65_536_u64 << rng.random_range(0..6);
@@ -99,17 +100,18 @@ impl Rig {
             format!("broker.entries_in_flight={}", rng.random_range(1..4)),
             format!("broker.read_ahead_bytes={}", 1024 << rng.random_range(0..10)),
         ];
-        // A publisher sends what it took after the task is gone that had it: elsewhere, or it would send it into a drain.
-        let elsewhere = self.base.clone().listen(non_ephemeral_address());
-        sets.iter().fold(elsewhere, |setup, set| setup.args(&["--set", set]))
+        // A publisher keeps retrying after its task is aborted. A new port keeps those retries out of the
+        // drain.
+        let base_setup = self.base.clone().listen(non_ephemeral_address());
+        sets.iter().fold(base_setup, |setup, set| setup.args(&["--set", set]))
     }
 
-    /// Starts a server. One that refuses is a finding.
+    /// Starts a server. A failure to start fails the test.
     pub async fn start(&self, rng: &mut StdRng) -> Server {
         let setup = self.setup(rng);
         let mut process = setup.spawn();
-        until_it_answers(&mut process).await;
-        setup.answering(process).await
+        wait_until_ready(&mut process).await;
+        setup.wait_until_ready(process).await
     }
 
     pub async fn create_queues(&self, profile: &Profile) {
@@ -120,7 +122,7 @@ impl Rig {
         self.workload.over(Remote::new(profile, Transport::Http2, 0))
     }
 
-    /// Waits for the first ack of the run. On a busy machine, all other rounds may end before one.
+    /// Waits for the first ack. On a busy machine, every later round may end without one.
     pub async fn until_acked(&self) {
         let is_ack = |event: &Event| {
             matches!(event, Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Ok, .. })
@@ -128,27 +130,27 @@ impl Rig {
         eventually("an ack", async || (self.workload.history.count(is_ack) > 0).then_some(())).await;
     }
 
-    /// Compares the hashes that a server left behind with those of the ones before it.
+    /// Compares the state hashes of the last run with those of earlier runs.
     pub fn compare(&mut self, log: &str) {
         self.compactions += log.matches("the state files were compacted").count();
         let recovered = log.lines().find(|line| line.contains("\"state recovered\""));
         let replayed = recovered.map(|line| {
             let event: serde_json::Value = serde_json::from_str(line).expect("a line of JSON");
-            usize::try_from(event["replayed"].as_u64().expect("a number")).expect("not that many")
+            usize::try_from(event["replayed"].as_u64().expect("a number")).expect("the count fits")
         });
-        self.hashes.read_run(&self.hashes_path, replayed).expect(DIFFERS);
+        self.hashes.read_run(&self.hashes_path, replayed).expect(REPLAY_DIFFERS);
     }
 
-    /// Takes all that is left, and looks whether everything is as it was told.
+    /// Drains the queues and checks the whole history.
     pub async fn check(&mut self, rng: &mut StdRng) {
         let mut server = self.start(rng).await;
         let actor = self.actor(&server.profile());
         self.compare_backup().await;
         workload::drain(&actor).await.unwrap();
         if let Some(queue) = workload::find_resurrected_queue(&actor).await.unwrap() {
-            panic!("{THERE_AGAIN}: {queue}");
+            panic!("{QUEUE_REAPPEARED}: {queue}");
         }
-        // Once more, for the entries of the drain.
+        // Restart once more to compare the hashes of the drain's entries.
         server.kill().await;
         self.compare(&server.log());
         let mut server = self.start(rng).await;
@@ -157,7 +159,7 @@ impl Rig {
         self.workload.history.assert_holds();
     }
 
-    /// Makes a directory of the latest backup, starts a server on it, and looks what it has.
+    /// Restores the latest backup, starts a server on it and checks its messages.
     async fn compare_backup(&mut self) {
         let Some((copy, bytes)) = self.workload.backup.lock().unwrap().take() else { return };
         let file = self.scratch.join("backup");
@@ -173,7 +175,7 @@ impl Rig {
         std::fs::remove_dir_all(&data).unwrap();
     }
 
-    /// Adds what happened in this run, and prints the sum.
+    /// Adds this run's counts to `tally` and prints the total.
     pub fn add_to(&self, tally: &mut Tally) {
         tally.add_events(&self.workload.history.events());
         tally.add("restored", self.backups);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use bbq_client::proto;
 
-use crate::bulk::{self, Holder, all};
+use crate::bulk::{self, IdleConsumer, all};
 use crate::publisher::Publisher;
 use crate::support::raw::Raw;
 use crate::support::{Server, Setup};
@@ -65,11 +65,11 @@ impl Fixture {
     }
 
     /// Creates a queue with `count` small messages, all leased to one connection.
-    pub async fn create_held(&self, name: &str, count: usize) -> Holder {
+    pub async fn create_held(&self, name: &str, count: usize) -> IdleConsumer {
         self.create(name, proto::QueueSettings::default()).await;
         bulk::fill(&self.raw_client, name, count, || bulk::message("x")).await;
         let token = self.server.profile().token.unwrap();
-        let holder = Holder::start(&self.server, &token, name, count);
+        let holder = IdleConsumer::start(&self.server, &token, name, count);
         let count = u64::try_from(count).unwrap();
         bulk::until(&self.raw_client, name, |stats| stats.leased == count).await;
         holder

@@ -1,8 +1,7 @@
-//! The clients of every language do what `clients/conformance/scenarios.md` says, over every transport that they speak; their
-//! generated code is what `proto/` says, and the examples of their pages work as printed.
+//! Tests every client: the scenarios of `clients/conformance/scenarios.md` on each transport, the generated
+//! code, the packages and the documented examples.
 //!
-//! `make test-clients` runs all of it. What the machine lacks the toolchain for is named
-//! where `make test` ends.
+//! `make test-clients` runs all of it. Languages whose toolchain is missing are reported as skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,20 +13,21 @@ use tokio::process::Command;
 use super::collector::Collector;
 use super::{Language, matrix, root, runner};
 use crate::support::Server;
-use crate::support::notices::notice;
+use crate::support::notices::report_skipped;
 
-/// How long one example, one package or one run of buf may take.
-const BOUND: Duration = Duration::from_secs(600);
+/// The timeout for one example, package build or run of buf.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_client_passes_every_scenario_over_every_transport() {
     let scale = super::Scale::chosen();
-    let left_out = super::LANGUAGES
+    let excluded = super::LANGUAGES
         .iter()
         .filter(|language| !super::chosen().iter().any(|one| one.name == language.name));
-    left_out
-        .for_each(|language| notice(&format!("clients: {}: BBQ_CLIENTS_ONLY leaves it out", language.name)));
-    let of = |language: &'static Language| async move {
+    excluded.for_each(|language| {
+        report_skipped(&format!("clients: {}: BBQ_CLIENTS_ONLY excludes it", language.name))
+    });
+    let run_language = |language: &'static Language| async move {
         if language.prepare().await.is_err() {
             return Vec::new();
         }
@@ -37,30 +37,30 @@ async fn every_client_passes_every_scenario_over_every_transport() {
         }
         outcomes
     };
-    let outcomes = join_all(super::chosen().into_iter().map(of)).await.concat();
+    let outcomes = join_all(super::chosen().into_iter().map(run_language)).await.concat();
     let table = matrix::table(&outcomes);
     println!("{table}");
     let failures: Vec<String> = outcomes
         .iter()
         .filter_map(|outcome| {
-            let why = outcome.failure.as_ref()?;
-            Some(format!("{} {} {}: {why}", outcome.client, outcome.transport, outcome.scenario))
+            let failure = outcome.failure.as_ref()?;
+            Some(format!("{} {} {}: {failure}", outcome.client, outcome.transport, outcome.scenario))
         })
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// The scenarios, the page and the runners can't drift apart unnoticed: a scenario is a heading of the page.
+/// Keeps `SCENARIOS` in step with the headings of `scenarios.md`.
 #[test]
-fn the_scenarios_are_those_of_the_page() {
+fn the_scenarios_match_the_documentation() {
     let page = std::fs::read_to_string(root().join("clients/conformance/scenarios.md")).unwrap();
     let headings: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("## ")).skip(3).collect();
     assert_eq!(headings, super::SCENARIOS.map(|(name, _)| name));
 }
 
-/// What is packaged from a client's directory has the licences with it, and has them as they are.
+/// Each package is built from its own directory, so it needs exact copies of the licences.
 #[test]
-fn the_clients_have_the_licences_with_them() {
+fn client_packages_include_the_licences() {
     for package in ["clients/rust", "crates/http3", "clients/python", "clients/go"] {
         for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
             let copy = root().join(package).join(file);
@@ -71,26 +71,26 @@ fn the_clients_have_the_licences_with_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn generated_code_is_what_the_proto_files_say() {
+async fn generated_code_is_up_to_date() {
     for language in super::chosen() {
         // Cargo and Maven generate the code of these clients during the build.
         if matches!(language.name, "rust" | "java") || language.prepare().await.is_err() {
             continue;
         }
-        let again = tempfile::tempdir().unwrap();
+        let regenerated = tempfile::tempdir().unwrap();
         let mut command = Command::new(root().join("clients/generate"));
-        command.arg(language.name).arg(again.path()).env("BBQ_CLIENTS_TARGET", super::target());
+        command.arg(language.name).arg(regenerated.path()).env("BBQ_CLIENTS_TARGET", super::target());
         command.env("BBQ_TEST_BUF", crate::support::pages::tool("buf")).stdin(Stdio::null());
-        let output = tokio::time::timeout(BOUND, command.output()).await.unwrap().unwrap();
+        let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await.unwrap().unwrap();
         assert!(output.status.success(), "{}: {}", language.name, String::from_utf8_lossy(&output.stderr));
-        let files = files_below(again.path());
+        let files = files_below(regenerated.path());
         assert!(!files.is_empty(), "{}: nothing was generated", language.name);
         for file in &files {
-            let (fresh, committed) = (again.path().join(file), language.directory().join(file));
+            let (fresh, committed) = (regenerated.path().join(file), language.directory().join(file));
             let same = std::fs::read(&committed).ok() == Some(std::fs::read(fresh).unwrap());
-            assert!(same, "{} is not what proto/ says: run `make generate`", committed.display());
+            assert!(same, "{} is out of date: run `make generate`", committed.display());
         }
-        // What proto/ does not say any more lies beside what it says.
+        // Look for stale files that proto/ no longer generates.
         let template = std::fs::read_to_string(language.directory().join("buf.gen.yaml")).unwrap();
         let generated: Vec<&str> =
             template.lines().filter_map(|line| line.trim().strip_prefix("out: ")).collect();
@@ -99,8 +99,8 @@ async fn generated_code_is_what_the_proto_files_say() {
             for file in files_below(&language.directory().join(directory)) {
                 let file = Path::new(directory).join(file);
                 assert!(
-                    files.contains(&file) || is_by_hand(&file),
-                    "{} is generated from nothing: remove it",
+                    files.contains(&file) || is_not_generated(&file),
+                    "{} is no longer generated: remove it",
                     language.directory().join(file).display()
                 );
             }
@@ -108,8 +108,8 @@ async fn generated_code_is_what_the_proto_files_say() {
     }
 }
 
-/// Among generated code: what makes Python's directories packages, and what Python compiles them to.
-fn is_by_hand(file: &Path) -> bool {
+/// Python's package markers and bytecode live among the generated files.
+fn is_not_generated(file: &Path) -> bool {
     file.ends_with("__init__.py") || file.extension().is_some_and(|extension| extension == "pyc")
 }
 
@@ -130,7 +130,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_examples_of_the_pages_work_as_printed() {
+async fn the_readme_examples_work() {
     for language in super::chosen() {
         if language.prepare().await.is_err() {
             continue;
@@ -141,7 +141,7 @@ async fn the_examples_of_the_pages_work_as_printed() {
     }
 }
 
-/// As users install them: in an empty project elsewhere.
+/// Installs each package into an empty project, as a user would.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_packages_install_and_work() {
     let dependencies = std::env::var("BBQ_CLIENTS_DEPENDENCIES");
@@ -152,8 +152,8 @@ async fn the_packages_install_and_work() {
             continue;
         }
         let packages = tempfile::tempdir().unwrap();
-        let (code, said) = language.script("../package", &[packages.path()], None, BOUND).await;
-        assert_eq!(code, Some(0), "{}: {said}", language.name);
+        let (code, printed) = language.script("../package", &[packages.path()], None, STEP_TIMEOUT).await;
+        assert_eq!(code, Some(0), "{}: {printed}", language.name);
         let example = runner::examples(&language.directory().join("README.md")).remove(0);
         run_example(language, "acceptance", &[packages.path(), &dependencies], &example).await;
     }
@@ -167,20 +167,25 @@ async fn run_example(language: &Language, script: &str, args: &[&Path], example:
     let file = directory.path().join("example");
     std::fs::write(&file, example).unwrap();
     let args = [args, &[&file]].concat();
-    let (code, said) = language.script(script, &args, Some(&server.profile_path()), BOUND).await;
-    assert_eq!(code, Some(0), "{}: {said}", language.name);
-    assert!(said.contains("hello"), "{}: {said}", language.name);
+    let (code, printed) = language.script(script, &args, Some(&server.profile_path()), STEP_TIMEOUT).await;
+    assert_eq!(code, Some(0), "{}: {printed}", language.name);
+    assert!(printed.contains("hello"), "{}: {printed}", language.name);
     server.until_counts("jobs", 0, 0).await;
     let jobs = server.client().await.get_queue("jobs").await.unwrap();
-    assert!(jobs.stats.is_some_and(|stats| stats.consumers == 0), "{}: it goes on consuming", language.name);
+    assert!(
+        jobs.stats.is_some_and(|stats| stats.consumers == 0),
+        "{}: a consumer is still connected",
+        language.name
+    );
 }
 
-/// Jobs, while everything is restarted that can be. `BBQ_CLIENTS_ENVOY` names an Envoy that all calls of workers are to go through.
+/// Runs jobs while workers and the server restart. If `BBQ_CLIENTS_ENVOY` names an Envoy binary, the workers
+/// connect through it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_loses_no_job_and_does_none_twice() {
+async fn every_job_completes_exactly_once() {
     let jobs = super::Scale::chosen().jobs;
     let envoy = std::env::var_os("BBQ_CLIENTS_ENVOY").map(PathBuf::from);
-    let of = |language: &'static Language| {
+    let run_language = |language: &'static Language| {
         let envoy = envoy.as_deref();
         async move {
             if language.prepare().await.is_ok() {
@@ -188,11 +193,11 @@ async fn an_application_loses_no_job_and_does_none_twice() {
             }
         }
     };
-    join_all(super::chosen().into_iter().map(of)).await;
+    join_all(super::chosen().into_iter().map(run_language)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_workers_of_the_page_work_as_printed() {
+async fn the_documented_workers_work() {
     for language in super::chosen() {
         if language.prepare().await.is_ok() {
             super::work::run_page(language, &root().join("docs/workers.md")).await;
@@ -204,17 +209,18 @@ async fn the_workers_of_the_page_work_as_printed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_clients_own_tests_pass() {
+async fn the_unit_tests_of_each_client_pass() {
     for language in super::chosen() {
         if !language.has_own_tests() || language.prepare().await.is_err() {
             continue;
         }
-        let (code, said) = language.script("unit", &[], None, BOUND).await;
-        assert_eq!(code, Some(0), "{}: {said}", language.name);
+        let (code, printed) = language.script("unit", &[], None, STEP_TIMEOUT).await;
+        assert_eq!(code, Some(0), "{}: {printed}", language.name);
     }
 }
 
-/// From a producer in Python through the server to a worker in Go, each with the exporter that its users have.
+/// Follows a trace from a Python producer through the server to a Go worker, each using its standard
+/// exporter.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trace_crosses_the_queue_and_the_languages() {
     let mut collector = Collector::start().await;
@@ -230,10 +236,10 @@ async fn a_trace_crosses_the_queue_and_the_languages() {
         }
         let mut command = language.command("traced");
         command.env("BBQ_PROFILE", server.profile_path()).env("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint);
-        let output = tokio::time::timeout(BOUND, command.output()).await.unwrap().unwrap();
+        let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await.unwrap().unwrap();
         assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    // Each is a child of the one before it, but for the worker's: that is a child of what sent its message.
+    // Each span is a child of the previous one, except the worker's, whose parent is the send span.
     let order = collector.span("order").await;
     let send = collector.span("send jobs").await;
     let publish = collector.span("bbq.v1.QueueService/Publish").await;
@@ -243,7 +249,7 @@ async fn a_trace_crosses_the_queue_and_the_languages() {
     let pairs = [(&order, &send), (&send, &publish), (&send, &process), (&process, &ack), (&ack, &settled)];
     for (parent, child) in pairs {
         assert_eq!(child.trace_id, order.trace_id, "{}", child.name);
-        assert_eq!(child.parent_span_id, parent.span_id, "{} is no child of {}", child.name, parent.name);
+        assert_eq!(child.parent_span_id, parent.span_id, "{} is not a child of {}", child.name, parent.name);
     }
     let links: Vec<_> = process.links.iter().map(|link| &link.span_id).collect();
     assert_eq!(links, [&send.span_id]);

@@ -1,4 +1,4 @@
-//! A collector of OpenTelemetry that keeps what it gets.
+//! An OpenTelemetry collector that keeps the spans it receives.
 
 use std::net::SocketAddr;
 
@@ -19,15 +19,15 @@ use crate::support::within;
 
 pub struct Collector {
     pub address: SocketAddr,
-    coming: mpsc::UnboundedReceiver<Span>,
+    incoming: mpsc::UnboundedReceiver<Span>,
     spans: Vec<Span>,
-    serving: AbortHandle,
+    task: AbortHandle,
 }
 
-struct Taking(mpsc::UnboundedSender<Span>);
+struct SpanSink(mpsc::UnboundedSender<Span>);
 
 #[tonic::async_trait]
-impl TraceService for Taking {
+impl TraceService for SpanSink {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
@@ -45,20 +45,21 @@ impl Collector {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (taken, coming) = mpsc::unbounded_channel();
-        let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(Taking(taken)));
-        let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        Self { address, coming, spans: Vec::new(), serving: serving.abort_handle() }
+        let (sender, incoming) = mpsc::unbounded_channel();
+        let server =
+            tonic::transport::Server::builder().add_service(TraceServiceServer::new(SpanSink(sender)));
+        let task = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        Self { address, incoming, spans: Vec::new(), task: task.abort_handle() }
     }
 
-    /// The first span with this name, once it is there.
+    /// Waits for the first span called `name`.
     pub async fn span(&mut self, name: &str) -> Span {
         within(name, async {
             loop {
                 if let Some(span) = self.spans.iter().find(|span| span.name == name) {
                     return span.clone();
                 }
-                self.spans.push(self.coming.recv().await.unwrap());
+                self.spans.push(self.incoming.recv().await.unwrap());
             }
         })
         .await
@@ -67,6 +68,6 @@ impl Collector {
 
 impl Drop for Collector {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! A server behind Envoy, as in a service mesh. Its timeouts are shorter than anywhere else, so that a test need not wait for minutes.
+//! Envoy in front of a server, as in a service mesh, with timeouts shortened for the test.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::support::ports::non_ephemeral_address;
 use crate::support::process::Process;
 use crate::support::within;
 
-/// Envoy resets a stream that is silent for so long. It takes five minutes unless it is told otherwise.
+/// Envoy resets a stream that is idle this long. Its default is five minutes.
 const IDLE: Duration = Duration::from_secs(2);
-/// What the server is started with to be heard in time.
+/// Server flags that send heartbeats well within `IDLE`.
 pub const HEARTBEATS: [&str; 2] = ["--set", "limits.stream_heartbeat_ms=300"];
 
-/// An Envoy in front of a server, which may restart.
+/// A running Envoy. The server behind it may restart.
 pub struct Envoy {
     _process: Process,
     directory: TempDir,
@@ -31,11 +31,11 @@ impl Envoy {
         let config = directory.path().join("envoy.json");
         std::fs::write(&config, configuration(server, address.port()).to_string()).unwrap();
         let profile = std::fs::read_to_string(server.profile_path()).unwrap();
-        let through = profile.replace(&server.address.to_string(), &address.to_string());
-        assert_ne!(profile, through, "the profile names the server's address");
-        // Where `ca` is looked for.
+        let proxied = profile.replace(&server.address.to_string(), &address.to_string());
+        assert_ne!(profile, proxied, "the profile names the server's address");
+        // The profile's `ca` path is relative to the profile.
         std::fs::copy(server.data().join("ca.pem"), directory.path().join("ca.pem")).unwrap();
-        std::fs::write(directory.path().join("client.toml"), through).unwrap();
+        std::fs::write(directory.path().join("client.toml"), proxied).unwrap();
         let mut command = Command::new(binary);
         command.arg("-c").arg(&config).args([
             "--concurrency",
@@ -49,7 +49,7 @@ impl Envoy {
         Self { _process: process, directory }
     }
 
-    /// A job takes longer than a stream may be silent. Its worker keeps it.
+    /// Checks that a worker keeps a job that outlasts Envoy's idle timeout.
     pub async fn keeps_a_long_job(&self, direct: &Client) {
         direct.create_queue("quiet", proto::QueueSettings::default()).await.unwrap();
         direct.publish("quiet", "a long job").await.unwrap();
@@ -57,18 +57,18 @@ impl Envoy {
         let worker = within("a connection", Client::connect(profile)).await.unwrap();
         let mut subscription = within("a subscription", worker.subscribe("quiet").start()).await.unwrap();
         let job = within("the job", subscription.next()).await.unwrap().unwrap();
-        let others = within("an answer", direct.receive("quiet", 1, 2 * IDLE, None)).await.unwrap();
-        assert_eq!(others.len(), 0, "somebody else got the job");
+        let others = within("a response", direct.receive("quiet", 1, 2 * IDLE, None)).await.unwrap();
+        assert_eq!(others.len(), 0, "another consumer got the job");
         job.ack().await.unwrap();
     }
 
-    /// The profile of an administrator who comes through it.
+    /// The admin's profile, pointing at Envoy.
     pub fn profile_path(&self) -> PathBuf {
         self.directory.path().join("client.toml")
     }
 }
 
-/// It ends TLS with the server's own certificate, so clients need no other root.
+/// Envoy terminates TLS with the server's own certificate, so clients need no other root.
 fn configuration(server: &Server, port: u16) -> Value {
     let file = |name: &str| json!({ "filename": server.data().join(name) });
     let socket = |port: u16| json!({ "socket_address": { "address": "127.0.0.1", "port_value": port } });
@@ -88,14 +88,17 @@ fn configuration(server: &Server, port: u16) -> Value {
         "UpstreamTlsContext",
         json!({ "alpn_protocols": ["h2"], "validation_context": { "trusted_ca": file("ca.pem") } }),
     );
-    // A route's timeout is for all of an answer, and a subscription goes on and on.
+    // A route's timeout covers the whole response, and a subscription never ends.
     let route = json!({ "match": { "prefix": "/" }, "route": { "cluster": "bbq", "timeout": "0s" } });
     let http = json!({
         "stat_prefix": "bbq",
         "codec_type": "HTTP2",
         "stream_idle_timeout": format!("{}s", IDLE.as_secs()),
         "route_config": { "virtual_hosts": [{ "name": "bbq", "domains": ["*"], "routes": [route] }] },
-        "http_filters": [{ "name": "router", "typed_config": of_type("filters.http.router.v3.Router", json!({})) }],
+        "http_filters": [{
+            "name": "router",
+            "typed_config": of_type("filters.http.router.v3.Router", json!({})),
+        }],
     });
     let manager = of_type("filters.network.http_connection_manager.v3.HttpConnectionManager", http);
     let protocol = of_type(
@@ -116,7 +119,9 @@ fn configuration(server: &Server, port: u16) -> Value {
             "connect_timeout": "1s",
             "load_assignment": { "cluster_name": "bbq", "endpoints": [{ "lb_endpoints": [endpoint] }] },
             "transport_socket": upstream,
-            "typed_extension_protocol_options": { "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": protocol },
+            "typed_extension_protocol_options": {
+                "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": protocol,
+            },
         }],
     } })
 }

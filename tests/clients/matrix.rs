@@ -1,11 +1,11 @@
-//! The matrix client x transport x scenario, as it is printed.
+//! Formats the conformance results as a Markdown table.
 
 use std::fmt::Write as _;
 
 use super::runner::Outcome;
 use super::{LANGUAGES, Language, SCENARIOS, is_run};
 
-/// The table: a row a scenario, a column for each client on each of its transports.
+/// One row per scenario, and one column per client and transport.
 pub fn table(outcomes: &[Outcome]) -> String {
     let columns: Vec<(&Language, &str)> = LANGUAGES
         .iter()
@@ -21,10 +21,10 @@ pub fn table(outcomes: &[Outcome]) -> String {
     for (scenario, _) in SCENARIOS {
         let _ = write!(table, "| {scenario} |");
         for (client, transport) in &columns {
-            let is_it = |outcome: &&Outcome| {
+            let is_cell = |outcome: &&Outcome| {
                 (outcome.client, outcome.transport, outcome.scenario) == (client.name, *transport, scenario)
             };
-            let cell = match outcomes.iter().find(is_it) {
+            let cell = match outcomes.iter().find(is_cell) {
                 Some(Outcome { failure: None, .. }) => "passed",
                 Some(Outcome { failure: Some(_), .. }) => "FAILED",
                 None if is_run(scenario, transport) => "not run",

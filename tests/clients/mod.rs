@@ -1,15 +1,15 @@
-//! The clients in all languages: how each is prepared, and a server for each transport on which its runner works.
+//! The conformance host: builds each language's client and runs its scenarios against a server per transport.
 //!
-//! What a runner is asked, and what it may ask, is in `clients/conformance/scenarios.md`.
+//! `clients/conformance/scenarios.md` defines the protocol between the host and the runners.
 
 #![allow(clippy::must_use_candidate, reason = "test code")]
 
 mod all_languages;
 pub mod collector;
 pub mod envoy;
+pub mod error_server;
 pub mod matrix;
 pub mod pair;
-pub mod refusing;
 pub mod runner;
 pub mod tcp_only;
 pub mod work;
@@ -21,17 +21,17 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use crate::support::notices::notice;
+use crate::support::notices::report_skipped;
 
-/// How long the toolchain of a language may take to fetch and build everything, on a busy machine.
-const PREPARING: Duration = Duration::from_secs(900);
-/// What `prepare` exits with if the toolchain is missing, as in automake.
+/// The timeout for fetching and building a client on a busy machine.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(900);
+/// The exit code of `prepare` if the toolchain is missing, as in automake.
 const MISSING: i32 = 77;
 
-/// A client, its name being its directory below `clients/`.
+/// A client. `name` is its directory under `clients/`.
 pub struct Language {
     pub name: &'static str,
-    /// Every transport that it speaks.
+    /// The transports it supports.
     pub transports: &'static [&'static str],
     prepared: OnceCell<Result<(), String>>,
 }
@@ -42,7 +42,7 @@ impl Language {
     }
 }
 
-/// All of them, in the order of the matrix.
+/// All clients, in the column order of the results table.
 pub static LANGUAGES: [Language; 5] = [
     Language::new("rust", &["h3", "h2"]),
     Language::new("python", &["h3", "h2"]),
@@ -51,8 +51,7 @@ pub static LANGUAGES: [Language; 5] = [
     Language::new("java", &["h2"]),
 ];
 
-/// Every scenario of `scenarios.md`, and whether it asks for something to be done to the server, which it then must have for
-/// itself.
+/// The scenarios of `scenarios.md`. `true` marks one that disrupts the server and so must run alone.
 pub const SCENARIOS: [(&str, bool); 19] = [
     ("publish-consume", false),
     ("cancel", false),
@@ -75,7 +74,7 @@ pub const SCENARIOS: [(&str, bool); 19] = [
     (AUTO, false),
 ];
 
-/// It is about the choice between two transports, and runs once for a client that speaks both.
+/// This scenario tests the choice of transport, so it runs once, and only for clients that support both.
 const AUTO: &str = "auto";
 
 /// Whether a scenario is run over a transport.
@@ -83,17 +82,17 @@ pub fn is_run(scenario: &str, transport: &str) -> bool {
     scenario != AUTO || transport == "h3"
 }
 
-/// How much is run.
+/// The size of a run.
 #[derive(Clone, Copy)]
 pub struct Scale {
     pub messages: u32,
     pub subscriptions: u32,
-    /// Those of the application.
+    /// Jobs in the `work` scenario.
     pub jobs: usize,
 }
 
 impl Scale {
-    /// `BBQ_CLIENTS=full` runs the numbers of `scenarios.md`'s title; without it there are few enough for `make test`.
+    /// `BBQ_CLIENTS=full` selects the sizes in `scenarios.md`. The default is small enough for `make test`.
     pub fn chosen() -> Self {
         match std::env::var("BBQ_CLIENTS").as_deref() {
             Ok("full") => Self { messages: 10_000, subscriptions: 1_000, jobs: 2_000 },
@@ -103,7 +102,7 @@ impl Scale {
     }
 }
 
-/// The languages that are to be tested: those that `BBQ_CLIENTS_ONLY` lists, or all.
+/// The languages listed in `BBQ_CLIENTS_ONLY`, or all of them.
 pub fn chosen() -> Vec<&'static Language> {
     let only = std::env::var("BBQ_CLIENTS_ONLY").unwrap_or_default();
     let names: Vec<&str> = only.split(',').filter(|name| !name.is_empty()).collect();
@@ -117,68 +116,68 @@ pub fn chosen() -> Vec<&'static Language> {
 }
 
 impl Language {
-    /// Fetches and builds what its runner needs, once. If this machine lacks the toolchain, says so where `make test` ends
-    /// with it, and returns what is missing.
+    /// Fetches and builds the runner, once. If the toolchain is missing, reports the skip and returns what is
+    /// missing.
     pub async fn prepare(&self) -> Result<(), String> {
         self.prepared.get_or_init(|| self.prepare_once()).await.clone()
     }
 
     async fn prepare_once(&self) -> Result<(), String> {
-        let (code, said) = self.script("prepare", &[], None, PREPARING).await;
+        let (code, printed) = self.script("prepare", &[], None, PREPARE_TIMEOUT).await;
         match code {
             Some(0) => Ok(()),
             Some(MISSING) => {
-                let missing = said.lines().last().unwrap_or("its toolchain is missing").to_owned();
+                let missing = printed.lines().last().unwrap_or("its toolchain is missing").to_owned();
                 let own_tests = if self.has_own_tests() { ", its own tests" } else { "" };
-                notice(&format!(
-                    "clients: {}: {missing}; its conformance scenarios{own_tests}, its README's example and the check of its generated code",
+                report_skipped(&format!(
+                    "clients: {}: {missing}; its conformance scenarios{own_tests}, its README's example \
+                     and the check of its generated code",
                     self.name
                 ));
                 Err(missing)
             }
-            code => panic!("clients/{}/conformance/prepare: {code:?}\n{said}", self.name),
+            code => panic!("clients/{}/conformance/prepare: {code:?}\n{printed}", self.name),
         }
     }
 
-    /// Runs one of its scripts to its end; returns its exit code and all that it printed.
+    /// Runs one of the client's scripts and returns its exit code and combined output.
     pub async fn script(
         &self,
         script: &str,
         args: &[&Path],
         profile: Option<&Path>,
-        bound: Duration,
+        limit: Duration,
     ) -> (Option<i32>, String) {
         let mut command = self.command(script);
         command.args(args).stdin(Stdio::null()).kill_on_drop(true);
         if let Some(profile) = profile {
             command.env("BBQ_PROFILE", profile);
         }
-        let output = tokio::time::timeout(bound, command.output()).await;
-        let output = output.unwrap_or_else(|_| panic!("{}: {script}: not within {bound:?}", self.name));
+        let output = tokio::time::timeout(limit, command.output()).await;
+        let output = output.unwrap_or_else(|_| panic!("{}: {script}: timed out after {limit:?}", self.name));
         let output = output.unwrap_or_else(|error| panic!("{}: {script}: {error}", self.name));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout) + &text(&output.stderr))
     }
 
-    /// Whether it has tests of its own, beside the scenarios.
+    /// Whether the client has unit tests besides the scenarios.
     pub fn has_own_tests(&self) -> bool {
         self.directory().join("conformance/unit").exists()
     }
 
-    /// One of its scripts, which finds its packages where `prepare` put them.
+    /// Builds the command for one of the client's scripts.
     pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new(self.directory().join("conformance").join(script));
         command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
         command
     }
 
-    /// Where it is.
     pub fn directory(&self) -> PathBuf {
         root().join("clients").join(self.name)
     }
 }
 
-/// Where all that is fetched and built for the clients goes.
+/// The directory for the clients' downloads and build output.
 pub fn target() -> PathBuf {
     // The binary under test is in TARGET/PROFILE.
     let binary = Path::new(crate::support::command::BBQ);

@@ -1,4 +1,4 @@
-//! A cluster of two nodes, and a client's profile that names only the one that doesn't lead.
+//! A two-node cluster, and a client profile that lists only the follower.
 
 use std::path::PathBuf;
 
@@ -8,26 +8,26 @@ use crate::support::{Server, Setup};
 
 pub struct Pair {
     leader: Server,
-    other: Server,
+    follower: Server,
 }
 
 impl Pair {
     pub async fn start() -> Self {
         let leader = Server::start().await;
-        let other = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
-        let profile = Profile { url: format!("https://{}", other.address), ..leader.profile() };
-        let pair = Self { leader, other };
+        let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+        let profile = Profile { url: format!("https://{}", follower.address), ..leader.profile() };
+        let pair = Self { leader, follower };
         profile.save(pair.profile_path()).expect("the directory can be written");
         pair
     }
 
     pub fn profile_path(&self) -> PathBuf {
-        self.leader.data().join("other.toml")
+        self.leader.data().join("follower.toml")
     }
 
-    /// Ends the node that the profile names.
-    pub async fn end_other(&mut self) {
-        let status = self.other.stop().await;
+    /// Stops the node that the profile lists.
+    pub async fn stop_follower(&mut self) {
+        let status = self.follower.stop().await;
         assert!(status.success(), "SIGTERM ended the node with {status}");
     }
 }

@@ -1,4 +1,5 @@
-//! A way to a server on a port of its own: first nobody answers there, then TCP alone leads to the server, as where UDP is blocked.
+//! A proxy that first refuses connections and, once opened, forwards only TCP, like a network that blocks
+//! UDP.
 
 use std::net::SocketAddr;
 
@@ -8,44 +9,44 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
-/// The way. Dropping it ends it.
+/// Dropping it stops the proxy.
 pub struct TcpOnly {
     directory: TempDir,
     server: SocketAddr,
-    /// Bound, so that the port is nobody else's; while it does not listen, connecting is refused.
+    /// Bound but not listening, which reserves the port and refuses connections.
     closed: Option<TcpSocket>,
-    /// What comes here is never read.
+    /// Never read, so datagrams get no reply.
     _silent: UdpSocket,
     forwarding: JoinSet<()>,
 }
 
 impl TcpOnly {
-    /// A way, closed, to the server of this profile.
+    /// Creates a closed proxy to `server`, and a copy of `profile` that points at it.
     pub async fn closed(server: SocketAddr, profile: Profile) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let (tcp, udp) = loop {
             let tcp = TcpSocket::new_v4().expect("a socket");
             tcp.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
-            // The same port may be somebody's over UDP.
-            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().expect("it is bound")).await {
+            // The same port may be taken for UDP.
+            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().expect("the socket is bound")).await {
                 break (tcp, udp);
             }
         };
         let profile =
-            Profile { url: format!("https://{}", tcp.local_addr().expect("it is bound")), ..profile };
-        let way = Self { directory, server, closed: Some(tcp), _silent: udp, forwarding: JoinSet::new() };
-        profile.save(way.profile_path()).expect("the directory can be written");
-        way
+            Profile { url: format!("https://{}", tcp.local_addr().expect("the socket is bound")), ..profile };
+        let proxy = Self { directory, server, closed: Some(tcp), _silent: udp, forwarding: JoinSet::new() };
+        profile.save(proxy.profile_path()).expect("the directory can be written");
+        proxy
     }
 
     pub fn profile_path(&self) -> std::path::PathBuf {
         self.directory.path().join("client.toml")
     }
 
-    /// Opens it; it stays open.
+    /// Starts forwarding.
     pub fn open(&mut self) {
         if let Some(socket) = self.closed.take() {
-            let listener = socket.listen(128).expect("it is bound");
+            let listener = socket.listen(128).expect("the socket is bound");
             self.forwarding.spawn(forward(listener, self.server));
         }
     }
@@ -56,7 +57,7 @@ async fn forward(listener: TcpListener, server: SocketAddr) {
     while let Ok((mut client, _)) = listener.accept().await {
         connections.spawn(async move {
             if let Ok(mut server) = TcpStream::connect(server).await {
-                // Whoever ends it: the other side sees the end, too.
+                // When either side closes, so does the other.
                 let _ = copy_bidirectional(&mut client, &mut server).await;
             }
         });

@@ -1,6 +1,8 @@
-//! An application: jobs that succeed, fail, take long or kill their worker, while workers and the server are restarted.
+//! The `work` scenario: jobs succeed, fail, run long or kill their worker, while workers and the server
+//! restart.
 //!
-//! What it promises: each job has one result, no healthy job is a dead letter, and each worker that was asked to stop ended well.
+//! Invariants: each job has exactly one result, no healthy job is dead-lettered, and a worker that is asked
+//! to stop exits cleanly.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
@@ -14,20 +16,18 @@ use tokio::time::Instant;
 use super::envoy::{Envoy, HEARTBEATS};
 use super::{Language, runner};
 use crate::support::process::Process;
-use crate::support::{LONG, Server, eventually, within};
+use crate::support::{Server, TIMEOUT, eventually, within};
 
-/// One of so many fails at its first attempt.
+/// Every job with a multiple of this number fails its first attempt.
 const FAILING: usize = 20;
 /// The job that kills its worker.
 const CRASHING: usize = 170;
 /// Jobs that take three seconds.
 const SLOW: [usize; 2] = [90, 350];
-/// Workers at once.
 const WORKERS: usize = 3;
-/// How long to leave the server alone between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Jobs for each time that a worker is replaced.
-const REPLACED: u64 = 250;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A worker is replaced after this many jobs.
+const JOBS_PER_REPLACEMENT: u64 = 250;
 
 const QUEUE: &str = "jobs";
 
@@ -48,22 +48,22 @@ impl Workers<'_> {
         Process::spawn(command)
     }
 
-    /// Starts those anew that a job has killed. None may end in another way.
-    async fn replace_the_dead(&mut self) {
-        // The oldest is always the first one.
-        for place in (0..self.running.len()).rev() {
-            if let Some(status) = self.running[place].has_ended() {
-                assert_eq!(status.signal(), Some(9), "{}: {:?}", self.language.name, self.running[place]);
+    /// Replaces workers that a job has killed. Any other exit fails the test.
+    async fn replace_crashed(&mut self) {
+        // Keep `running` ordered from oldest to newest.
+        for index in (0..self.running.len()).rev() {
+            if let Some(status) = self.running[index].try_wait() {
+                assert_eq!(status.signal(), Some(9), "{}: {:?}", self.language.name, self.running[index]);
                 self.crashes += 1;
-                self.running.remove(place);
+                self.running.remove(index);
                 self.running.push(self.start());
             }
         }
     }
 
-    /// Stops the one that has run longest, as a deployment does, and starts another one.
-    async fn replace_the_oldest(&mut self) {
-        self.replace_the_dead().await;
+    /// Replaces the oldest worker, as a rolling deployment does.
+    async fn replace_oldest(&mut self) {
+        self.replace_crashed().await;
         let new = self.start();
         let mut old = self.running.remove(0);
         self.running.push(new);
@@ -72,13 +72,13 @@ impl Workers<'_> {
 
     async fn stop(&mut self, worker: &mut Process) {
         // A job may kill it first.
-        if worker.has_ended().is_none() {
+        if worker.try_wait().is_none() {
             worker.signal(Signal::TERM);
         }
-        let status = worker.ended().await;
+        let status = worker.wait().await;
         self.crashes += usize::from(status.signal() == Some(9));
-        let well = status.code() == Some(0) || status.signal() == Some(9);
-        assert!(well, "{}: {status}: {worker:?}", self.language.name);
+        let expected_exit = status.code() == Some(0) || status.signal() == Some(9);
+        assert!(expected_exit, "{}: {status}: {worker:?}", self.language.name);
     }
 }
 
@@ -106,7 +106,7 @@ async fn set_up(client: &Client, jobs: usize) {
 }
 
 async fn ready(client: &Client, queue: &str) -> u64 {
-    // The server may be on its way.
+    // The server may be restarting.
     eventually("the queue's counts", async || {
         let stats = client.get_queue(queue).await.ok()?.stats?;
         Some(stats.ready)
@@ -114,22 +114,22 @@ async fn ready(client: &Client, queue: &str) -> u64 {
     .await
 }
 
-/// Takes all that is ready.
+/// Receives and acks all ready messages, and returns their bodies.
 async fn bodies(client: &Client, queue: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
-        let some = within("messages", client.receive(queue, 1000, Duration::ZERO, None)).await.unwrap();
-        if some.is_empty() {
+        let batch = within("messages", client.receive(queue, 1000, Duration::ZERO, None)).await.unwrap();
+        if batch.is_empty() {
             return bodies;
         }
-        for delivery in some {
+        for delivery in batch {
             bodies.push(String::from_utf8_lossy(delivery.body()).into_owned());
             delivery.ack().await.unwrap();
         }
     }
 }
 
-/// Runs the application with a client over its first transport, or through an Envoy.
+/// Runs the scenario over the client's first transport, or through Envoy.
 pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     let mut server = Server::start_with(if envoy.is_some() { &HEARTBEATS } else { &[] }).await;
     let client = server.client().await;
@@ -143,32 +143,32 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     let mut workers = Workers { language, transport, profile: &profile, running: Vec::new(), crashes: 0 };
     workers.running.extend((0..WORKERS).map(|_| workers.start()).collect::<Vec<_>>());
     let all = (jobs - 1) as u64;
-    // The server restarts once there are so many results.
+    // The result counts at which the server restarts.
     let restarts = [all / 5, all * 3 / 5];
     let (mut restarted, mut replaced) = (0, 0);
     let results = format!("{QUEUE}-results");
     let dead_letters = format!("{QUEUE}-dead");
     let (mut done, mut dead, mut since) = (0, 0, Instant::now());
     while done + dead < jobs as u64 {
-        workers.replace_the_dead().await;
+        workers.replace_crashed().await;
         let now = (ready(&client, &results).await, ready(&client, &dead_letters).await);
         if now != (done, dead) {
             ((done, dead), since) = (now, Instant::now());
         }
-        assert!(since.elapsed() < 2 * LONG, "{}: {done} done, {dead} dead, and no more", language.name);
-        tokio::time::sleep(PAUSE).await;
+        assert!(since.elapsed() < 2 * TIMEOUT, "{}: stalled at {done} done and {dead} dead", language.name);
+        tokio::time::sleep(POLL_INTERVAL).await;
         if restarts.get(restarted).is_some_and(|&at| done >= at) {
             restarted += 1;
             server.stop().await;
-            server = server.again().start().await;
+            server = server.restart_setup().start().await;
         }
-        if done >= replaced + REPLACED {
+        if done >= replaced + JOBS_PER_REPLACEMENT {
             replaced = done;
-            workers.replace_the_oldest().await;
+            workers.replace_oldest().await;
         }
     }
-    workers.replace_the_dead().await;
-    // One that is stopped before it has begun ends by the signal.
+    workers.replace_crashed().await;
+    // A worker that is still starting has no signal handler yet.
     eventually("all workers wait", async || {
         let queue = client.get_queue(QUEUE).await.ok()?;
         (queue.stats?.consumers == WORKERS as u64).then_some(())
@@ -184,16 +184,16 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     assert_eq!(BTreeSet::from_iter(results), expected, "{}", language.name);
     let dead = bodies(&client, &dead_letters).await;
     assert_eq!(dead, [job(CRASHING)], "{}: no healthy job is a dead letter", language.name);
-    // The server can't know what a worker was doing that died beside it, so that attempt does not count.
+    // An attempt does not count if the worker dies while the server is down.
     let attempts = 3..=3 + restarts.len();
-    assert!(attempts.contains(&workers.crashes), "{}: it killed {}", language.name, workers.crashes);
+    assert!(attempts.contains(&workers.crashes), "{}: {} workers crashed", language.name, workers.crashes);
     server.until_counts(QUEUE, 0, 0).await;
     if let Some(envoy) = envoy {
         envoy.keeps_a_long_job(&client).await;
     }
 }
 
-/// Runs the program of a page that makes thumbnails, and then the commands of the page.
+/// Runs the thumbnail worker from `page`, then the page's commands.
 pub async fn run_page(language: &Language, page: &Path) {
     let marker = format!("<!-- test:worker {} -->\n```", language.name);
     let program = runner::blocks(page, &marker).remove(0);
@@ -213,19 +213,19 @@ pub async fn run_page(language: &Language, page: &Path) {
     let jobs = ["cat", "flaky dog"].map(|job| Message::new(job.to_owned()));
     client.publish_all("resize", jobs.to_vec()).await.unwrap();
     server.until_counts("thumbnails", 2, 0).await;
-    let is_whole = client.get_queue("resize-failed").await.is_ok();
-    if is_whole {
+    let has_dead_letter_queue = client.get_queue("resize-failed").await.is_ok();
+    if has_dead_letter_queue {
         client.publish("resize", "").await.unwrap();
         server.until_counts("resize-failed", 1, 0).await;
     }
     worker.signal(Signal::TERM);
-    let status = worker.ended().await;
+    let status = worker.wait().await;
     assert_eq!(status.code(), Some(0), "{}: {worker:?}", language.name);
     server.until_counts("resize", 0, 0).await;
     let mut thumbnails = bodies(&client, "thumbnails").await;
     thumbnails.sort();
     assert_eq!(thumbnails, ["small cat", "small flaky dog"]);
-    if is_whole {
+    if has_dead_letter_queue {
         for command in runner::blocks(page, "<!-- test:run -->\n```").iter().flat_map(|block| block.lines()) {
             let words: Vec<&str> = command.split(' ').skip(1).collect();
             server.run(&words).await.ok();

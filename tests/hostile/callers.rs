@@ -11,7 +11,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::{attack, scale};
-use crate::support::raw::{self, Raw, refusal};
+use crate::support::raw::{self, Raw, expect_status};
 use crate::support::{Server, eventually, within};
 use crate::{frames, wire_h3};
 
@@ -45,7 +45,7 @@ async fn long_polls_of_one_token_do_not_starve_others() {
         // The token gets at most half of the 400 calls; the other 300 of its 500 are rejected.
         for _ in 0..300 {
             let refused = within("a rejection", waiting.join_next()).await.unwrap().unwrap();
-            let (code, reason, _, message) = refusal(refused);
+            let (code, reason, _, message) = expect_status(refused);
             assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_CALLS"), "{message}");
             assert!(message.contains("token greedy") && message.contains("limits.calls"), "{message}");
         }
@@ -180,7 +180,7 @@ async fn connections_of_one_caller_do_not_lock_out_others() {
             match raw.admin.list_queues(proto::ListQueuesRequest::default()).await {
                 Ok(_) => kept.push(raw),
                 Err(status) => {
-                    let (_, reason, _, message) = refusal::<()>(Err(status));
+                    let (_, reason, _, message) = expect_status::<()>(Err(status));
                     assert_eq!(reason, "TOO_MANY_CONNECTIONS", "{message}");
                     assert!(
                         message.contains("token greedy") && message.contains("http2.connections_max"),

@@ -6,7 +6,7 @@ use bbq_client::proto;
 use tokio::time::sleep;
 
 use super::{attack, rounds, scale, tenant};
-use crate::support::bulk::{Holder, fill, message, stats, until};
+use crate::support::bulk::{IdleConsumer, fill, message, stats, until};
 use crate::support::{Server, within};
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ async fn one_queue_never_takes_all_tracked_messages() {
     attack("tracked messages of one queue", &low_limits, async |server: &Server| {
         let (raw_client, secret) = tenant(server, "greedy").await;
         fill(&raw_client, "greedy", 4000, || message("x")).await;
-        let holder = Holder::start(server, &secret, "greedy", 4000);
+        let holder = IdleConsumer::start(server, &secret, "greedy", 4000);
         until(&raw_client, "greedy", |stats| stats.leased >= 900).await;
         // Wait until the number of leases stops changing.
         let (mut leased, mut stable_polls) = (0, 0);
@@ -59,7 +59,7 @@ async fn mass_requeue_and_purge_do_not_block_other_clients() {
         let count = if scale() == 1 { 10_000 } else { 1_000_000 };
         rounds(server, async || {
             fill(&raw_client, "held", count, || message("x")).await;
-            let holder = Holder::start(server, &secret, "held", count);
+            let holder = IdleConsumer::start(server, &secret, "held", count);
             until(&raw_client, "held", |stats| stats.leased == u64::try_from(count).unwrap()).await;
             drop(holder);
             until(&raw_client, "held", |stats| stats.leased == 0).await;

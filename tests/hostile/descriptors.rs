@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::h2::{self, PREFACE, SETTINGS, frame};
 use super::{attack_on, scale};
-use crate::support::vitals::Vitals;
+use crate::support::resource_usage::ResourceUsage;
 use crate::support::{Server, Setup, eventually, within};
 
 /// The server's `ulimit -n`.
@@ -22,7 +22,7 @@ fn low_descriptor_setup() -> Setup {
 }
 
 async fn descriptors(server: &Server) -> u64 {
-    Vitals::of(server.process.pid(), &server.data()).await.descriptors
+    ResourceUsage::of(server.process.pid(), &server.data()).await.descriptors
 }
 
 async fn checkpoints(server: &Server) -> u64 {

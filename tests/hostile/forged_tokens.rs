@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::attack;
 use crate::support::issuer::JwtIssuer;
-use crate::support::raw::{Raw, channel, refusal};
+use crate::support::raw::{Raw, channel, expect_status};
 use crate::support::{Setup, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,7 +25,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         let (channel, forger) = (channel(&follower).await, JwtIssuer::new("1"));
         let call = async |number| {
             let mut admin = Raw::over(&channel, &forger.sign(&json!({ "number": number }))).admin;
-            refusal(within("a rejection", admin.get_server(proto::GetServerRequest {})).await)
+            expect_status(within("a rejection", admin.get_server(proto::GetServerRequest {})).await)
         };
         for round in 0..2 * super::scale() {
             join_all((0..1000).map(|number| call((round, number)))).await;

@@ -28,7 +28,7 @@ use probe::Probe;
 use tokio::sync::Mutex;
 
 use crate::support::raw::Raw;
-use crate::support::vitals::Vitals;
+use crate::support::resource_usage::ResourceUsage;
 use crate::support::{Server, Setup, eventually};
 
 /// Serializes the attacks, which would otherwise distort each other's measurements.
@@ -92,7 +92,7 @@ const CACHE_KIB: u64 = 16 << 10;
 /// Runs `round` ten times. Resident memory must then settle within 10 % (or `CACHE_KIB`, if that is more) of
 /// its value after the second round.
 pub async fn rounds(server: &Server, round: impl AsyncFn()) {
-    let resident_kib = async || Vitals::of(server.process.pid(), &server.data()).await.resident_kib;
+    let resident_kib = async || ResourceUsage::of(server.process.pid(), &server.data()).await.resident_kib;
     round().await;
     round().await;
     let second = resident_kib().await;

@@ -14,7 +14,7 @@ use bbq_client::{Client, Message, Transport};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::bulk::Aside;
+use crate::support::bulk::BackgroundRuntime;
 use crate::support::{Server, eventually};
 
 /// The limit for any call of the probe.
@@ -30,7 +30,7 @@ const ROUNDS_PER_CONNECTION: u64 = 20;
 const PAUSE: Duration = Duration::from_millis(2);
 
 pub struct Probe {
-    _aside: Aside,
+    _runtime: BackgroundRuntime,
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
     clients: Vec<JoinHandle<Vec<Duration>>>,
@@ -54,14 +54,14 @@ impl Probe {
         };
         let grants = [Permission::Publish, Permission::Consume].map(grant);
         let (_, token) = admin.create_token("honest", grants.into(), None).await.unwrap();
-        let aside = Aside::start();
+        let runtime = BackgroundRuntime::start();
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let mut clients = Vec::new();
         for (queue, transport) in [("over-h3", Transport::Http3), ("over-h2", Transport::Http2)] {
             admin.create_queue(queue, QueueSettings::default()).await.unwrap();
             let profile = server.profile_of(Some(&token), transport);
             let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
-            clients.push(aside.spawn(async move {
+            clients.push(runtime.spawn(async move {
                 let mut latencies = Vec::new();
                 let connect = || Client::connect(profile.clone());
                 let mut client = connect().await.unwrap();
@@ -77,8 +77,8 @@ impl Probe {
             }));
         }
         let rss_sampler =
-            aside.spawn(sample_peak_rss(server.process.pid().as_raw_nonzero().get(), Arc::clone(&stop)));
-        Self { _aside: aside, stop, rounds, clients, rss_sampler }
+            runtime.spawn(sample_peak_rss(server.process.pid().as_raw_nonzero().get(), Arc::clone(&stop)));
+        Self { _runtime: runtime, stop, rounds, clients, rss_sampler }
     }
 
     /// Waits until the clients have started `count` more rounds in total.

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::{attack, scale, tenant};
 use crate::support::bulk::{fill, message};
-use crate::support::raw::{Raw, refusal};
+use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, within};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3600, nanos: 0 };
@@ -56,7 +56,7 @@ async fn publish(raw_client: &Raw, queue: &str, messages: Vec<proto::Message>) -
     match raw_client.queues.clone().publish(request).await {
         Ok(_) => true,
         Err(status) => {
-            let (code, reason, _, message) = refusal::<()>(Err(status));
+            let (code, reason, _, message) = expect_status::<()>(Err(status));
             assert_eq!(code, Code::ResourceExhausted, "{message}");
             assert!(reason.starts_with("TOO_MANY_") && message.contains("(broker."), "{reason}: {message}");
             false
@@ -203,7 +203,7 @@ async fn topic_with_large_bindings_has_bounded_time_and_memory() {
                 messages: vec![message.clone(); 10_000],
                 ..proto::PublishRequest::default()
             };
-            let (code, reason, ..) = refusal(greedy.queues.clone().publish(request).await);
+            let (code, reason, ..) = expect_status(greedy.queues.clone().publish(request).await);
             assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "LIMIT_EXCEEDED"));
         }
         let mut listings = JoinSet::new();
@@ -212,7 +212,7 @@ async fn topic_with_large_bindings_has_bounded_time_and_memory() {
             listings.spawn(async move { admin.list_topics(proto::ListTopicsRequest::default()).await });
         }
         let refused = listings.join_all().await.into_iter().filter(Result::is_err);
-        let reasons: HashSet<String> = refused.map(|refused| refusal(refused).1).collect();
+        let reasons: HashSet<String> = refused.map(|refused| expect_status(refused).1).collect();
         assert_eq!(reasons, HashSet::from(["TOO_MANY_READS".to_owned()]));
     })
     .await;
@@ -237,7 +237,7 @@ async fn wildcard_heavy_patterns_do_not_block_other_clients() {
                 messages: vec![message("x")],
                 ..proto::PublishRequest::default()
             };
-            let (code, reason, ..) = refusal(greedy.queues.clone().publish(request).await);
+            let (code, reason, ..) = expect_status(greedy.queues.clone().publish(request).await);
             assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "LIMIT_EXCEEDED"));
         }
     })

@@ -24,7 +24,7 @@ use mount::Mounted;
 use run::{ROUNDS_PER_RUN, Run, is_a_finding, mounting_is_allowed};
 
 use crate::support::process::has_panicked;
-use crate::support::{Setup, variable};
+use crate::support::{Setup, env_number};
 use crate::workload::Tally;
 
 /// Seeds that once exposed a bug in the checker.
@@ -38,8 +38,8 @@ async fn confirmed_results_survive_power_cuts() {
     for seed in REGRESSION_SEEDS {
         Run::new(seed, Bug::None).rounds(2).await;
     }
-    let mut rounds = variable("BBQ_POWERLOSS_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
-    let seed = variable("BBQ_POWERLOSS_SEED");
+    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
+    let seed = env_number("BBQ_POWERLOSS_SEED");
     let mut seed = seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut tally = Tally::default();
     while rounds > 0 {

@@ -16,11 +16,11 @@ use crate::history::{Event, VIOLATIONS};
 use crate::powerloss::disk::Disk;
 use crate::powerloss::fault::{Bug, Fault};
 use crate::powerloss::mount::Mounted;
-use crate::rig::{self, DIFFERS, REFUSED, Rig, THERE_AGAIN, until_it_answers};
-use crate::support::notices::notice;
+use crate::rig::{self, QUEUE_REAPPEARED, REPLAY_DIFFERS, Rig, START_FAILED, wait_until_ready};
+use crate::support::notices::report_skipped;
 use crate::support::process::has_panicked;
-use crate::support::server::GREETING;
-use crate::support::{LONG, Process, Server, within};
+use crate::support::server::READY_BANNER;
+use crate::support::{Process, Server, TIMEOUT, within};
 
 /// Power cuts between two history checks. Bounded because the history is kept in memory.
 pub const ROUNDS_PER_RUN: u64 = 10;
@@ -39,12 +39,12 @@ pub struct Run {
 
 /// Whether a panic message reports lost or damaged data, as opposed to a failure of the harness.
 pub fn is_a_finding(panic: &str) -> bool {
-    let refused = panic.strip_prefix(REFUSED).is_some_and(|message| {
+    let refused = panic.strip_prefix(START_FAILED).is_some_and(|message| {
         message.starts_with("error: ")
             && (message.contains(" is damaged at byte ") || message.contains(": state in "))
     });
     refused
-        || [DIFFERS, THERE_AGAIN].iter().any(|expected| panic.starts_with(expected))
+        || [REPLAY_DIFFERS, QUEUE_REAPPEARED].iter().any(|expected| panic.starts_with(expected))
         || panic.contains(VIOLATIONS)
 }
 
@@ -52,7 +52,9 @@ pub fn is_a_finding(panic: &str) -> bool {
 pub fn mounting_is_allowed() -> bool {
     let directory = tempfile::tempdir().unwrap();
     let Err(error) = Mounted::new(Disk::default(), directory.path()) else { return true };
-    notice(&format!("power cuts: cannot mount a FUSE file system ({error}); run as root with /dev/fuse"));
+    report_skipped(&format!(
+        "power cuts: cannot mount a FUSE file system ({error}); run as root with /dev/fuse"
+    ));
     false
 }
 
@@ -90,7 +92,7 @@ impl Run {
         client.create_queue("slow", proto::QueueSettings::default()).await.unwrap();
         for n in 0..publishes {
             within("a publish on a slow disk", client.publish("slow", n.to_string())).await.unwrap();
-            let delivery = client.receive("slow", 1, LONG, None);
+            let delivery = client.receive("slow", 1, TIMEOUT, None);
             let delivery = within("its delivery", delivery).await.unwrap().remove(0);
             within("its ack", delivery.ack()).await.unwrap();
         }
@@ -148,10 +150,10 @@ impl Run {
     async fn after_cut(&mut self, mounted: Mounted, process: &mut Process, tasks: JoinSet<()>) {
         process.signal(Signal::KILL);
         mounted.release_blocked();
-        process.ended().await;
+        process.wait().await;
         rig::end(tasks).await;
         self.rig.workload.history.record(Event::PowerCut);
-        self.rig.compare(&process.stderr.now());
+        self.rig.compare(&process.stderr.text());
         self.disk = Some(mounted.after_power_cut(&mut self.rng));
     }
 
@@ -163,7 +165,7 @@ impl Run {
         let (mounted, mut server, tasks) = self.under_load().await;
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
         mounted.disk().faults.push(fault);
-        assert_eq!(server.process.ended().await.code(), Some(1), "{}", server.log());
+        assert_eq!(server.process.wait().await.code(), Some(1), "{}", server.log());
         rig::end(tasks).await;
         self.rig.workload.history.record(Event::Down);
         let log = server.log();
@@ -194,13 +196,13 @@ impl Run {
         let mounted = self.mount();
         mounted.disk().faults.push(fault);
         let mut process = self.rig.setup(&mut self.rng).spawn();
-        let is_up = process.stdout.comes(GREETING).await;
+        let is_up = process.stdout.prints(READY_BANNER).await;
         let triggered = mounted.disk().counters.faults > 0;
         if is_up {
             process.signal(Signal::KILL);
         }
-        let code = process.ended().await.code();
-        let log = process.stderr.now();
+        let code = process.wait().await.code();
+        let log = process.stderr.text();
         assert!(!has_panicked(&log), "{log}");
         if !is_up {
             let message = log.lines().last().unwrap_or_default();
@@ -234,7 +236,7 @@ impl Run {
             }
         });
         let profile = async {
-            until_it_answers(process).await;
+            wait_until_ready(process).await;
             profile(&self.at.join("data")).await
         };
         let profile = tokio::select! {

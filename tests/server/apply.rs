@@ -1,4 +1,4 @@
-//! `bbq apply` and `bbq queue create --from`: what a file declares is there, and a second time nothing happens.
+//! `bbq apply` and `bbq queue create --from` create what a file declares, and are idempotent.
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ fn file(text: &str) -> (TempDir, String) {
     (directory, path)
 }
 
-/// The name of each step, what it is, and whether it was done.
+/// Returns each step's name, action and whether it was executed.
 fn actions(steps: &[Value]) -> Vec<(&str, &str, bool)> {
     let text = |value| Value::as_str(value).unwrap();
     steps
@@ -37,7 +37,7 @@ fn actions(steps: &[Value]) -> Vec<(&str, &str, bool)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_is_applied_once_and_then_there_is_nothing_to_do() {
+async fn applying_a_file_is_idempotent() {
     let server = Server::start().await;
     server.run(&["queue", "create", "other"]).await.ok();
     let (_directory, path) = file(FILE);
@@ -48,7 +48,7 @@ async fn a_file_is_applied_once_and_then_there_is_nothing_to_do() {
     let steps: Vec<Value> = dry.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(actions(&steps), expected.map(|name| (name, "create", false)));
     assert_eq!(steps[0]["changes"]["max_messages"], json!({"from": null, "to": 1000}));
-    assert_eq!(server.run(&["queue", "list", "--json"]).await.json().len(), 1, "a dry run makes nothing");
+    assert_eq!(server.run(&["queue", "list", "--json"]).await.json().len(), 1, "a dry run creates nothing");
 
     let steps = server.run(&["apply", "-f", &path, "--json"]).await.json();
     assert_eq!(actions(&steps), expected.map(|name| (name, "create", true)));
@@ -58,13 +58,13 @@ async fn a_file_is_applied_once_and_then_there_is_nothing_to_do() {
         (&json!("1m 30s"), &json!(1000))
     );
 
-    for words in [&["apply", "-f", &path, "--json"][..], &["apply", "-f", &path, "--dry-run", "--json"]] {
-        let steps = server.run(words).await.json();
+    for args in [&["apply", "-f", &path, "--json"][..], &["apply", "-f", &path, "--dry-run", "--json"]] {
+        let steps = server.run(args).await.json();
         assert_eq!(actions(&steps), expected.map(|name| (name, "none", false)));
     }
     let text = server.run(&["apply", "--file", &path]).await.ok();
     assert!(text.starts_with("= queue jobs\n"), "{text}");
-    assert_eq!(server.run(&["queue", "list", "--json"]).await.json().len(), 3, "what is not named stays");
+    assert_eq!(server.run(&["queue", "list", "--json"]).await.json().len(), 3, "undeclared queues are kept");
     server.run(&["publish", "--topic", "orders", "--routing-key", "eu.x", "order"]).await.ok();
     let jobs = server.run(&["queue", "show", "jobs", "--json"]).await.json().remove(0);
     assert_eq!(jobs["ready"], 1);
@@ -88,50 +88,47 @@ async fn queues_are_created_from_a_file() {
     let server = Server::start().await;
     let (_directory, path) = file(FILE);
     for _ in 0..2 {
-        let made = server.run(&["queue", "create", "--from", &path, "--json"]).await.json();
-        let names: Vec<_> = made.iter().map(|queue| queue["name"].as_str().unwrap()).collect();
+        let created = server.run(&["queue", "create", "--from", &path, "--json"]).await.json();
+        let names: Vec<_> = created.iter().map(|queue| queue["name"].as_str().unwrap()).collect();
         assert_eq!(names, ["jobs", "team/mail"]);
     }
     let (_other, changed) = file("[queues.jobs]\nlease_duration = \"2m\"\n");
-    let refused = server.run(&["queue", "create", "--from", &changed]).await.refused();
-    assert!(refused.contains("other settings"), "{refused}");
-    let told = server.run(&["queue", "create", "--from", &path]).await.stderr;
-    assert_eq!(told, format!("1 topic of {path} skipped; `bbq apply -f {path}` creates topics too\n"));
+    let error = server.run(&["queue", "create", "--from", &changed]).await.error_line();
+    assert!(error.contains("other settings"), "{error}");
+    let stderr = server.run(&["queue", "create", "--from", &path]).await.stderr;
+    assert_eq!(stderr, format!("1 topic of {path} skipped; `bbq apply -f {path}` creates topics too\n"));
     assert_eq!(server.run(&["topic", "list", "--json"]).await.json(), [] as [Value; 0]);
-    for words in [
+    for args in [
         &["queue", "create"][..],
         &["queue", "create", "x", "--from", &path],
         &["queue", "create", "--from", &path, "--paused"],
     ] {
-        let output = Cli::new(words).run().await;
-        assert_eq!(output.code, Some(2), "{words:?}: {output:?}");
+        let output = Cli::new(args).run().await;
+        assert_eq!(output.code, Some(2), "{args:?}: {output:?}");
     }
 }
 
-/// What is wrong with a file is known before anything is changed.
+/// The file is validated before anything is changed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_with_a_mistake_changes_nothing() {
     let server = Server::start().await;
     let (_directory, path) = file("[queues.a]\n[queues.b]\nmax_mesages = 5\n");
-    let refused = server.run(&["apply", "-f", &path]).await.refused();
-    assert!(
-        refused.contains("did you mean `queues.b.max_messages`?") && refused.contains(&path),
-        "{refused}"
-    );
+    let error = server.run(&["apply", "-f", &path]).await.error_line();
+    assert!(error.contains("did you mean `queues.b.max_messages`?") && error.contains(&path), "{error}");
     let (_other, bad) = file("[queues.\"a b\"]\n");
-    let refused = server.run(&["apply", "-f", &bad]).await.refused();
-    assert!(refused.contains("a b"), "{refused}");
-    assert!(server.run(&["apply", "-f", "/no/such/file"]).await.refused().contains("/no/such/file"));
+    let error = server.run(&["apply", "-f", &bad]).await.error_line();
+    assert!(error.contains("a b"), "{error}");
+    assert!(server.run(&["apply", "-f", "/no/such/file"]).await.error_line().contains("/no/such/file"));
     assert_eq!(server.run(&["queue", "list", "--json"]).await.json(), [] as [Value; 0]);
 }
 
-/// What a file contradicts itself in, or lacks, is told by a dry run too, and before anything is made.
+/// Inconsistencies are reported before anything is created, also by a dry run.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_cannot_be_is_refused_as_a_whole() {
+async fn an_inconsistent_file_is_rejected_as_a_whole() {
     let server = Server::start().await;
     server.run(&["queue", "create", "there", "--dead-letter-queue", "a"]).await.ok();
-    let made = "[queues.made]\n";
-    for (text, says) in [
+    let valid = "[queues.made]\n";
+    for (text, fragment) in [
         ("[queues.a]\ndead_letter_queue = \"there\"", "a -> there -> a"),
         ("[queues.a]\ndead_letter_queue = \"a\"", "a -> a"),
         ("[queues.a]\ndead_letter_queue = \"team/b\"", "team/b is in another namespace"),
@@ -142,29 +139,31 @@ async fn a_file_that_cannot_be_is_refused_as_a_whole() {
         ("[queues.a]\ndead_letter_queue = \"b\"\n[queues.b]\ndead_letter_queue = \"a\"", "a -> b, b -> a"),
         ("[queues.a]\nlease_duration = \"0s\"", "queue a: settings.lease_duration"),
     ] {
-        let (_directory, path) = file(&format!("{made}{text}\n"));
+        let (_directory, path) = file(&format!("{valid}{text}\n"));
         for dry in [&["--dry-run"][..], &[]] {
-            let refused = server.run(&[&["apply", "-f", &path], dry].concat()).await.refused();
-            assert!(refused.contains(says), "{text}: {refused}");
+            let error = server.run(&[&["apply", "-f", &path], dry].concat()).await.error_line();
+            assert!(error.contains(fragment), "{text}: {error}");
         }
     }
     assert_eq!(server.run(&["queue", "list", "--json"]).await.json().len(), 1);
-    // Step by step each may be; together they make a circle with a queue that the file does not name.
+    // Each step is valid alone, but together they form a cycle through a queue that is not in the file.
     server.run(&["queue", "create", "other", "--dead-letter-queue", "b"]).await.ok();
-    let circle = "[queues.a]\ndead_letter_queue = \"other\"\n[queues.b]\ndead_letter_queue = \"a\"\n[queues.c]\ndead_letter_queue = \"b\"\n";
-    let (_directory, path) = file(circle);
-    let ended = server.run(&["apply", "-f", &path]).await;
-    assert_eq!(ended.code, Some(1), "{ended:?}");
-    assert!(ended.stdout.starts_with("+ queue a\n") && !ended.stdout.contains("queue b"), "{ended:?}");
+    let cycle = "[queues.a]\ndead_letter_queue = \"other\"\n\
+                 [queues.b]\ndead_letter_queue = \"a\"\n\
+                 [queues.c]\ndead_letter_queue = \"b\"\n";
+    let (_directory, path) = file(cycle);
+    let output = server.run(&["apply", "-f", &path]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(output.stdout.starts_with("+ queue a\n") && !output.stdout.contains("queue b"), "{output:?}");
     assert!(
-        ended.stderr.contains("1 of 3 steps are done, 2 are not") && ended.stderr.contains("queue b"),
-        "{ended:?}"
+        output.stderr.contains("1 of 3 steps are done, 2 are not") && output.stderr.contains("queue b"),
+        "{output:?}"
     );
 }
 
-/// The server sees a circle as long as the first step is not done.
+/// The order of steps matters: creating `b` first would form a cycle.
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_can_be_turned_round_in_one_file() {
+async fn a_dead_letter_link_can_be_reversed_in_one_file() {
     let server = Server::start().await;
     server.run(&["queue", "create", "a", "--dead-letter-queue", "b"]).await.ok();
     let (_directory, path) =
@@ -173,9 +172,9 @@ async fn dead_letters_can_be_turned_round_in_one_file() {
     assert_eq!(actions(&steps), [("a", "update", true), ("b", "create", true)]);
 }
 
-/// Dead-letter queues come first, what differs is changed in use, and what the file does not name stays.
+/// Dead-letter queues are created first, and settings that the file omits are kept.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_in_use_is_changed_to_what_the_file_says() {
+async fn a_queue_in_use_is_updated_from_the_file() {
     let server = Server::start().await;
     server.run(&["queue", "create", "a", "--lease-duration", "45s", "--max-attempts", "9"]).await.ok();
     server.run(&["publish", "a", "kept"]).await.ok();
@@ -200,14 +199,14 @@ async fn a_queue_in_use_is_changed_to_what_the_file_says() {
     assert_eq!(actions(&steps), [("z", "none", false), ("a", "none", false)]);
     let (_other, path) = file("[queues.a]\ntime_to_live = \"0s\"\n");
     let steps = server.run(&["apply", "-f", &path, "--json"]).await.json();
-    assert_eq!(actions(&steps), [("a", "update", true)], "none from now on");
+    assert_eq!(actions(&steps), [("a", "update", true)], "0s removes the time to live");
     let steps = server.run(&["apply", "-f", &path, "--json"]).await.json();
     assert_eq!(actions(&steps), [("a", "none", false)]);
 }
 
-/// A file that names where the delay begins leaves alone how it grows, and the dry run shows what will change and no more.
+/// Setting only `retry_initial` keeps the multiplier and the maximum, and the dry run shows only that change.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_of_a_backoff_leaves_the_rest_alone() {
+async fn a_partial_backoff_keeps_the_other_fields() {
     let server = Server::start().await;
     let backoff = ["--retry-initial", "1s", "--retry-multiplier", "3", "--retry-max", "10s", "--paused"];
     server.run(&[&["queue", "create", "a"][..], &backoff].concat()).await.ok();
@@ -222,6 +221,7 @@ async fn a_part_of_a_backoff_leaves_the_rest_alone() {
     assert_eq!(actions(&server.run(&["apply", "-f", &path, "--json"]).await.json()), [("a", "none", false)]);
     let (_other, none) = file("[queues.a]\nretry_initial = \"0s\"\n");
     let text = server.run(&["apply", "-f", &none]).await.ok();
-    let all = "~ queue a\n    retry_initial: 2s -> none\n    retry_max: 10s -> none\n    retry_multiplier: 3.0 -> none\n";
+    let all = "~ queue a\n    retry_initial: 2s -> none\n    retry_max: 10s -> none\n    \
+               retry_multiplier: 3.0 -> none\n";
     assert_eq!(text, all);
 }

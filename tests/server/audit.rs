@@ -1,4 +1,4 @@
-//! The audit log says who did what, and nothing that is secret.
+//! The audit log records who did what, and no secrets.
 
 use bbq_client::{Client, Transport, proto};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::support::Setup;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_audit_log_has_each_administrative_call_and_each_refusal() {
+async fn the_audit_log_records_admin_calls_and_denied_calls() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.log");
     let set = format!("audit.file={}", file.display());
@@ -15,15 +15,15 @@ async fn the_audit_log_has_each_administrative_call_and_each_refusal() {
     server.run(&["publish", "jobs", "a secret body"]).await.ok();
     let grant =
         proto::Grant { permission: proto::Permission::Consume.into(), queue_pattern: "jobs".to_owned() };
-    let (made, secret) = server.client().await.create_token("worker", vec![grant], None).await.unwrap();
-    let (id, secret) = (&*made.id, &*secret);
+    let (created, secret) = server.client().await.create_token("worker", vec![grant], None).await.unwrap();
+    let (id, secret) = (&*created.id, &*secret);
     let worker = Client::connect_lazily(&server.profile_of(Some(secret), Transport::Http2)).unwrap();
     worker.delete_queue("jobs").await.unwrap_err();
     worker.publish("jobs", "b").await.unwrap_err();
-    // Too long for a name, and for the log.
+    // The name is invalid, and the log truncates it.
     server.client().await.create_token(&"long".repeat(100_000), vec![], None).await.unwrap_err();
     server.run(&["queue", "delete", "jobs"]).await.ok();
-    server.run(&["token", "revoke", secret]).await.refused();
+    server.run(&["token", "revoke", secret]).await.error_line();
     server.run(&["token", "revoke", id]).await.ok();
     worker.all_queues("").await.unwrap_err();
     assert!(server.stop().await.success());
@@ -57,7 +57,7 @@ async fn the_audit_log_has_each_administrative_call_and_each_refusal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_audit_log_on_a_full_disk_says_that_it_loses_lines() {
+async fn a_full_disk_is_reported_as_lost_audit_lines() {
     let server = Setup::new().args(&["--set=audit.file=/dev/full"]).start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.process.stderr.contains("cannot write the audit log").await;

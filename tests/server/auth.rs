@@ -1,4 +1,4 @@
-//! Who may do what, at the wire, over both transports.
+//! Authentication and authorization, over both transports.
 
 use std::time::Duration;
 
@@ -11,30 +11,30 @@ const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
 async fn connect(server: &Server, token: Option<&str>, transport: Transport) -> Client {
     let profile = server.profile_of(token, transport);
-    within("connecting", Client::connect(profile)).await.expect("anybody may connect")
+    within("connecting", Client::connect(profile)).await.expect("connecting needs no token")
 }
 
 fn grant(permission: Permission, queues: &str) -> Grant {
     Grant { permission: permission.into(), queue_pattern: queues.to_owned() }
 }
 
-/// A token's id and its secret.
+/// Creates a token and returns its id and secret.
 async fn token(server: &Server, grants: Vec<Grant>) -> (String, String) {
     let (token, secret) = server.client().await.create_token("t", grants, None).await.unwrap();
     (token.id, secret)
 }
 
-/// How a subscription begins: with a place among the queue's consumers, or with a refusal, which over HTTP/3 comes after
-/// the headers.
-async fn subscribes(admin: &Client, client: &Client, queue: &str) -> Result<(), Error> {
+/// Subscribes and returns whether the server accepted. Over HTTP/3 an error arrives after the headers, so
+/// this waits for either the error or a registered consumer.
+async fn try_subscribe(admin: &Client, client: &Client, queue: &str) -> Result<(), Error> {
     let mut subscription = within("a subscription's headers", client.subscribe(queue).start()).await?;
-    let stands = crate::support::eventually("the subscription stands or is refused", async || {
+    let registered = crate::support::eventually("the subscription is accepted or rejected", async || {
         let stats = admin.get_queue(queue).await.ok()?.stats?;
         (stats.consumers > 0).then_some(())
     });
     let outcome = tokio::select! {
         first = subscription.next() => first.transpose().map(drop),
-        () = stands => Ok(()),
+        () = registered => Ok(()),
     };
     subscription.close().await;
     crate::support::eventually("the subscription has ended", async || {
@@ -45,14 +45,14 @@ async fn subscribes(admin: &Client, client: &Client, queue: &str) -> Result<(), 
     outcome
 }
 
-async fn watches(client: &Client, queue: &str) -> Result<(), Error> {
+async fn try_watch(client: &Client, queue: &str) -> Result<(), Error> {
     let request = proto::WatchStatsRequest { queue: queue.to_owned(), ..Default::default() };
     crate::support::within("a report", async { client.watch_stats(request).await?.next().await })
         .await
         .map(drop)
 }
 
-async fn redrives(client: &Client, queue: &str) -> Result<(), Error> {
+async fn try_redrive(client: &Client, queue: &str) -> Result<(), Error> {
     let request = proto::RedriveMessagesRequest { queue: queue.to_owned(), ..Default::default() };
     crate::support::within("a redrive", async { client.redrive(request).await?.next().await }).await.map(drop)
 }
@@ -61,11 +61,11 @@ fn mask() -> Vec<String> {
     vec!["max_attempts".to_owned()]
 }
 
-/// How each call that is built ends, by name.
+/// Makes each kind of call and returns the outcomes by method name.
 async fn every_call(admin: &Client, client: &Client, queue: &str) -> Vec<(&'static str, Result<(), Error>)> {
     let receipts = ["1.1.1.1"];
     let page = PageRequest::default;
-    let subscribed = subscribes(admin, client, queue).await;
+    let subscribed = try_subscribe(admin, client, queue).await;
     vec![
         ("Publish", client.publish(queue, Message::new("x")).await.map(drop)),
         ("Subscribe", subscribed),
@@ -74,13 +74,13 @@ async fn every_call(admin: &Client, client: &Client, queue: &str) -> Vec<(&'stat
         ("Nack", client.nack(queue, &receipts, &Nack::new()).await.map(drop)),
         ("Extend", client.extend(queue, &receipts, None).await.map(drop)),
         ("GetQueue", client.get_queue(queue).await.map(drop)),
-        ("WatchStats", watches(client, queue).await),
+        ("WatchStats", try_watch(client, queue).await),
         ("PeekMessages", client.peek(queue, proto::MessageState::Unspecified, page()).await.map(drop)),
         ("ListLeases", client.leases(queue, page()).await.map(drop)),
         ("PurgeQueue", client.purge_queue(queue).await.map(drop)),
         ("CreateQueue", client.create_queue(queue, QueueSettings::default()).await.map(drop)),
         ("UpdateQueue", client.update_queue(queue, QueueSettings::default(), mask()).await.map(drop)),
-        ("RedriveMessages", redrives(client, queue).await),
+        ("RedriveMessages", try_redrive(client, queue).await),
         ("Backup", async { client.backup().await?.next().await }.await.map(drop)),
         ("ListTokens", client.list_tokens(page()).await.map(drop)),
         ("CreateToken", client.create_token("x", vec![grant(Permission::Publish, "")], None).await.map(drop)),
@@ -88,17 +88,17 @@ async fn every_call(admin: &Client, client: &Client, queue: &str) -> Vec<(&'stat
     ]
 }
 
-/// What the calls that were allowed are called. The others must have been refused, and for the permission they lack.
+/// Returns the names of the allowed calls. Asserts that the others failed with `PERMISSION_MISSING`.
 fn allowed(calls: Vec<(&'static str, Result<(), Error>)>) -> Vec<&'static str> {
     let mut names = Vec::new();
     for (name, outcome) in calls {
         match outcome {
-            Err(Error::PermissionDenied(refusal)) => {
-                assert_eq!(refusal.reason.as_deref(), Some("PERMISSION_MISSING"), "{name}");
+            Err(Error::PermissionDenied(status)) => {
+                assert_eq!(status.reason.as_deref(), Some("PERMISSION_MISSING"), "{name}");
                 assert!(
-                    refusal.message.contains("token t lacks the permission"),
+                    status.message.contains("token t lacks the permission"),
                     "{name}: {}",
-                    refusal.message
+                    status.message
                 );
             }
             Ok(()) | Err(Error::NotFound(_)) => names.push(name),
@@ -116,13 +116,13 @@ async fn without_a_valid_token_nothing_is_allowed() {
     let good = server.profile().token.unwrap();
     let (id, rest) = good.split_at(good.len() - 4);
     let altered = format!("{id}{}", rest.chars().rev().collect::<String>());
-    let cut = &good[..good.len() - 1];
+    let truncated = &good[..good.len() - 1];
     for transport in TRANSPORTS {
         for (bad, reason) in [
             (None, "NO_TOKEN"),
             (Some("nonsense"), "BAD_TOKEN"),
             (Some(altered.as_str()), "BAD_TOKEN"),
-            (Some(cut), "BAD_TOKEN"),
+            (Some(truncated), "BAD_TOKEN"),
         ] {
             let client = connect(&server, bad, transport).await;
             for (name, outcome) in every_call(&admin, &client, "q").await {
@@ -131,7 +131,7 @@ async fn without_a_valid_token_nothing_is_allowed() {
                 assert_eq!(error.reason(), Some(reason), "{transport:?} {name}: {error:?}");
                 assert!(error.to_string().contains("bbq token create"), "{error}");
             }
-            // Not even whether a queue is there is told.
+            // The error does not even reveal whether a queue exists.
             let listed = client.list_queues("", PageRequest::default()).await.map(drop);
             let missing = client.get_queue("missing").await.map(drop);
             for outcome in [listed, missing] {
@@ -177,7 +177,7 @@ async fn a_permission_covers_its_calls_on_its_queues_and_nothing_else() {
                 );
             }
         }
-        // One token, two grants: what each allows, where it allows it.
+        // With two grants, each applies only to its own queues.
         let grants = vec![grant(Permission::Publish, "team/a"), grant(Permission::Consume, "team/b")];
         let (_, secret) = token(&server, grants).await;
         let client = connect(&server, Some(&secret), transport).await;
@@ -192,7 +192,7 @@ async fn a_permission_covers_its_calls_on_its_queues_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_token_ends_at_once() {
+async fn a_revoked_token_stops_working_immediately() {
     let server = Server::start().await;
     let admin = server.client().await;
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
@@ -201,7 +201,7 @@ async fn a_revoked_token_ends_at_once() {
         let client = connect(&server, Some(&secret), transport).await;
         client.publish("q", "before").await.unwrap();
         admin.revoke_token(&id).await.unwrap();
-        // On the connection that stands, as on a new one.
+        // On the existing connection and on a new one.
         for client in [client, connect(&server, Some(&secret), transport).await] {
             let error = client.publish("q", "after").await.unwrap_err();
             assert!(matches!(&error, Error::Unauthenticated(_)), "{transport:?}: {error:?}");
@@ -211,7 +211,7 @@ async fn a_revoked_token_ends_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_streams_end_with_their_token_and_give_back_what_they_hold() {
+async fn revoking_a_token_ends_its_streams_and_requeues_their_messages() {
     let server = Server::start().await;
     let admin = server.client().await;
     for queue in ["q", "other"] {
@@ -219,18 +219,20 @@ async fn open_streams_end_with_their_token_and_give_back_what_they_hold() {
     }
     for transport in TRANSPORTS {
         let (id, old) = token(&server, vec![grant(Permission::Consume, "")]).await;
-        // Of the same name, as after a rotation.
+        // A second token with the same name, as after a rotation.
         let (_, new) = token(&server, vec![grant(Permission::Consume, "")]).await;
-        let ended = connect(&server, Some(&old), transport).await;
-        let mut stream = within("a subscription", ended.subscribe("q").start()).await.unwrap();
+        let revoked_client = connect(&server, Some(&old), transport).await;
+        let mut stream = within("a subscription", revoked_client.subscribe("q").start()).await.unwrap();
         let waiting =
-            tokio::spawn(async move { ended.receive("other", 1, Duration::from_secs(60), None).await });
+            tokio::spawn(
+                async move { revoked_client.receive("other", 1, Duration::from_secs(60), None).await },
+            );
         let good = connect(&server, Some(&new), transport).await;
         let mut rotated = within("a subscription", good.subscribe("other").start()).await.unwrap();
         admin.publish("q", "x").await.unwrap();
         within("a message", stream.next()).await.unwrap().unwrap();
         admin.revoke_token(&id).await.unwrap();
-        let error = within("the end", stream.next()).await.unwrap().unwrap_err();
+        let error = within("the end of the stream", stream.next()).await.unwrap().unwrap_err();
         assert!(matches!(&error, Error::Unauthenticated(_)), "{transport:?}: {error:?}");
         assert!(error.to_string().contains("token t was revoked"), "{error}");
         let error = within("the end of a Receive", waiting).await.unwrap().unwrap_err();
@@ -251,7 +253,7 @@ async fn an_open_stream_ends_when_its_token_expires() {
     let (_, secret) = admin.create_token("short", grants, Some(Duration::from_secs(3))).await.unwrap();
     let client = connect(&server, Some(&secret), Transport::Http3).await;
     let mut stream = within("a subscription", client.subscribe("q").start()).await.unwrap();
-    let error = within("the end", stream.next()).await.unwrap().unwrap_err();
+    let error = within("the end of the stream", stream.next()).await.unwrap().unwrap_err();
     assert!(matches!(&error, Error::Unauthenticated(_)) && error.to_string().contains("expired"), "{error}");
 }
 
@@ -267,24 +269,24 @@ async fn a_worker_keeps_its_job_while_its_token_is_rotated() {
     let mut stream = Client::connect(profile).await.unwrap().subscribe("q").start().await.unwrap();
     let long = within("the long job", stream.next()).await.unwrap().unwrap();
 
-    let mut forgotten =
+    let mut stale_stream =
         connect(&server, Some(&old), Transport::Http2).await.subscribe("q").start().await.unwrap();
     std::fs::write(&file, server.run(&["token", "rotate", &id, "--overlap=6s"]).await.ok()).unwrap();
-    let error = within("the end of the overlap", forgotten.next()).await.unwrap().unwrap_err();
+    let error = within("the end of the overlap", stale_stream.next()).await.unwrap().unwrap_err();
     assert_eq!(error.reason(), Some("BAD_TOKEN"));
     let next = admin.publish("q", "the next one").await.unwrap();
     assert_eq!(within("the next job", stream.next()).await.unwrap().unwrap().sequence(), next);
     long.ack().await.unwrap();
     let shown =
-        server.cli(&["token", "list"]).env("BBQ_TOKEN_FILE", file.to_str().unwrap()).run().await.refused();
+        server.cli(&["token", "list"]).env("BBQ_TOKEN_FILE", file.to_str().unwrap()).run().await.error_line();
     assert!(shown.contains("token t lacks"), "{shown}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_have_a_longest_life_and_their_last_use_survives_a_restart() {
+async fn token_ttl_is_capped_and_last_use_survives_a_restart() {
     let mut server = Server::start_with(&["--set=auth.token_ttl_max_ms=3600000"]).await;
-    let refused = server.run(&["token", "create", "t", "--grant=publish", "--ttl=2h"]).await.refused();
-    assert!(refused.contains("the limit is 1h (auth.token_ttl_max_ms)"), "{refused}");
+    let error = server.run(&["token", "create", "t", "--grant=publish", "--ttl=2h"]).await.error_line();
+    assert!(error.contains("the limit is 1h (auth.token_ttl_max_ms)"), "{error}");
     let (used, secret) = token(&server, vec![grant(Permission::Publish, "")]).await;
     token(&server, vec![grant(Permission::Publish, "")]).await;
     connect(&server, Some(&secret), Transport::Http2).await.all_queues("").await.unwrap();
@@ -296,7 +298,6 @@ async fn tokens_have_a_longest_life_and_their_last_use_survives_a_restart() {
     }
 }
 
-/// Tokens are part of what a restart must not lose: neither one that works nor one that was revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_their_revocation_survive_a_kill() {
     let mut server = Server::start().await;
@@ -313,20 +314,16 @@ async fn tokens_and_their_revocation_survive_a_kill() {
     server.client().await.get_queue("q").await.unwrap();
 }
 
-/// A command says the same in one line, and names what to ask for.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_without_permission_says_what_is_missing() {
+async fn the_cli_names_the_missing_permission() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     let (_, secret) = token(&server, vec![grant(Permission::Consume, "q")]).await;
     let path = server.data().join("consumer.toml");
     server.profile_of(Some(&secret), Transport::Auto).save(&path).unwrap();
-    let refused = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.refused();
-    assert!(refused.contains("publish") && refused.contains("any queue"), "{refused}");
+    let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
+    assert!(error.contains("publish") && error.contains("any queue"), "{error}");
     server.profile_of(Some("wrong"), Transport::Auto).save(&path).unwrap();
-    let refused = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.refused();
-    assert!(
-        refused.contains("unknown, expired or revoked") && refused.contains("bbq token create"),
-        "{refused}"
-    );
+    let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
+    assert!(error.contains("unknown, expired or revoked") && error.contains("bbq token create"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! KEDA asks how many workers there should be, and sends no header of ours.
+//! The KEDA external scaler. KEDA sends the token in the trigger's metadata, not in a header.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use tokio::process::Command;
 use crate::support::pages::tool;
 use crate::support::{Server, within};
 
-/// Calls the scaler as KEDA does; what it answered, or the error.
-async fn ask(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
+/// Calls the scaler as KEDA does, and returns the responses or the error.
+async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
     let mut command = Command::new(tool("grpcurl"));
     command.arg("-cacert").arg(server.data().join("ca.pem"));
     command.args([
@@ -21,25 +21,32 @@ async fn ask(server: &Server, method: &str, request: &Value) -> Result<Vec<Value
     ]);
     command.args(["-max-time", "3", "-d", &request.to_string(), &server.address.to_string()]);
     command.arg(format!("externalscaler.ExternalScaler/{method}"));
-    let output = within("an answer", command.output()).await.unwrap();
-    let answers: Vec<Value> =
+    let output = within("a response", command.output()).await.unwrap();
+    let responses: Vec<Value> =
         serde_json::Deserializer::from_slice(&output.stdout).into_iter().map(Result::unwrap).collect();
-    if answers.is_empty() { Err(String::from_utf8(output.stderr).unwrap()) } else { Ok(answers) }
+    if responses.is_empty() { Err(String::from_utf8(output.stderr).unwrap()) } else { Ok(responses) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_autoscaler_counts_what_waits_and_what_is_worked_on() {
+async fn the_scaler_counts_ready_and_leased_messages() {
     let server = Server::start().await;
     let client = server.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
     let grant =
         |queues: &str| Grant { permission: Permission::Consume.into(), queue_pattern: queues.to_owned() };
     let (token, secret) = client.create_token("scaler", vec![grant("jobs")], None).await.unwrap();
-    let trigger = |queue: &str, secret: &str| json!({ "name": "worker", "scalerMetadata": { "queue": queue, "tokenFromEnv": secret, "messagesPerWorker": "2" } });
+    let trigger = |queue: &str, secret: &str| {
+        let metadata = json!({ "queue": queue, "tokenFromEnv": secret, "messagesPerWorker": "2" });
+        json!({ "name": "worker", "scalerMetadata": metadata })
+    };
     let jobs = trigger("jobs", &secret);
     let measure = json!({ "scaledObjectRef": jobs, "metricName": "messages" });
-    assert_eq!(ask(&server, "IsActive", &jobs).await.unwrap(), [json!({})], "nobody is needed");
-    let spec = ask(&server, "GetMetricSpec", &jobs).await.unwrap();
+    assert_eq!(
+        call_scaler(&server, "IsActive", &jobs).await.unwrap(),
+        [json!({})],
+        "an empty queue is inactive"
+    );
+    let spec = call_scaler(&server, "GetMetricSpec", &jobs).await.unwrap();
     assert_eq!(
         spec[0]["metricSpecs"],
         json!([{ "metricName": "messages", "targetSize": "2", "targetSizeFloat": 2 }])
@@ -48,23 +55,23 @@ async fn an_autoscaler_counts_what_waits_and_what_is_worked_on() {
     for n in 0..3 {
         client.publish("jobs", n.to_string()).await.unwrap();
     }
-    // A worker has one of them: it must not be taken away.
+    // A leased message still counts, so that its worker is not scaled away.
     let held = client.receive("jobs", 1, Duration::from_secs(5), None).await.unwrap();
-    assert_eq!(ask(&server, "IsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
-    assert_eq!(ask(&server, "StreamIsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
-    let measured = ask(&server, "GetMetrics", &measure).await.unwrap();
+    assert_eq!(call_scaler(&server, "IsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
+    assert_eq!(call_scaler(&server, "StreamIsActive", &jobs).await.unwrap(), [json!({ "result": true })]);
+    let measured = call_scaler(&server, "GetMetrics", &measure).await.unwrap();
     assert_eq!(measured[0]["metricValues"][0]["metricValue"], "3");
     drop(held);
 
-    for (trigger, why) in [
+    for (trigger, expected) in [
         (trigger("other", &secret), "lacks the permission"),
         (trigger("jobs", "bbq_no_such"), "has no valid token"),
         (trigger("", &secret), "scalerMetadata.queue"),
         (json!({}), "has no valid token"),
     ] {
-        let refused = ask(&server, "IsActive", &trigger).await.unwrap_err();
-        assert!(refused.contains(why), "{refused}");
+        let error = call_scaler(&server, "IsActive", &trigger).await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
     client.revoke_token(&token.id).await.unwrap();
-    assert!(ask(&server, "GetMetrics", &measure).await.unwrap_err().contains("has no valid token"));
+    assert!(call_scaler(&server, "GetMetrics", &measure).await.unwrap_err().contains("has no valid token"));
 }

@@ -1,4 +1,4 @@
-//! `bbq backup` of a server under load, and `bbq restore` of what it made.
+//! `bbq backup` of a server under load, and `bbq restore`.
 
 use std::collections::HashSet;
 use std::fs;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use crate::support::command::Cli;
 use crate::support::{Server, Setup, within};
 
-/// Publishes to both queues and settles from one until it is told to stop: what was confirmed, and what acked.
+/// Publishes to two queues and acks from one until `stop` is set. Returns the confirmed and the acked bodies.
 fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, HashSet<String>)> {
     tokio::spawn(async move {
         let (mut confirmed, mut acked) = (HashSet::new(), HashSet::new());
@@ -43,7 +43,7 @@ fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, H
     })
 }
 
-/// Every message of a queue, by its body.
+/// The permission bits of `file`.
 fn mode(file: &Path) -> u32 {
     fs::metadata(file).unwrap().permissions().mode() & 0o777
 }
@@ -63,11 +63,11 @@ async fn bodies(client: &Client, queue: &str) -> Vec<String> {
     }
 }
 
-/// The backup holds what was confirmed before it began and not acked, nothing that was never published, and leases
-/// that a consumer can still use.
+/// The backup holds every unacked message that was confirmed before it began, nothing that was never
+/// published, and usable leases.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
-    // Checkpoints all the time, so that they meet the backup.
+    // Frequent checkpoints, so that some overlap the backup.
     let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=50"]).await;
     let client = server.client().await;
     for queue in ["kept", "drained", "held"] {
@@ -88,7 +88,7 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
     let directory = tempfile::tempdir().unwrap();
     let (file, data) = (directory.path().join("backup.bbq"), directory.path().join("restored"));
     let (file_text, data_text) = (file.to_str().unwrap(), data.to_str().unwrap());
-    let made = server.run(&["backup", file_text, "--json"]).await.json().remove(0);
+    let summary = server.run(&["backup", file_text, "--json"]).await.json().remove(0);
     stop.store(true, Ordering::Relaxed);
     let (mut confirmed, mut acked) = (HashSet::new(), HashSet::new());
     for load in loads {
@@ -96,18 +96,18 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
         confirmed.extend(more_confirmed);
         acked.extend(more_acked);
     }
-    assert_eq!(made["bytes"].as_u64().unwrap(), fs::metadata(&file).unwrap().len());
-    assert_eq!(mode(&file), 0o600, "every message is in it");
-    let again = server.run(&["backup", file_text]).await.refused();
+    assert_eq!(summary["bytes"].as_u64().unwrap(), fs::metadata(&file).unwrap().len());
+    assert_eq!(mode(&file), 0o600, "a backup contains every message, so it must be private");
+    let again = server.run(&["backup", file_text]).await.error_line();
     assert!(again.contains("already exists"), "{again}");
 
     let restored = Cli::new(&["restore", file_text, "--data-dir", data_text, "--json"]).run().await.json();
     assert_eq!(
         (&restored[0]["applied_index"], &restored[0]["rows"]),
-        (&made["applied_index"], &made["rows"])
+        (&summary["applied_index"], &summary["rows"])
     );
-    let refused = Cli::new(&["restore", file_text, "--data-dir", data_text]).run().await.refused();
-    assert!(refused.contains("not empty"), "{refused}");
+    let error = Cli::new(&["restore", file_text, "--data-dir", data_text]).run().await.error_line();
+    assert!(error.contains("not empty"), "{error}");
     let mut second = Setup::at(&data).args(&["--set", "broker.session_grace_ms=0"]).start().await;
     let client = second.client().await;
     let kept = bodies(&client, "kept").await;
@@ -118,18 +118,18 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
     assert!(kept.iter().chain(&drained).all(known), "something was never published");
     assert!(drained.iter().all(|body| body.starts_with("drained")), "a message is in another queue");
 
-    // The stream's lease is over, because nobody waits for its consumer. The call's goes on.
+    // With no session grace period, the stream's lease has ended. The lease from Receive is still valid.
     second.until_counts("held", 1, 1).await;
     assert_eq!(client.ack("held", &[held.receipt()]).await.unwrap(), []);
     let stale = client.ack("held", &[streamed.receipt()]).await.unwrap();
-    assert_eq!(stale, [], "nobody got it since, so the ack still counts");
+    assert_eq!(stale, [], "the message was not redelivered, so the ack still counts");
     client.publish("kept", Message::new("more")).await.unwrap();
     assert!(second.stop().await.success());
     drop(stream);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_needs_the_permission_for_everything() {
+async fn a_backup_needs_the_admin_permission() {
     let server = Server::start().await;
     let admin = server.client().await;
     let grants = vec![proto::Grant { permission: Permission::Manage.into(), queue_pattern: String::new() }];
@@ -140,9 +140,9 @@ async fn a_backup_needs_the_permission_for_everything() {
     assert!(matches!(outcome, Err(Error::PermissionDenied(_))), "{outcome:?}");
 }
 
-/// Two at a time would hold back what is dead for as long as the slower takes. The second may follow the first.
+/// Concurrent backups would pin dead chunks for as long as the slower one takes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_backup_waits_for_its_turn() {
+async fn only_one_backup_runs_at_a_time() {
     let server = Server::start().await;
     let client = server.client().await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
@@ -150,40 +150,39 @@ async fn a_second_backup_waits_for_its_turn() {
         client.publish("q", Message::new(vec![7; 1 << 20])).await.unwrap();
     }
     let mut first = client.backup().await.unwrap();
-    within("a piece", first.next()).await.unwrap().unwrap();
+    within("a chunk", first.next()).await.unwrap().unwrap();
     let second = async { client.backup().await?.next().await }.await.unwrap_err();
     assert_eq!(second.reason(), Some("BACKUP_RUNNING"), "{second:?}");
     drop(first);
-    crate::support::eventually("the first one is over", async || {
+    crate::support::eventually("the first backup has ended", async || {
         async { client.backup().await?.next().await }.await.ok().map(drop)
     })
     .await;
 }
 
-/// A backup that ends early leaves no file, whoever ended it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_fails_leaves_nothing() {
+async fn a_failed_backup_leaves_no_file() {
     let mut server = Server::start().await;
     let client = server.client().await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("b");
-    let missing = server.run(&["backup", directory.path().join("no/b").to_str().unwrap()]).await.refused();
+    let missing = server.run(&["backup", directory.path().join("no/b").to_str().unwrap()]).await.error_line();
     assert!(missing.contains("cannot create"), "{missing}");
     server.kill().await;
     let mut backup = server.cli(&["backup", file.to_str().unwrap()]).spawn();
     backup.signal(Signal::TERM);
-    assert_ne!(backup.ended().await.code(), Some(0));
+    assert_ne!(backup.wait().await.code(), Some(0));
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_no_backup_is_refused_with_the_place() {
+async fn an_invalid_backup_file_is_rejected_with_the_offset() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    // What an earlier try left does not open the door.
+    // A leftover partial file must not pass on its permissions.
     fs::write(path("good.partial"), "").unwrap();
     fs::set_permissions(path("good.partial"), fs::Permissions::from_mode(0o644)).unwrap();
     server.run(&["backup", &path("good")]).await.ok();
@@ -192,13 +191,16 @@ async fn a_file_that_is_no_backup_is_refused_with_the_place() {
     fs::write(path("cut"), &good[..good.len() - 37]).unwrap();
     fs::write(path("other"), "something else").unwrap();
     let restore = async |file: &str| {
-        Cli::new(&["restore", &path(file), "--data-dir", &path("data")]).run().await.refused()
+        Cli::new(&["restore", &path(file), "--data-dir", &path("data")]).run().await.error_line()
     };
-    let cut = restore("cut").await;
-    assert!(cut.contains("damaged at byte") && cut.contains("without a trailer"), "{cut}");
+    let truncated = restore("cut").await;
+    assert!(
+        truncated.contains("damaged at byte") && truncated.contains("without a trailer"),
+        "{truncated}"
+    );
     assert!(restore("other").await.contains("is not a bbq backup"));
     let missing = restore("missing").await;
     assert!(missing.contains("missing"), "{missing}");
-    assert_eq!(missing.matches("No such file").count(), 1, "once is enough: {missing}");
+    assert_eq!(missing.matches("No such file").count(), 1, "the cause is repeated: {missing}");
     assert!(!directory.path().join("data").exists());
 }

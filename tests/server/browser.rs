@@ -1,4 +1,4 @@
-//! The web page in Chromium, as people use it: `tests/browser/`.
+//! Runs the tests in `tests/browser/` against the web page in Chromium.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use crate::support::notices::notice;
+use crate::support::notices::report_skipped;
 use crate::support::{Server, is_acceptance};
 
-/// Installing Chromium, and a run, may each take so long.
-const BOUND: Duration = Duration::from_secs(600);
-/// What `prepare` exits with where Chromium can't be had.
+/// The timeout for installing Chromium, and for one run.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The exit code of `prepare` if Chromium is unavailable.
 const MISSING: i32 = 77;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_web_page_passes_its_tests_in_a_browser() {
-    let endings: &[&str] =
+    let suffixes: &[&str] =
         if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
-    let is_test = |file: &PathBuf| endings.iter().any(|ending| file.to_string_lossy().ends_with(ending));
+    let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
-    let tests_of_files = ["--test", "--test-concurrency=2"].map(PathBuf::from);
-    // `make pictures` asks for those of the documentation instead.
+    let node_flags = ["--test", "--test-concurrency=2"].map(PathBuf::from);
+    // `make pictures` takes the documentation's screenshots instead.
     let args = match std::env::var_os("BBQ_PICTURES") {
         Some(directory) => vec![tests().join("pictures.js"), directory.into()],
-        None => tests_of_files.into_iter().chain(files.filter(is_test)).collect(),
+        None => node_flags.into_iter().chain(files.filter(is_test)).collect(),
     };
     run(&args).await;
     if is_acceptance() {
@@ -33,34 +33,35 @@ async fn the_web_page_passes_its_tests_in_a_browser() {
     }
 }
 
-/// Runs Node.js beside an empty server with a page.
+/// Runs Node.js against an empty server with the web page enabled.
 async fn run(args: &[PathBuf]) {
     if !can_run().await {
         return;
     }
     let server = Server::start_with(&["--set", "web.listen=127.0.0.1:0"]).await;
-    let greeting = server.process.stdout.contains("web page at http://").await;
-    let address = greeting.split("web page at ").nth(1).and_then(|after| after.split_whitespace().next());
+    let banner = server.process.stdout.contains("web page at http://").await;
+    let address = banner.split("web page at ").nth(1).and_then(|after| after.split_whitespace().next());
     let mut node = Command::new("node");
     node.args(args)
-        .env("BBQ_BROWSER", installed())
+        .env("BBQ_BROWSER", browser_directory())
         .env("BBQ_PAGE", address.unwrap())
         .env("BBQ_TOKEN", server.profile().token.unwrap());
     let output = output(&mut node).await;
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", combined_output(&output));
 }
 
-/// Whether there is a browser; if not, `make test` ends with why.
+/// Installs the browser once. Reports the test as skipped if that is impossible.
 async fn can_run() -> bool {
     static PREPARED: OnceCell<bool> = OnceCell::const_new();
     let prepare = || async {
-        let prepared = output(Command::new(tests().join("prepare")).env("BBQ_BROWSER", installed())).await;
+        let prepared =
+            output(Command::new(tests().join("prepare")).env("BBQ_BROWSER", browser_directory())).await;
         if prepared.status.code() == Some(MISSING) {
-            let why = said(&prepared).lines().last().unwrap_or_default().to_owned();
-            notice(&format!("the web page in a browser: {why}"));
+            let reason = combined_output(&prepared).lines().last().unwrap_or_default().to_owned();
+            report_skipped(&format!("the web page in a browser: {reason}"));
             return false;
         }
-        assert!(prepared.status.success(), "{}", said(&prepared));
+        assert!(prepared.status.success(), "{}", combined_output(&prepared));
         true
     };
     *PREPARED.get_or_init(prepare).await
@@ -70,14 +71,14 @@ fn tests() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/browser")
 }
 
-fn installed() -> PathBuf {
+fn browser_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target/browser")
 }
 
 async fn output(command: &mut Command) -> Output {
-    tokio::time::timeout(BOUND, command.kill_on_drop(true).output()).await.unwrap().unwrap()
+    tokio::time::timeout(STEP_TIMEOUT, command.kill_on_drop(true).output()).await.unwrap().unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }

@@ -1,4 +1,4 @@
-//! BY_KEY, end to end: the order of each key while consumers die and the server is killed, and a key that stalls nobody.
+//! `BY_KEY` ordering: each key stays in order across crashes, and a blocked key does not block others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ async fn server() -> Server {
     server
 }
 
-async fn shown(server: &Server) -> Value {
+async fn show_queue(server: &Server) -> Value {
     server.run(&["queue", "show", QUEUE, "--json"]).await.json().remove(0)
 }
 
-/// What counts is what was acked: of each key in order, each once, whoever died in between.
+/// The acks of each key must be in order and without duplicates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_key_keeps_its_order_while_consumers_die_and_the_server_is_killed() {
     const MESSAGES: usize = 420;
@@ -62,7 +62,8 @@ async fn each_key_keeps_its_order_while_consumers_die_and_the_server_is_killed()
         for worker in workers {
             within("a round", worker).await.unwrap();
         }
-        // A killed server does not learn who has left, and keeps their messages for a while. So at the end it stays.
+        // A killed server holds the messages of departed consumers for a grace period, so stop killing it
+        // eventually.
         if round % 4 == 3 && round < 100 {
             server.kill().await;
             server = server.restart().await;
@@ -78,7 +79,7 @@ async fn count(acked: &Acked) -> usize {
     acked.lock().await.values().map(Vec::len).sum()
 }
 
-/// Takes some messages, acks most of them, and goes away with the rest.
+/// Acks most of the messages it receives, then disconnects while holding the rest.
 async fn work(client: Client, round: usize, messages: usize, acked: Acked) {
     let mut subscription = subscribe(&client, 9).await;
     for step in 0..40 {
@@ -90,15 +91,15 @@ async fn work(client: Client, round: usize, messages: usize, acked: Acked) {
         };
         let delivery = delivery.unwrap().unwrap();
         if (step + round) % 11 == 5 {
-            // Some fail: they come again before all that follow them of their key.
+            // A nacked message is redelivered before the later ones of its key.
             let _ = delivery.nack_with(Nack::new()).await;
             continue;
         }
         let (key, n) = (delivery.message().ordering_key.clone(), text(&delivery).parse().unwrap());
-        // One ack at a time, so that they are noted in the order in which they counted.
+        // The lock serializes acks, so that they are recorded in commit order.
         let mut acked = acked.lock().await;
         if within("an ack", delivery.ack()).await.is_ok() {
-            // An ack of what somebody else has acked meanwhile is no error: the message is gone, as it should be.
+            // Acking a message that another consumer has already acked also succeeds.
             let of_key = acked.entry(key).or_default();
             if !of_key.contains(&n) {
                 of_key.push(n);
@@ -107,9 +108,9 @@ async fn work(client: Client, round: usize, messages: usize, acked: Acked) {
     }
 }
 
-/// However much of one key waits in front of the others; and it waits through a kill.
+/// Holds however large the blocked key's backlog is. The backlog survives a kill.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_waits_stalls_nobody_else() {
+async fn a_blocked_key_does_not_block_other_keys() {
     const WAITING: usize = 20_000;
     let mut server = server().await;
     let client = server.client().await;
@@ -129,12 +130,12 @@ async fn a_key_that_waits_stalls_nobody_else() {
     for delivery in others {
         delivery.ack().await.unwrap();
     }
-    let stats = shown(&server).await;
+    let stats = show_queue(&server).await;
     assert_eq!((&stats["blocked"], &stats["leased"]), (&json!(WAITING - 1), &json!(1)));
     let blocked = server.run(&["peek", QUEUE, "--state", "blocked", "--count", "2", "--json"]).await.json();
     assert_eq!([&blocked[0]["body"], &blocked[1]["body"]], ["1", "2"]);
     server.kill().await;
-    // They would be there again as soon as they noticed.
+    // Otherwise they would reconnect.
     drop((slow, quick));
     let server = server.restart().await;
     let client = server.client().await;
@@ -145,13 +146,12 @@ async fn a_key_that_waits_stalls_nobody_else() {
         delivery.ack().await.unwrap();
     }
     drop(slow);
-    eventually("nothing is held", async || (shown(&server).await["leased"] == 0).then_some(())).await;
+    eventually("nothing is held", async || (show_queue(&server).await["leased"] == 0).then_some(())).await;
     assert_eq!(server.run(&["queue", "purge", QUEUE, "--json"]).await.json()[0]["purged"], WAITING - 200);
 }
 
-/// The last attempt of a poisoned message lets its key go on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_poisoned_key_goes_on_when_its_head_is_dead_lettered() {
+async fn a_key_is_unblocked_when_its_head_is_dead_lettered() {
     let server = Server::start().await;
     server.run(&["queue", "create", "dead"]).await.ok();
     let create = ["queue", "create", QUEUE, "--ordering", "by-key", "--max-attempts", "2"];
@@ -165,18 +165,18 @@ async fn a_poisoned_key_goes_on_when_its_head_is_dead_lettered() {
         poisoned.nack_with(Nack::new()).await.unwrap();
     }
     assert_eq!(text(&next(&mut stream).await), "good");
-    let letter = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json().remove(0);
-    assert_eq!((&letter["body"], &letter["ordering_key"]), (&json!("poison"), &json!("k")));
+    let dead_letter = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json().remove(0);
+    assert_eq!((&dead_letter["body"], &dead_letter["ordering_key"]), (&json!("poison"), &json!("k")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_where_it_has_no_effect_is_refused() {
+async fn invalid_uses_of_ordering_keys_are_rejected() {
     let server = server().await;
     server.run(&["queue", "create", "plain"]).await.ok();
-    let why = server.run(&["publish", "plain", "x", "--key", "k"]).await.refused();
-    assert!(why.contains("plain") && why.contains("BY_KEY"), "{why}");
-    let why = server.run(&["publish", QUEUE, "x", "--priority", "3"]).await.refused();
-    assert!(why.contains("is ordered"), "{why}");
-    let why = server.run(&["publish", QUEUE, "x", "--key", &"k".repeat(257)]).await.refused();
-    assert!(why.contains("257") && why.contains("256"), "{why}");
+    let error = server.run(&["publish", "plain", "x", "--key", "k"]).await.error_line();
+    assert!(error.contains("plain") && error.contains("BY_KEY"), "{error}");
+    let error = server.run(&["publish", QUEUE, "x", "--priority", "3"]).await.error_line();
+    assert!(error.contains("is ordered"), "{error}");
+    let error = server.run(&["publish", QUEUE, "x", "--key", &"k".repeat(257)]).await.error_line();
+    assert!(error.contains("257") && error.contains("256"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Client certificates give rights, and lose them. Files change without a signal.
+//! Client certificates: authentication, revocation, expiry, and reloading without a signal.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use bbq_client::{Client, Error, Pem, Profile, Transport, proto};
 use tokio_util::sync::CancellationToken;
 
 use crate::support::authority::{CertificateAuthority, HOUR};
-use crate::support::raw::{channel, refusal};
+use crate::support::raw::{channel, expect_status};
 use crate::support::{Cli, Server, Setup, eventually, within};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
@@ -17,19 +17,19 @@ fn trusting(ca: &CertificateAuthority) -> Setup {
     Setup::new().args(&[&ca.set("tls.client_ca", "ca.pem"), &ca.set("tls.client_crl", "crl.pem")])
 }
 
-/// The server shows a certificate of that authority, and requires one.
+/// A server that presents a certificate from `ca` and requires one from its clients.
 fn strict(ca: &CertificateAuthority) -> Setup {
     let [certificate, key] = ["tls.certificate", "tls.key"].map(|key| ca.set(key, "server"));
     trusting(ca).args(&[&certificate, &key, "--set=tls.client_auth=required"])
 }
 
-/// Starts such a server, and lets the admin's profile reach it.
+/// Starts a [`strict`] server and adds a client certificate to the admin's profile.
 async fn start_strict(ca: &CertificateAuthority) -> Server {
     ca.issue("server", "127.0.0.1", HOUR);
     ca.issue("admin", "admin.example.com", HOUR);
     let server = strict(ca).args(&[&ca.set("audit.file", "audit.log")]).start().await;
     let profile = Profile { ca: Some(Pem::File(ca.path("ca.pem"))), ..server.profile() };
-    ca.showing("admin", profile).save(server.profile_path()).unwrap();
+    ca.with_certificate("admin", profile).save(server.profile_path()).unwrap();
     allow_mail(&server).await;
     server
 }
@@ -41,42 +41,42 @@ async fn allow_mail(server: &Server) {
         .ok();
 }
 
-/// The name of the token that a new connection gets.
-async fn who(profile: &Profile) -> Result<String, Error> {
+/// Returns the name of the token that a new connection authenticates as.
+async fn whoami(profile: &Profile) -> Result<String, Error> {
     let client = Client::connect_lazily(profile)?;
-    Ok(within("an answer", client.get_server()).await?.token_name)
+    Ok(within("a response", client.get_server()).await?.token_name)
 }
 
-async fn is_turned_away(profile: &Profile) {
-    let error = who(profile).await.unwrap_err();
+async fn assert_rejected(profile: &Profile) {
+    let error = whoami(profile).await.unwrap_err();
     assert!(error.to_string().contains("`client_certificate`"), "{:?}: {error:?}", profile.transport);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_has_the_rights_of_its_token_unless_a_secret_is_sent() {
+async fn a_certificate_authenticates_as_its_token_unless_a_secret_is_sent() {
     let [ca, foreign] = ["ours", "theirs"].map(CertificateAuthority::new);
     let server = trusting(&ca).start().await;
     allow_mail(&server).await;
     server.run(&["token", "create", "shop", "--for", "*.shop.example.com", "--grant", "publish"]).await.ok();
     foreign.issue("me", SENDER, HOUR);
     for transport in TRANSPORTS {
-        let profile = |token| ca.showing("me", server.profile_of(token, transport));
+        let profile = |token| ca.with_certificate("me", server.profile_of(token, transport));
         ca.issue("me", "spiffe://prod/ns/mailer", HOUR);
-        let error = who(&profile(None)).await.unwrap_err().to_string();
+        let error = whoami(&profile(None)).await.unwrap_err().to_string();
         assert!(error.contains("--for spiffe://prod/ns/mailer"), "{error}");
         ca.issue("me", "eu.shop.example.com", HOUR);
-        assert_eq!(who(&profile(None)).await.unwrap(), "shop");
+        assert_eq!(whoami(&profile(None)).await.unwrap(), "shop");
         ca.issue("me", SENDER, HOUR);
-        assert_eq!(who(&profile(None)).await.unwrap(), "mail");
-        assert_eq!(who(&profile(Some("wrong"))).await.unwrap_err().reason(), Some("BAD_TOKEN"));
-        is_turned_away(&foreign.showing("me", profile(None))).await;
+        assert_eq!(whoami(&profile(None)).await.unwrap(), "mail");
+        assert_eq!(whoami(&profile(Some("wrong"))).await.unwrap_err().reason(), Some("BAD_TOKEN"));
+        assert_rejected(&foreign.with_certificate("me", profile(None))).await;
     }
-    assert_eq!(who(&ca.showing("me", server.profile())).await.unwrap(), "admin");
+    assert_eq!(whoami(&ca.with_certificate("me", server.profile())).await.unwrap(), "admin");
 
     let off = trusting(&ca).args(&["--set=tls.client_auth=off"]).start().await;
     allow_mail(&off).await;
-    let refused = who(&ca.showing("me", off.profile_of(None, Transport::Http2))).await;
-    assert_eq!(refused.unwrap_err().reason(), Some("NO_TOKEN"));
+    let result = whoami(&ca.with_certificate("me", off.profile_of(None, Transport::Http2))).await;
+    assert_eq!(result.unwrap_err().reason(), Some("NO_TOKEN"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +91,7 @@ async fn a_certificate_that_loses_trust_loses_its_connection_and_its_messages() 
         [(Transport::Http3, true), (Transport::Http2, true), (Transport::Http2, false)]
     {
         let serial = ca.issue("me", SENDER, HOUR);
-        let profile = ca.showing("me", server.profile_of(None, transport));
+        let profile = ca.with_certificate("me", server.profile_of(None, transport));
         let client = Client::connect(profile.clone()).await.unwrap();
         let mut stream = client.subscribe("mail").lease_duration(HOUR).start().await.unwrap();
         let _held = within("the message", stream.next()).await.unwrap().unwrap();
@@ -101,23 +101,24 @@ async fn a_certificate_that_loses_trust_loses_its_connection_and_its_messages() 
             ca.write("ca.pem", &next.pem());
         }
         server.until_counts("mail", 1, 0).await;
-        is_turned_away(&profile).await;
+        assert_rejected(&profile).await;
     }
-    let profile = next.showing("me", server.profile_of(None, Transport::Http3));
+    let profile = next.with_certificate("me", server.profile_of(None, Transport::Http3));
     ca.write("ca.pem", "torn");
     server.process.stderr.contains("not reloaded").await;
-    assert_eq!(who(&profile).await.unwrap(), "mail");
+    assert_eq!(whoami(&profile).await.unwrap(), "mail");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_rotate_under_load_without_a_failed_call() {
-    const LIFE: Duration = Duration::from_secs(6);
+    const VALIDITY: Duration = Duration::from_secs(6);
     let ca = CertificateAuthority::new("ours");
     let server = start_strict(&ca).await;
     let (admin, done) = (server.client().await, CancellationToken::new());
-    ca.issue("me", SENDER, LIFE);
+    ca.issue("me", SENDER, VALIDITY);
     let work = async |transport, queue| {
-        let client = Client::connect(ca.showing("me", server.profile_of(None, transport))).await.unwrap();
+        let client =
+            Client::connect(ca.with_certificate("me", server.profile_of(None, transport))).await.unwrap();
         client.create_queue(queue, proto::QueueSettings::default()).await.unwrap();
         client.publish(queue, "a long job").await.unwrap();
         let mut stream = client.subscribe(queue).start().await.unwrap();
@@ -131,9 +132,9 @@ async fn certificates_rotate_under_load_without_a_failed_call() {
         long.ack().await.unwrap();
     };
     let renew = async {
-        let mut ticks = tokio::time::interval(LIFE / 10);
+        let mut ticks = tokio::time::interval(VALIDITY / 10);
         while done.run_until_cancelled(ticks.tick()).await.is_some() {
-            ca.issue("me", SENDER, LIFE);
+            ca.issue("me", SENDER, VALIDITY);
             ca.issue("server", "127.0.0.1", HOUR);
         }
         ca.issue("me", SENDER, HOUR);
@@ -157,29 +158,29 @@ async fn certificates_rotate_under_load_without_a_failed_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_waits_for_a_renewal_that_is_late() {
+async fn a_call_waits_for_a_late_renewal() {
     for transport in TRANSPORTS {
         let ca = CertificateAuthority::new("ours");
         ca.issue("me", SENDER, Duration::ZERO);
         let server = trusting(&ca).start().await;
-        let profile = ca.showing("me", Profile { transport, ..server.profile() });
-        let is_refused = async || {
+        let profile = ca.with_certificate("me", Profile { transport, ..server.profile() });
+        let was_rejected = async || {
             server.get("/metrics").await.1.contains("bbq_client_certificates_refused_total").then_some(())
         };
         let renew = async {
-            eventually("it has expired", is_refused).await;
+            eventually("it has expired", was_rejected).await;
             ca.issue("me", SENDER, HOUR);
         };
-        let call = eventually("a call has got through a refusal", async || {
-            who(&profile).await.unwrap();
-            is_refused().await
+        let call = eventually("a call succeeds after a rejected handshake", async || {
+            whoami(&profile).await.unwrap();
+            was_rejected().await
         });
         tokio::join!(renew, call);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_has_certificates_of_its_owner_and_knows_clients_on_every_node() {
+async fn a_cluster_uses_custom_certificates_and_authenticates_clients_on_every_node() {
     let ca = CertificateAuthority::new("ours");
     let mut leader = start_strict(&ca).await;
     ca.write("join-token", &(leader.join_token().await + "\n"));
@@ -189,11 +190,11 @@ async fn a_cluster_has_certificates_of_its_owner_and_knows_clients_on_every_node
     ca.issue("me", SENDER, HOUR);
     for transport in TRANSPORTS {
         let admin = Profile { url: format!("https://{}", follower.address), transport, ..leader.profile() };
-        is_turned_away(&Profile { client_certificate: None, client_key: None, ..admin.clone() }).await;
-        ca.showing("me", Profile { token: None, ..admin }).save(ca.path("me.toml")).unwrap();
+        assert_rejected(&Profile { client_certificate: None, client_key: None, ..admin.clone() }).await;
+        ca.with_certificate("me", Profile { token: None, ..admin }).save(ca.path("me.toml")).unwrap();
         Cli::new(&["queue", "create", "mail"]).profile(&ca.path("me.toml")).run().await.ok();
     }
-    eventually("each node has told of its disk", async || {
+    eventually("each node has reported its free disk space", async || {
         let nodes = leader.run(&["cluster", "status", "--json"]).await.json();
         nodes.iter().all(|node| node["disk_free_bytes"].as_u64() > Some(0)).then_some(())
     })
@@ -205,20 +206,23 @@ async fn a_cluster_has_certificates_of_its_owner_and_knows_clients_on_every_node
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_client_gets_a_certificate_by_sending_a_header() {
+async fn a_client_cannot_forge_a_certificate_with_a_header() {
     let leader = Server::start_with(&["--set=auth.proxies=[127.0.0.1]"]).await;
     allow_mail(&leader).await;
-    // It names no proxy, and calls the leader from the address of one.
+    // The follower trusts no proxy, but calls the leader from a trusted proxy's address.
     let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
     let call = async |server, header, value: &str| {
         let mut request = tonic::Request::new(proto::GetServerRequest {});
         request.metadata_mut().insert(header, format!("{value}{SENDER}").parse().unwrap());
         AdminServiceClient::new(channel(server).await).get_server(request).await
     };
-    eventually("it knows the leader", async || (follower.get("/readyz").await.0 == 200).then_some(())).await;
+    eventually("the follower knows the leader", async || {
+        (follower.get("/readyz").await.0 == 200).then_some(())
+    })
+    .await;
     assert_eq!(call(&leader, "x-forwarded-client-cert", "URI=").await.unwrap().get_ref().token_name, "mail");
-    assert_eq!(refusal(call(&follower, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
+    assert_eq!(expect_status(call(&follower, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
     for server in [&leader, &follower] {
-        assert_eq!(refusal(call(server, "bbq-origin", ";;").await).1, "NO_TOKEN");
+        assert_eq!(expect_status(call(server, "bbq-origin", ";;").await).1, "NO_TOKEN");
     }
 }

@@ -1,4 +1,5 @@
-//! `bbq check` of stopped data directories: whole ones pass, damage is named, and a damaged body is never delivered.
+//! `bbq check` on stopped data directories: intact ones pass, damage is reported, and a damaged body is never
+//! delivered.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,7 @@ use serde_json::Value;
 use crate::support::command::{Cli, Output};
 use crate::support::{Server, within};
 
-/// A pattern that nothing compresses and that stands nowhere else.
+/// Incompressible bytes that occur nowhere else.
 fn pattern(length: usize) -> Vec<u8> {
     let mut state = 0x1234_5678_9abc_def1_u64;
     let next = || {
@@ -27,16 +28,16 @@ async fn check(data: &Path) -> Output {
     Cli::new(&["check", data.to_str().unwrap(), "--json"]).run().await
 }
 
-/// The objects that it printed, of which the last is the summary.
-fn objects(output: &Output) -> (Vec<Value>, Value) {
-    let mut objects: Vec<Value> =
+/// Parses the output into the findings and the summary.
+fn records(output: &Output) -> (Vec<Value>, Value) {
+    let mut records: Vec<Value> =
         output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let summary = objects.pop().unwrap();
+    let summary = records.pop().unwrap();
     assert_eq!(summary["kind"], "summary");
-    (objects, summary)
+    (records, summary)
 }
 
-/// Queues and messages of every kind, in every state; how many messages that are.
+/// Creates queues and messages of every kind and state. Returns the number of messages left.
 async fn fill(client: &Client) -> u64 {
     let dead = QueueSettings::default();
     client.create_queue("dead", dead).await.unwrap();
@@ -71,7 +72,7 @@ async fn fill(client: &Client) -> u64 {
     for (n, delivery) in taken.into_iter().enumerate() {
         match n % 3 {
             0 => delivery.ack().await.unwrap(),
-            // It was the only attempt, so these go to the dead letters.
+            // `max_attempts` is 1, so these are dead-lettered.
             1 => delivery.nack().await.unwrap(),
             _ => {}
         }
@@ -80,42 +81,42 @@ async fn fill(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_directory_passes_however_it_was_stopped() {
+async fn an_intact_directory_passes_after_a_kill_and_after_a_stop() {
     let mut server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
     let client = server.client().await;
     let messages = fill(&client).await;
-    let used = Cli::new(&["check", server.data().to_str().unwrap()]).run().await.refused();
+    let used = Cli::new(&["check", server.data().to_str().unwrap()]).run().await.error_line();
     assert!(used.contains("in use by process"), "{used}");
     server.kill().await;
     let killed = check(&server.data()).await;
-    let (findings, summary) = objects(&killed);
+    let (findings, summary) = records(&killed);
     assert_eq!((killed.code, &summary["damage"]), (Some(0), &0.into()), "{findings:?}");
 
     let mut server = server.restart().await;
     assert!(server.stop().await.success());
     let stopped = check(&server.data()).await;
-    let (findings, summary) = objects(&stopped);
+    let (findings, summary) = records(&stopped);
     assert_eq!((stopped.code, &summary["damage"]), (Some(0), &0.into()), "{findings:?}");
     assert_eq!((&summary["queues"], &summary["messages"]), (&3.into(), &messages.into()), "{summary}");
     assert_eq!(summary["applied_index"], summary["last_index"]);
-    // It has changed nothing that matters.
+    // The check has not altered the data.
     let server = server.restart().await;
     let client = server.client().await;
     assert_eq!(client.get_queue("ordered").await.unwrap().stats.unwrap().ready, 201);
     let (file, empty) = (server.data().join("FORMAT"), tempfile::tempdir().unwrap());
-    for (path, says) in [
+    for (path, expected) in [
         (Path::new("/nowhere"), "does not exist"),
         (&file, "is not a directory"),
         (empty.path(), "is not a data directory (it has no FORMAT file)"),
     ] {
-        let shown = path.to_str().unwrap();
-        let people = Cli::new(&["check", shown]).run().await.refused();
-        let words = [shown, says, "pass the data directory of a stopped server"];
-        assert!(words.iter().all(|word| people.contains(word)), "{people}");
+        let displayed = path.to_str().unwrap();
+        let error = Cli::new(&["check", displayed]).run().await.error_line();
+        let fragments = [displayed, expected, "pass the data directory of a stopped server"];
+        assert!(fragments.iter().all(|fragment| error.contains(fragment)), "{error}");
     }
 }
 
-/// Changes one bit of a file, where `find` says.
+/// Flips one bit at the offset that `find` returns, and returns that offset.
 fn flip(file: &Path, find: impl Fn(&[u8]) -> usize) -> usize {
     let mut bytes = fs::read(file).unwrap();
     let at = find(&bytes);
@@ -124,14 +125,14 @@ fn flip(file: &Path, find: impl Fn(&[u8]) -> usize) -> usize {
     at
 }
 
-fn only_file(directory: &Path, ending: &str) -> std::path::PathBuf {
+fn only_file(directory: &Path, pattern: &str) -> std::path::PathBuf {
     let mut files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    files.find(|path| path.to_string_lossy().contains(ending)).unwrap()
+    files.find(|path| path.to_string_lossy().contains(pattern)).unwrap()
 }
 
-/// A body that changed on disk is named by the check, and ends the server that meets it instead of reaching a consumer.
+/// The check reports the damage, and a server that reads the body exits instead of delivering it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_body_is_named_and_never_delivered() {
+async fn a_damaged_body_is_reported_and_never_delivered() {
     let mut server = Server::start().await;
     let client = server.client().await;
     client.create_queue("large", QueueSettings::default()).await.unwrap();
@@ -144,51 +145,53 @@ async fn a_damaged_body_is_named_and_never_delivered() {
         client.publish("large", Message::new(body(n))).await.unwrap();
     }
     assert!(server.stop().await.success());
-    // While the journal still has all of it, a start would only begin at an earlier checkpoint: let a start make a snapshot.
+    // Restart so that sled writes a snapshot. Otherwise recovery could fall back to an earlier checkpoint and
+    // replay the journal.
     let mut server = server.restart().await;
     assert!(server.stop().await.success());
     let (file, damaged) = (server.data().join("bodies/00000000000000000001.bodies"), 1);
     let bytes = fs::read(&file).unwrap();
     let first = mark(damaged);
-    let place =
-        (0..bytes.len()).find(|at| bytes[*at..].starts_with(&first)).expect("large bodies stand as they are");
-    flip(&file, |_| place);
+    let position = (0..bytes.len())
+        .find(|at| bytes[*at..].starts_with(&first))
+        .expect("large bodies are stored verbatim");
+    flip(&file, |_| position);
 
     let output = check(&server.data()).await;
-    let (findings, summary) = objects(&output);
+    let (findings, summary) = records(&output);
     assert_eq!((output.code, findings.is_empty()), (Some(1), false), "{output:?}");
     let text = findings[0].to_string();
-    for words in ["1.bodies", "byte ", "queue large", "restore a backup"] {
-        assert!(text.contains(words), "{words:?} is not in {text}");
+    for fragment in ["1.bodies", "byte ", "queue large", "restore a backup"] {
+        assert!(text.contains(fragment), "{fragment:?} is not in {text}");
     }
     assert!(summary["damage"].as_u64().unwrap() > 0 && output.stderr.contains("is damaged in"), "{output:?}");
 
-    // Bodies are not read at a start: ten million messages would take minutes.
+    // Startup does not read bodies, because ten million of them would take minutes.
     let mut server = server.restart().await;
     let client = server.client().await;
-    while let Ok(taken) = within("an answer", client.receive("large", 1, Duration::ZERO, None)).await {
+    while let Ok(taken) = within("a response", client.receive("large", 1, Duration::ZERO, None)).await {
         for taken in taken {
             assert!(taken.sequence() != damaged && *taken.body() == body(taken.sequence()), "a damaged body");
         }
     }
-    assert_eq!(within("its end", server.process.ended()).await.code(), Some(1));
+    assert_eq!(within("the exit", server.process.wait()).await.code(), Some(1));
     assert!(server.log().contains("1.bodies is damaged at byte"), "{}", server.log());
     assert!(!server.log().contains("nothing that was confirmed is lost"), "{}", server.log());
 }
 
-/// What a start reads is refused at the start, in one line that names the file.
+/// Damage to a file that startup reads fails the start with one line that names the file.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_file_stops_the_start_and_is_named() {
+async fn a_damaged_file_prevents_startup() {
     let mut server = Server::start().await;
     let client = server.client().await;
     fill(&client).await;
     assert!(server.stop().await.success());
-    // A start makes a snapshot of what the one before left.
+    // Each start writes a snapshot of the previous run's state.
     let mut server = server.restart().await;
     server.kill().await;
     let data = server.data();
     let journal = only_file(&data.join("journal"), ".seg");
-    // The snapshot first: whenever sled opens, it may make another.
+    // Test the snapshot first, because sled may write a new one whenever it opens.
     let cases = [
         (only_file(&data.join("state"), "snap."), 7),
         (data.join("state/conf"), 3),
@@ -203,16 +206,17 @@ async fn a_damaged_file_stops_the_start_and_is_named() {
     for (file, at) in cases {
         let before = fs::read(&file).unwrap();
         flip(&file, |_| at);
-        let shown = file.to_str().unwrap();
+        let displayed = file.to_str().unwrap();
         let output = check(&data).await;
-        let (findings, _) = objects(&output);
-        assert_eq!(output.code, Some(1), "{shown}: {output:?}");
-        let finding = findings.iter().find(|finding| finding["file"] == shown);
-        let advice = finding.unwrap_or_else(|| panic!("{shown}: {findings:?}"))["advice"].as_str().unwrap();
-        let refused = server.again().run().await.refused();
-        assert!(refused.contains(shown), "{shown}: {refused}");
-        if file.parent() == Some(&data) && !shown.ends_with("FORMAT") {
-            assert!(refused.contains(advice) && advice.contains("put a copy of it back"), "{refused}");
+        let (findings, _) = records(&output);
+        assert_eq!(output.code, Some(1), "{displayed}: {output:?}");
+        let finding = findings.iter().find(|finding| finding["file"] == displayed);
+        let advice =
+            finding.unwrap_or_else(|| panic!("{displayed}: {findings:?}"))["advice"].as_str().unwrap();
+        let error = server.restart_setup().run().await.error_line();
+        assert!(error.contains(displayed), "{displayed}: {error}");
+        if file.parent() == Some(&data) && !displayed.ends_with("FORMAT") {
+            assert!(error.contains(advice) && advice.contains("put a copy of it back"), "{error}");
         }
         fs::write(&file, before).unwrap();
     }
@@ -220,9 +224,9 @@ async fn a_damaged_file_stops_the_start_and_is_named() {
     assert_eq!(server.client().await.get_queue("ordered").await.unwrap().stats.unwrap().ready, 201);
 }
 
-/// A torn end is cut off as before, and the log says of which file, where it went, and what it means.
+/// Recovery truncates a torn tail, and logs the file, the offset and where the bytes were saved.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_torn_tail_is_told() {
+async fn a_torn_tail_is_reported() {
     let mut server = Server::start_with(&["--set", "store.checkpoint_interval_ms=3600000"]).await;
     let client = server.client().await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
@@ -231,19 +235,19 @@ async fn a_torn_tail_is_told() {
     let journal = only_file(&server.data().join("journal"), ".seg");
     let at = flip(&journal, |bytes| bytes.windows(10).rposition(|window| window == b"last words").unwrap());
     let output = check(&server.data()).await;
-    let (findings, _) = objects(&output);
-    assert_eq!(output.code, Some(0), "nothing proves that it was confirmed: {output:?}");
+    let (findings, _) = records(&output);
+    assert_eq!(output.code, Some(0), "nothing shows that the entry was confirmed: {output:?}");
     let torn = findings.iter().find(|finding| finding["file"] == journal.to_str().unwrap()).unwrap();
     let offset: usize = torn["location"].as_str().unwrap().strip_prefix("byte ").unwrap().parse().unwrap();
     assert!(offset < at && at - offset < 200, "{torn}");
     let server = server.restart().await;
     let log = server.log();
-    for words in [
+    for fragment in [
         "incomplete tail of the journal",
         journal.to_str().unwrap(),
         &format!("\"offset\":{offset},"),
         "torn-",
     ] {
-        assert!(log.contains(words), "{words:?} is not in {log}");
+        assert!(log.contains(fragment), "{fragment:?} is not in {log}");
     }
 }

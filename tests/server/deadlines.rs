@@ -1,5 +1,5 @@
-//! A call ends at the deadline that its caller set, by `grpc-timeout`, and leaves nothing half done. Over both wires, by clients
-//! that watch no deadline themselves.
+//! The server enforces `grpc-timeout` and never applies part of a call. The clients here have no timers of
+//! their own, on either transport.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -23,12 +23,12 @@ use crate::wire_h3::{Raw, message};
 const DEADLINE_EXCEEDED: &str = "4";
 const OK: &str = "0";
 
-/// A call of which so much of the request is sent.
+/// A call whose request may be incomplete.
 struct Call<'a> {
     path: &'static str,
     timeout: &'a str,
     sent: Bytes,
-    /// Whether that is all of it.
+    /// Whether the request stream ends after `sent`.
     ends: bool,
 }
 
@@ -43,14 +43,14 @@ impl Call<'_> {
             .unwrap()
     }
 
-    /// Makes the call, and says with what `grpc-status` it ended.
+    /// Makes the call and returns its `grpc-status`.
     async fn status(&self, server: &Server, transport: Transport) -> String {
-        let ended = match transport {
-            Transport::Http3 => within("an answer", self.over_http_3(server)).await,
-            Transport::Http2 => within("an answer", self.over_http_2(server)).await,
-            Transport::Auto => panic!("a call here is over one of them"),
+        let trailer_map = match transport {
+            Transport::Http3 => within("a response", self.over_http_3(server)).await,
+            Transport::Http2 => within("a response", self.over_http_2(server)).await,
+            Transport::Auto => panic!("choose an explicit transport"),
         };
-        ended["grpc-status"].to_str().unwrap().to_owned()
+        trailer_map["grpc-status"].to_str().unwrap().to_owned()
     }
 
     async fn over_http_3(&self, server: &Server) -> HeaderMap {
@@ -59,20 +59,20 @@ impl Call<'_> {
         let (mut driver, mut sender) = h3::client::new(connection).await.unwrap();
         let driver = tokio::spawn(async move { std::future::poll_fn(|cx| driver.poll_close(cx)).await });
         let mut stream = sender.send_request(self.head(server)).await.unwrap();
-        // The answer may be there, and the request stopped, before all was sent.
+        // The server may respond and stop the request before all of it is sent.
         let _ = stream.send_data(self.sent.clone()).await;
         if self.ends {
             let _ = stream.finish().await;
         }
-        let mut ended = stream.recv_response().await.unwrap().headers().clone();
-        if !ended.contains_key("grpc-status") {
+        let mut trailer_map = stream.recv_response().await.unwrap().headers().clone();
+        if !trailer_map.contains_key("grpc-status") {
             while let Some(mut data) = stream.recv_data().await.unwrap() {
                 data.advance(data.remaining());
             }
-            ended = stream.recv_trailers().await.unwrap().unwrap();
+            trailer_map = stream.recv_trailers().await.unwrap().unwrap();
         }
         driver.abort();
-        ended
+        trailer_map
     }
 
     async fn over_http_2(&self, server: &Server) -> HeaderMap {
@@ -94,17 +94,17 @@ impl Call<'_> {
         let request = self.head(server).map(|()| StreamBody::new(body));
         let response = sender.send_request(request).await.unwrap();
         let (head, body) = response.into_parts();
-        let ended = match head.headers.contains_key("grpc-status") {
+        let trailer_map = match head.headers.contains_key("grpc-status") {
             true => head.headers,
             false => body.collect().await.unwrap().trailers().unwrap().clone(),
         };
         connection.abort();
-        ended
+        trailer_map
     }
 }
 
-/// Three messages that belong together.
-fn together(name: &str) -> Bytes {
+/// Encodes a Publish of three messages.
+fn publish_request(name: &str) -> Bytes {
     let target = Some(proto::publish_request::Target::Queue("q".to_owned()));
     let part = |n| proto::Message { body: format!("{name}/{n}").into(), ..Default::default() };
     let messages = (0..3).map(part).collect();
@@ -118,7 +118,7 @@ async fn with_queue() -> Server {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_waits_ends_at_its_deadline() {
+async fn a_waiting_call_ends_at_its_deadline() {
     let server = with_queue().await;
     let minute = prost_types::Duration { seconds: 60, nanos: 0 };
     let receive = proto::ReceiveRequest { queue: "q".to_owned(), wait: Some(minute), ..Default::default() };
@@ -126,7 +126,7 @@ async fn a_call_that_waits_ends_at_its_deadline() {
     for transport in [Transport::Http3, Transport::Http2] {
         for (path, request) in [
             ("/bbq.v1.QueueService/Receive", message(&receive)),
-            // Its answer has begun when its time is over.
+            // The response has already begun when the deadline passes.
             ("/bbq.v1.QueueService/Subscribe", message(&subscribe)),
         ] {
             let call = Call { path, timeout: "200m", sent: request.into(), ends: true };
@@ -136,24 +136,23 @@ async fn a_call_that_waits_ends_at_its_deadline() {
     }
 }
 
-/// However far a Publish is when its time is over: all of it is there, or nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publish_whose_deadline_passes_is_never_half_done() {
+async fn a_publish_is_atomic_when_its_deadline_passes() {
     let server = with_queue().await;
     let path = "/bbq.v1.QueueService/Publish";
-    let mut told = BTreeMap::new();
+    let mut statuses = BTreeMap::new();
     for transport in [Transport::Http3, Transport::Http2] {
-        // What is cut off by the deadline on its way in is never there.
+        // A request that is incomplete at the deadline is never stored.
         let name = format!("cut over {transport:?}");
-        let whole = together(&name);
-        let call = Call { path, timeout: "200m", sent: whole.slice(..whole.len() - 1), ends: false };
-        told.insert(name, call.status(&server, transport).await);
-        // What arrives at once has from next to no time to more than enough.
+        let complete = publish_request(&name);
+        let call = Call { path, timeout: "200m", sent: complete.slice(..complete.len() - 1), ends: false };
+        statuses.insert(name, call.status(&server, transport).await);
+        // Complete requests, with deadlines from a microsecond to an hour.
         for n in 0..40_u32 {
             let name = format!("{n} over {transport:?}");
             let timeout = if n == 39 { "1H".to_owned() } else { format!("{}u", 1 + n * n * 10) };
-            let call = Call { path, timeout: &timeout, sent: together(&name), ends: true };
-            told.insert(name, call.status(&server, transport).await);
+            let call = Call { path, timeout: &timeout, sent: publish_request(&name), ends: true };
+            statuses.insert(name, call.status(&server, transport).await);
         }
     }
     let client = server.client().await;
@@ -168,20 +167,20 @@ async fn a_publish_whose_deadline_passes_is_never_half_done() {
         last = last.max(delivery.sequence());
     }
     let found: usize = parts.values().sum();
-    assert_eq!(u64::try_from(found).unwrap(), last, "all that is there was looked at");
+    assert_eq!(u64::try_from(found).unwrap(), last, "every stored message was received");
     let mut exceeded = 0;
-    for (name, status) in &told {
-        let there = parts.get(name).copied().unwrap_or(0);
+    for (name, status) in &statuses {
+        let stored = parts.get(name).copied().unwrap_or(0);
         match status.as_str() {
-            OK => assert_eq!(there, 3, "{name} was confirmed"),
-            DEADLINE_EXCEEDED => assert!([0, 3].contains(&there), "{name}: {there} of 3"),
+            OK => assert_eq!(stored, 3, "{name} was confirmed"),
+            DEADLINE_EXCEEDED => assert!([0, 3].contains(&stored), "{name}: {stored} of 3"),
             other => panic!("{name} ended with {other}"),
         }
         if name.starts_with("cut") {
-            assert_eq!((status.as_str(), there), (DEADLINE_EXCEEDED, 0), "{name}");
+            assert_eq!((status.as_str(), stored), (DEADLINE_EXCEEDED, 0), "{name}");
         }
         exceeded += usize::from(status == DEADLINE_EXCEEDED);
     }
-    assert!(parts.len() >= 2, "those with an hour arrived");
-    println!("{exceeded} of {} calls ended at their deadline; {} are there", told.len(), parts.len());
+    assert!(parts.len() >= 2, "the calls with a one-hour deadline succeeded");
+    println!("{exceeded} of {} calls ended at their deadline; {} were stored", statuses.len(), parts.len());
 }

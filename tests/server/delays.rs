@@ -1,4 +1,4 @@
-//! Messages that are published with a delay, end to end.
+//! Messages that are published with a delay.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bbq_client::proto::{self, publish_request::Target};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::support::raw::{Raw, refusal};
+use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, within};
 
 fn message(body: &'static str, seconds: i64) -> proto::Message {
@@ -22,14 +22,14 @@ fn queue(name: &str) -> Target {
     Target::Queue(name.to_owned())
 }
 
-/// What is in a queue: ready, delayed.
+/// Returns the ready and delayed counts.
 async fn counts(server: &Server, queue: &str) -> (Value, Value) {
     let shown = server.run(&["queue", "show", queue, "--json"]).await.json().remove(0);
     (shown["ready"].clone(), shown["delayed"].clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_message_waits_for_its_time_also_across_a_kill() {
+async fn a_delay_survives_a_kill() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["publish", "q", "late", "--delay", "1h", "--priority", "3"]).await.ok();
@@ -45,7 +45,7 @@ async fn a_delayed_message_waits_for_its_time_also_across_a_kill() {
     assert!(published.elapsed() >= Duration::from_millis(1500), "{soon}");
     let age = |field: &str| soon[field].as_str().unwrap().to_owned();
     assert!(age("published_at") < age("lease_expires_at"), "{soon}");
-    // What waits is on disk only after this.
+    // After the restart, the delayed message is only on disk.
     assert!(server.stop().await.success());
     let server = server.restart().await;
     assert_eq!(counts(&server, "q").await, (0.into(), 1.into()));
@@ -58,22 +58,22 @@ async fn a_delayed_message_waits_for_its_time_also_across_a_kill() {
     assert_eq!(counts(&server, "q").await, (0.into(), 0.into()));
 }
 
-/// Its time comes while somebody waits, and it is delivered without anything else that would wake the server.
+/// The timer alone must trigger the delivery: no other call wakes the server.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_consumer_gets_a_delayed_message_at_its_time() {
+async fn a_waiting_consumer_gets_a_message_when_its_delay_ends() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     let client = server.client().await;
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let delayed = bbq_client::Message::new("a").delay(Duration::from_millis(700));
     client.publish("q", delayed).await.unwrap();
     let got = client.receive("q", 1, Duration::from_secs(30), None).await.unwrap();
     assert_eq!(got[0].message().body, "a");
-    assert!(begun.elapsed() >= Duration::from_millis(600), "it came after {:?}", begun.elapsed());
+    assert!(started.elapsed() >= Duration::from_millis(600), "it came after {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delay_is_refused_where_messages_keep_their_order() {
+async fn a_delay_is_rejected_in_an_ordered_queue() {
     let server = Server::start().await;
     server.run(&["queue", "create", "line", "--ordering", "fifo"]).await.ok();
     server.run(&["queue", "create", "any"]).await.ok();
@@ -89,9 +89,9 @@ async fn a_delay_is_refused_where_messages_keep_their_order() {
         ..Default::default()
     };
     for (code, reason, _, text) in [
-        refusal(raw.queues.publish(request(queue("line"), messages())).await),
-        refusal(raw.queues.publish(request(topic(), messages())).await),
-        refusal(raw.queues.transact(transact).await),
+        expect_status(raw.queues.publish(request(queue("line"), messages())).await),
+        expect_status(raw.queues.publish(request(topic(), messages())).await),
+        expect_status(raw.queues.transact(transact).await),
     ] {
         assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "DELAY_NOT_SUPPORTED"));
         assert!(text.contains("queue line") && text.contains("UNORDERED"), "{text}");
@@ -102,9 +102,9 @@ async fn a_delay_is_refused_where_messages_keep_their_order() {
     assert_eq!(counts(&server, "any").await, (2.into(), 1.into()));
 }
 
-/// What waits costs memory, so there is a bound; what is settled gives its place back.
+/// Delayed messages cost memory, so their number is limited. Removing one frees its slot.
 #[tokio::test(flavor = "multi_thread")]
-async fn there_are_no_more_delayed_messages_than_there_may_be() {
+async fn the_number_of_delayed_messages_is_limited() {
     let mut server = Server::start_with(&["--set", "broker.delayed_messages_max=5"]).await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["queue", "create", "p"]).await.ok();
@@ -118,17 +118,17 @@ async fn there_are_no_more_delayed_messages_than_there_may_be() {
         raw.queues.publish(request(queue("p"), two())).await,
         raw.queues.publish(request(topic, two())).await,
     ] {
-        let (code, reason, _, text) = refusal(outcome);
+        let (code, reason, _, text) = expect_status(outcome);
         assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"));
         assert!(text.contains("hold 2 messages") && text.contains("broker.delayed_messages_max"), "{text}");
     }
     assert_eq!(counts(&server, "p").await, (0.into(), 0.into()));
     assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "a\n");
     raw.queues.publish(request(queue("p"), two())).await.unwrap();
-    server.run(&["publish", "p", "f", "--delay", "1m"]).await.refused();
+    server.run(&["publish", "p", "f", "--delay", "1m"]).await.error_line();
     server.kill().await;
     let server = server.restart().await;
-    server.run(&["publish", "p", "f", "--delay", "1m"]).await.refused();
+    server.run(&["publish", "p", "f", "--delay", "1m"]).await.error_line();
     server.run(&["queue", "purge", "p"]).await.ok();
     server.run(&["publish", "p", "f", "--delay", "1m"]).await.ok();
 }

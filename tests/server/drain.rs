@@ -1,4 +1,5 @@
-//! SIGTERM and SIGINT: streams end and give back, calls in flight finish, and the process ends well.
+//! Graceful shutdown on SIGTERM and SIGINT: streams end, leases are released, open calls finish, and the exit
+//! code is 0.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,11 +17,11 @@ use crate::support::{Server, Setup, eventually, within};
 use crate::wire_h3::Raw;
 
 const QUEUE: &str = "jobs";
-const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
+const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 const UNAVAILABLE: &str = "14";
 
 async fn server(setup: Setup) -> (Server, Client) {
-    // No message waits for its consumer to come back: what was held is ready at once.
+    // Without a session grace period, leased messages are ready immediately after a restart.
     let server = setup.args(&["--set", "broker.session_grace_ms=0"]).start().await;
     let client = server.client().await;
     let lease_duration = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
@@ -29,20 +30,20 @@ async fn server(setup: Setup) -> (Server, Client) {
     (server, client)
 }
 
-/// Publishes until it is told that nothing more is taken; what was confirmed, by sequence.
-async fn publish(client: Client, confirmed: Arc<Mutex<BTreeMap<u64, String>>>, who: String) -> Error {
+/// Publishes until a call fails, recording confirmed bodies by sequence. Returns the error.
+async fn publish(client: Client, confirmed: Arc<Mutex<BTreeMap<u64, String>>>, producer: String) -> Error {
     for n in 0.. {
-        let body = format!("{who} {n}");
+        let body = format!("{producer} {n}");
         match client.publish(QUEUE, body.clone()).await {
             Ok(sequence) => assert_eq!(confirmed.lock().unwrap().insert(sequence, body), None),
             Err(error) => return error,
         }
     }
-    unreachable!("the server ends first")
+    unreachable!("the server stops first")
 }
 
-/// A stopping server says so, gives everything back and keeps every confirmed message.
-async fn ends_well(transport: Transport, signal: Signal) {
+/// Stops a loaded server and checks that no confirmed message is lost and no attempt is counted.
+async fn check_graceful_shutdown(transport: Transport, signal: Signal) {
     let (mut server, client) = server(Setup::new()).await;
     let held: Vec<Message> = (0..5).map(|n| format!("held {n}").into()).collect();
     client.publish_all(QUEUE, held).await.unwrap();
@@ -61,45 +62,49 @@ async fn ends_well(transport: Transport, signal: Signal) {
     }
     eventually("publishes", async || (confirmed.lock().unwrap().len() > 20).then_some(())).await;
     server.signal(signal);
-    let status = server.process.ended().await;
+    let status = server.process.wait().await;
     assert_eq!(status.code(), Some(0), "{}", server.log());
     while let Some(ended) = producers.join_next().await {
-        let told = ended.unwrap();
-        assert!(told.is_retryable(), "producers are told to try again, not {told:?}");
+        let failure = ended.unwrap();
+        assert!(failure.is_retryable(), "expected a retryable error, got {failure:?}");
     }
     drop(subscription);
 
     let server = server.restart().await;
     let client = server.client_over(transport).await;
-    let mut back = BTreeMap::new();
+    let mut recovered = BTreeMap::new();
     while client.get_queue(QUEUE).await.unwrap().stats.unwrap().ready > 0 {
         for delivery in client.receive(QUEUE, 1000, Duration::from_secs(1), None).await.unwrap() {
-            assert_eq!(delivery.attempt(), 1, "a restart of the server counts as no attempt");
-            back.insert(delivery.sequence(), String::from_utf8(delivery.body().to_vec()).unwrap());
+            assert_eq!(delivery.attempt(), 1, "a server restart does not count as an attempt");
+            recovered.insert(delivery.sequence(), String::from_utf8(delivery.body().to_vec()).unwrap());
             delivery.ack().await.unwrap();
         }
     }
-    assert_eq!(back.len(), usize::try_from(*back.last_key_value().unwrap().0).unwrap(), "none is missing");
+    assert_eq!(
+        recovered.len(),
+        usize::try_from(*recovered.last_key_value().unwrap().0).unwrap(),
+        "none is missing"
+    );
     for (sequence, body) in confirmed.lock().unwrap().iter() {
-        assert_eq!(back.get(sequence), Some(body));
+        assert_eq!(recovered.get(sequence), Some(body));
     }
     drop(deliveries);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigterm_ends_a_server_and_loses_nothing_over_http3() {
-    ends_well(Transport::Http3, Signal::TERM).await;
+async fn sigterm_loses_nothing_over_http3() {
+    check_graceful_shutdown(Transport::Http3, Signal::TERM).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigterm_ends_a_server_and_loses_nothing_over_http2() {
-    ends_well(Transport::Http2, Signal::TERM).await;
+async fn sigterm_loses_nothing_over_http2() {
+    check_graceful_shutdown(Transport::Http2, Signal::TERM).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigint_ends_a_server_and_loses_nothing() {
-    for transport in BOTH {
-        ends_well(transport, Signal::INT).await;
+async fn sigint_loses_nothing() {
+    for transport in TRANSPORTS {
+        check_graceful_shutdown(transport, Signal::INT).await;
     }
 }
 
@@ -111,17 +116,17 @@ fn request() -> proto::SubscribeRequest {
 async fn a_stream_ends_with_unavailable_over_http3() {
     let (mut server, _client) = server(Setup::new()).await;
     let raw = Raw::connect_without_streams(&server).await;
-    let (begun, begins) = oneshot::channel();
-    let call = tokio::spawn(async move { raw.subscribe_to_the_end(&request(), begun).await });
-    within("the subscription", begins).await.unwrap();
+    let (started_tx, started_rx) = oneshot::channel();
+    let call = tokio::spawn(async move { raw.subscribe_to_the_end(&request(), started_tx).await });
+    within("the subscription", started_rx).await.unwrap();
     assert_eq!(server.stop().await.code(), Some(0));
     let (status, message) = call.await.unwrap();
     assert_eq!(status, UNAVAILABLE, "{message}");
 }
 
-/// tonic's own client, which shows the status of a stream as it came.
+/// Connects with plain tonic, which reports a stream's status unchanged.
 async fn stock_client(profile: &Profile) -> Channel {
-    let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile names the authority's file") };
+    let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile has a CA file") };
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(std::fs::read(ca).unwrap()));
     let endpoint = Channel::from_shared(profile.url.clone()).unwrap().tls_config(tls).unwrap();
     within("connecting", endpoint.connect()).await.unwrap()
@@ -141,9 +146,10 @@ async fn a_stream_ends_with_unavailable_over_http2() {
     assert_eq!(status.unwrap_err().code(), tonic::Code::Unavailable);
 }
 
-/// A consumer that reads nothing holds up the end until the bound, and no longer; meanwhile the server is not ready.
-async fn never_reads(transport: Transport) {
-    // Longer than looking at readiness takes, shorter than the time after which a silent peer is given up.
+/// A consumer that stops reading delays shutdown only until `drain_timeout_ms`. Meanwhile the server is not
+/// ready.
+async fn check_stalled_client(transport: Transport) {
+    // Long enough to observe readiness, but shorter than the timeout for a silent peer.
     let (mut server, client) = server(Setup::new().args(&["--set", "drain_timeout_ms=8000"])).await;
     let mut subscribe = server.cli(&["subscribe", QUEUE, "--no-ack", "--max-in-flight", "1000"]);
     if transport == Transport::Http2 {
@@ -156,7 +162,7 @@ async fn never_reads(transport: Transport) {
     })
     .await;
     consumer.signal(Signal::STOP);
-    // More than any buffer between the two takes.
+    // More than the buffers between server and consumer can hold.
     let sent = 12;
     for _ in 0..sent {
         client.publish(QUEUE, vec![b'x'; 1 << 20]).await.unwrap();
@@ -164,7 +170,7 @@ async fn never_reads(transport: Transport) {
     drop(client);
     server.signal(Signal::TERM);
     eventually("not ready", async || (server.get("/readyz").await.0 == 503).then_some(())).await;
-    let status = server.process.ended().await;
+    let status = server.process.wait().await;
     assert_eq!(status.code(), Some(0), "{}", server.log());
     consumer.kill().await;
     let server = server.restart().await;
@@ -173,16 +179,16 @@ async fn never_reads(transport: Transport) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_never_reads_does_not_hold_up_the_end_over_http3() {
-    never_reads(Transport::Http3).await;
+async fn a_stalled_client_does_not_block_shutdown_over_http3() {
+    check_stalled_client(Transport::Http3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_never_reads_does_not_hold_up_the_end_over_http2() {
-    never_reads(Transport::Http2).await;
+async fn a_stalled_client_does_not_block_shutdown_over_http2() {
+    check_stalled_client(Transport::Http2).await;
 }
 
-/// What is in a data directory after a stop in order needs no journal.
+/// A graceful shutdown ends with a checkpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_leaves_nothing_to_replay() {
     let (mut server, client) = server(Setup::new()).await;

@@ -1,4 +1,4 @@
-//! JWTs of an OpenID Connect provider whose keys change, and which is down at times.
+//! JWTs from an OpenID Connect provider that rotates its keys and is sometimes down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::support::issuer::JwtIssuer;
-use crate::support::raw::{Raw, channel, refusal};
+use crate::support::raw::{Raw, channel, expect_status};
 use crate::support::{Server, Setup, within};
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ struct Provider {
     fetches: AtomicU64,
 }
 
-/// Its URL.
+/// Serves discovery and keys, and returns the issuer URL.
 async fn serve(provider: Arc<Provider>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -35,36 +35,36 @@ async fn serve(provider: Arc<Provider>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_key_counts_at_once_and_made_up_ones_do_not_flood_the_issuer() {
-    let (provider, begun) = (Arc::<Provider>::default(), Instant::now());
+async fn a_new_key_works_immediately_and_unknown_keys_do_not_flood_the_issuer() {
+    let (provider, started) = (Arc::<Provider>::default(), Instant::now());
     let url = serve(Arc::clone(&provider)).await;
     let server = Server::start_with(&[&format!("--set=jwt.issuer={url}"), "--set=jwt.audience=bbq"]).await;
     let channel = channel(&server).await;
-    let who = async |issuer: &JwtIssuer| {
+    let whoami = async |issuer: &JwtIssuer| {
         let mut admin = Raw::over(&channel, &issuer.sign(&json!({ "iss": url }))).admin;
-        match within("an answer", admin.get_server(proto::GetServerRequest {})).await {
-            Ok(answer) => answer.into_inner().token_name,
-            refused => refusal(refused).1,
+        match within("a response", admin.get_server(proto::GetServerRequest {})).await {
+            Ok(response) => response.into_inner().token_name,
+            error => expect_status(error).1,
         }
     };
-    let [first, second, made_up] = ["1", "2", "3"].map(JwtIssuer::new);
+    let [first, second, unknown] = ["1", "2", "3"].map(JwtIssuer::new);
     *provider.jwks.lock().unwrap() = first.jwks();
-    assert_eq!(who(&first).await, "jwt:mail");
+    assert_eq!(whoami(&first).await, "jwt:mail");
 
     *provider.jwks.lock().unwrap() = "down for maintenance".to_owned();
-    assert_eq!(who(&second).await, "JWT_KEYS_UNAVAILABLE");
-    assert_eq!(who(&first).await, "jwt:mail");
+    assert_eq!(whoami(&second).await, "JWT_KEYS_UNAVAILABLE");
+    assert_eq!(whoami(&first).await, "jwt:mail");
 
     *provider.jwks.lock().unwrap() = second.jwks();
-    let (flood, honest) = tokio::join!(join_all((0..200).map(|_| who(&made_up))), who(&second));
+    let (flood, honest) = tokio::join!(join_all((0..200).map(|_| whoami(&unknown))), whoami(&second));
     assert!(honest == "jwt:mail" && flood.iter().all(|reason| reason == "BAD_TOKEN"), "{honest} {flood:?}");
-    assert_eq!(who(&first).await, "BAD_TOKEN");
-    assert!(provider.fetches.load(Ordering::Relaxed) <= 1 + begun.elapsed().as_secs() / 3);
+    assert_eq!(whoami(&first).await, "BAD_TOKEN");
+    assert!(provider.fetches.load(Ordering::Relaxed) <= 1 + started.elapsed().as_secs() / 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_would_let_strangers_in_are_refused() {
-    for (settings, named) in [
+async fn insecure_auth_settings_are_rejected() {
+    for (settings, expected) in [
         (&["jwt.issuer=https://a"][..], "jwt.audience"),
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=http://example.com/keys"], "https URL"),
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=nowhere.json"], "nowhere.json"),
@@ -72,7 +72,7 @@ async fn settings_that_would_let_strangers_in_are_refused() {
         (&["auth.proxies=[*]"], "is not a valid proxy"),
     ] {
         let setup = settings.iter().fold(Setup::new(), |setup, setting| setup.args(&["--set", setting]));
-        let refused = setup.run().await.refused();
-        assert!(refused.contains(named), "{refused}");
+        let error = setup.run().await.error_line();
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,11 +1,11 @@
-//! What a queue may hold and what it remembers, end to end: limits with both kinds of overflow, and deduplication.
+//! Queue limits with both overflow policies, and deduplication.
 
 use bbq_client::proto::{self, publish_request::Target};
 use serde_json::json;
 use tonic::Code;
 
 use crate::support::Server;
-use crate::support::raw::{Raw, refusal};
+use crate::support::raw::{Raw, expect_status};
 
 fn request(bodies: &[&'static str], id: &str) -> proto::PublishRequest {
     let message = |body: &&'static str| proto::Message {
@@ -21,23 +21,23 @@ fn request(bodies: &[&'static str], id: &str) -> proto::PublishRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_refuses_a_publish_and_names_the_way_out() {
+async fn a_full_queue_rejects_a_publish_and_names_the_remedy() {
     let server = Server::start().await;
     let create = ["queue", "create", "q", "--max-messages", "2", "--json"];
-    let made = server.run(&create).await.json().remove(0);
+    let created = server.run(&create).await.json().remove(0);
     assert_eq!(
-        (&made["settings"]["max_messages"], &made["settings"]["overflow"]),
+        (&created["settings"]["max_messages"], &created["settings"]["overflow"]),
         (&json!(2), &json!("reject"))
     );
     let mut raw = Raw::connect(&server).await;
     raw.queues.publish(request(&["a"], "")).await.unwrap();
-    let (code, reason, _, message) = refusal(raw.queues.publish(request(&["b", "c"], "")).await);
+    let (code, reason, _, message) = expect_status(raw.queues.publish(request(&["b", "c"], "")).await);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "QUEUE_FULL"));
     assert!(message.contains("max_messages") && message.contains("DROP_OLDEST"), "{message}");
-    let never = refusal(raw.queues.publish(request(&["b", "c", "d"], "")).await).3;
+    let too_large = expect_status(raw.queues.publish(request(&["b", "c", "d"], "")).await).3;
     assert!(
-        never.contains("has 3 messages, more than the queue's limit of 2 messages (max_messages)"),
-        "{never}"
+        too_large.contains("has 3 messages, more than the queue's limit of 2 messages (max_messages)"),
+        "{too_large}"
     );
     raw.queues.publish(request(&["b"], "")).await.unwrap();
     assert_eq!(server.run(&["subscribe", "q", "--count", "2"]).await.ok(), "a\nb\n");
@@ -45,11 +45,11 @@ async fn a_full_queue_refuses_a_publish_and_names_the_way_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_oldest_are_dropped_also_after_a_restart() {
+async fn drop_oldest_works_across_a_restart() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q", "--max-messages", "3", "--overflow", "drop-oldest"]).await.ok();
-    let never = server.run(&["publish", "q", "a", "b", "c", "d"]).await.refused();
-    assert!(!never.contains("DROP_OLDEST") && never.contains("raise the limit"), "{never}");
+    let too_large = server.run(&["publish", "q", "a", "b", "c", "d"]).await.error_line();
+    assert!(!too_large.contains("DROP_OLDEST") && too_large.contains("raise the limit"), "{too_large}");
     server.run(&["publish", "q", "a", "b", "c"]).await.ok();
     server.run(&["publish", "q", "d"]).await.ok();
     server.kill().await;
@@ -61,11 +61,11 @@ async fn the_oldest_are_dropped_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_published_twice_is_stored_once_also_after_a_kill() {
+async fn deduplication_survives_a_kill() {
     let mut server = Server::start().await;
     let create = ["queue", "create", "q", "--deduplication-window", "1h", "--json"];
-    let made = server.run(&create).await.json().remove(0);
-    assert_eq!(made["settings"]["deduplication_window"], "1h");
+    let created = server.run(&create).await.json().remove(0);
+    assert_eq!(created["settings"]["deduplication_window"], "1h");
     let mut raw = Raw::connect(&server).await;
     let results = raw.queues.publish(request(&["a", "b"], "x")).await.unwrap().into_inner().results;
     let seen: Vec<_> = results.iter().map(|result| (result.sequence, result.duplicate)).collect();
@@ -76,8 +76,12 @@ async fn what_is_published_twice_is_stored_once_also_after_a_kill() {
     let again = server.run(&publish).await.json().remove(0);
     assert_eq!(again, json!({"queue": "q", "sequence": 1, "duplicate": true}));
     assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "a\n");
-    assert_eq!(server.run(&publish).await.json()[0]["duplicate"], true, "acked or not");
+    assert_eq!(
+        server.run(&publish).await.json()[0]["duplicate"],
+        true,
+        "an acked message is still deduplicated"
+    );
     server.run(&["queue", "create", "plain"]).await.ok();
-    let why = server.run(&["publish", "plain", "c", "--dedup-id", "x"]).await.refused();
-    assert!(why.contains("deduplication_window"), "{why}");
+    let error = server.run(&["publish", "plain", "c", "--dedup-id", "x"]).await.error_line();
+    assert!(error.contains("deduplication_window"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! What operators get for Prometheus and Grafana: alerts that fire, and panels that have data.
+//! The Prometheus rules and the Grafana dashboard in `deploy/`: alerts fire, and panels have data.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::support::{Process, Server, Setup, eventually};
 const RULES: &str = "deploy/prometheus/rules.yaml";
 const DASHBOARD: &str = "deploy/grafana/dashboard.json";
 
-/// Every word of a text that begins as our metrics do.
+/// Returns the `bbq_*` metric names in `text`.
 fn metrics(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("bbq_")).collect()
@@ -25,7 +25,7 @@ async fn promtool(args: &[&str], directory: &Path) {
     let mut command = Command::new(tool("promtool"));
     command.args(args).current_dir(directory);
     let mut process = Process::spawn(command);
-    assert_eq!(process.ended().await.code(), Some(0), "{process:?}");
+    assert_eq!(process.wait().await.code(), Some(0), "{process:?}");
 }
 
 fn dashboard() -> Value {
@@ -40,7 +40,7 @@ fn expressions(dashboard: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_alert_fires_when_something_is_wrong_and_none_while_all_is_well() {
+async fn each_alert_has_a_passing_promtool_test() {
     let (rules, tests) = (page(RULES), page("deploy/prometheus/rules_test.yaml"));
     let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 10);
@@ -56,9 +56,9 @@ async fn each_alert_fires_when_something_is_wrong_and_none_while_all_is_well() {
     promtool(&["test", "rules", "rules_test.yaml"], &directory).await;
 }
 
-/// A follower's metrics are those of the leader without queues, so the leader's are looked at.
+/// Checks the leader, because a follower exports the same metrics except those of queues.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_alerts_and_panels_ask_for_is_exported() {
+async fn every_metric_in_alerts_and_panels_is_exported() {
     let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
     let _follower = Setup::new().args(&["--join", &server.join_token().await]).start().await;
     let client = server.client().await;
@@ -78,11 +78,11 @@ async fn what_alerts_and_panels_ask_for_is_exported() {
     let (rules, dashboard) = (page(RULES), dashboard());
     let mut wanted = metrics(&rules);
     wanted.extend(expressions(&dashboard).into_iter().flat_map(metrics));
-    // Only what happened is counted: nothing has expired or was dropped here.
-    for never in ["bbq_messages_expired_total", "bbq_messages_dropped_total"] {
-        assert!(wanted.remove(never));
+    // Counters appear on first use, and nothing expires or is dropped in this test.
+    for absent in ["bbq_messages_expired_total", "bbq_messages_dropped_total"] {
+        assert!(wanted.remove(absent));
     }
-    eventually("all metrics are there", async || {
+    eventually("all metrics are exported", async || {
         let (_, text) = server.get("/metrics").await;
         let exported = metrics(&text);
         let missing: Vec<_> = wanted.difference(&exported).collect();
@@ -101,11 +101,12 @@ async fn value(server: &Server, metric: &str, queue: &str) -> Option<f64> {
     text.lines().find_map(|found| found.strip_prefix(&line)).map(|value| value.parse().unwrap())
 }
 
-/// A backlog lies on disk, and its age is what matters most.
+/// A backlog is on disk, and that is when its age matters most.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_oldest_message_has_an_age_also_on_disk_and_after_a_restart() {
-    let often = ["--set", "store.checkpoint_interval_ms=50", "--set", "store.checkpoint_journal_bytes=65536"];
-    let mut server = Server::start_with(&often).await;
+async fn the_oldest_message_age_is_exported_from_disk_and_after_a_restart() {
+    let frequent_checkpoints =
+        ["--set", "store.checkpoint_interval_ms=50", "--set", "store.checkpoint_journal_bytes=65536"];
+    let mut server = Server::start_with(&frequent_checkpoints).await;
     let client = server.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
     client.create_queue("empty", QueueSettings::default()).await.unwrap();
@@ -123,15 +124,15 @@ async fn the_oldest_message_has_an_age_also_on_disk_and_after_a_restart() {
     let second = age(&server, first).await;
     assert!(second < 3600.0);
     server.client().await.purge_queue("jobs").await.unwrap();
-    eventually("none is left", async || {
+    eventually("the age drops to zero", async || {
         (value(&server, "oldest_message_age_seconds", "jobs").await == Some(0.0)).then_some(())
     })
     .await;
 }
 
-/// `deploy/check` holds it against Grafana's schema. This looks at what a schema leaves open.
+/// `deploy/check` validates the dashboard against Grafana's schema. This checks what the schema does not.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dashboard_is_one_that_grafana_can_draw() {
+async fn the_dashboard_is_well_formed() {
     let dashboard = dashboard();
     for key in ["uid", "title", "schemaVersion", "time", "templating"] {
         assert!(!dashboard[key].is_null(), "{key}");
@@ -140,15 +141,15 @@ async fn the_dashboard_is_one_that_grafana_can_draw() {
     let (mut ids, mut cells) = (BTreeSet::new(), BTreeSet::new());
     for panel in panels {
         let title = panel["title"].as_str().unwrap();
-        assert!(ids.insert(panel["id"].as_u64().unwrap()), "{title}: its id is another one's");
+        assert!(ids.insert(panel["id"].as_u64().unwrap()), "{title}: duplicate id");
         assert!(["stat", "timeseries"].contains(&panel["type"].as_str().unwrap()), "{title}");
         let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
         assert!(["short", "ops", "bytes", "s", "percentunit"].contains(&unit), "{title}: {unit}");
-        let place = |key: &str| panel["gridPos"][key].as_u64().unwrap();
-        assert!(place("w") > 0 && place("x") + place("w") <= 24, "{title}: it is wider than the page");
-        for x in place("x")..place("x") + place("w") {
-            for y in place("y")..place("y") + place("h") {
-                assert!(cells.insert((x, y)), "{title} lies over another panel");
+        let grid = |key: &str| panel["gridPos"][key].as_u64().unwrap();
+        assert!(grid("w") > 0 && grid("x") + grid("w") <= 24, "{title}: it is wider than the page");
+        for x in grid("x")..grid("x") + grid("w") {
+            for y in grid("y")..grid("y") + grid("h") {
+                assert!(cells.insert((x, y)), "{title} overlaps another panel");
             }
         }
         let targets = panel["targets"].as_array().unwrap();
@@ -157,14 +158,14 @@ async fn the_dashboard_is_one_that_grafana_can_draw() {
         assert!(targets.iter().all(|target| target["datasource"]["uid"] == "${datasource}"), "{title}");
     }
 
-    // Prometheus reads what Grafana makes of each expression.
+    // Each expression must be valid PromQL after Grafana substitutes its variables.
     let rules = expressions(&dashboard).into_iter().map(|expression| {
         let expression = expression.replace("$__rate_interval", "1m").replace("$instance", ".*");
         serde_json::json!({ "record": "a:b", "expr": expression })
     });
     let mut rules: Vec<_> = rules.collect();
-    for (place, rule) in rules.iter_mut().enumerate() {
-        rule["record"] = format!("panel:{place}").into();
+    for (index, rule) in rules.iter_mut().enumerate() {
+        rule["record"] = format!("panel:{index}").into();
     }
     let directory = tempfile::tempdir().unwrap();
     let file = serde_json::json!({ "groups": [{ "name": "panels", "rules": rules }] });

@@ -1,4 +1,4 @@
-//! Health, readiness, metrics, logs, reflection and certificates of the real server.
+//! Health, readiness, metrics, logs, reflection and certificate reloading.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,11 +19,11 @@ async fn a_server_that_serves_is_healthy_and_ready() {
     assert_eq!(server.get("/readyz").await, (200, "ready\n".to_owned()));
     assert_eq!(server.get("/").await.0, 404);
     let mut health = HealthClient::new(channel(&server).await);
-    let answer = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-    assert_eq!(answer.status(), ServingStatus::Serving);
+    let reply = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
+    assert_eq!(reply.status(), ServingStatus::Serving);
 }
 
-/// A draining server tells load balancers before it tells callers, and finishes what it has begun.
+/// A draining server fails its readiness check first, and finishes the calls in progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_draining_server_is_alive_but_not_ready() {
     let mut server = Server::start_with(&["--set", "http2.drain_ms=60000"]).await;
@@ -33,36 +33,36 @@ async fn a_draining_server_is_alive_but_not_ready() {
     let mut watch = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     let first = within("the first status", watch.message()).await.unwrap().unwrap();
     assert_eq!(first.status(), ServingStatus::Serving);
-    // A call under way keeps the drain from being over at once: its upload is not whole yet.
-    let (held, upload) = tokio::sync::oneshot::channel::<()>();
+    // A call with an incomplete request keeps the drain from finishing.
+    let (finish_upload, upload) = tokio::sync::oneshot::channel::<()>();
     let uploading =
-        tokio::spawn(slow_publish(channel(&server).await, server.profile().token.unwrap(), upload));
-    eventually("the call is under way", async || {
+        tokio::spawn(slow_receive(channel(&server).await, server.profile().token.unwrap(), upload));
+    eventually("the call is open", async || {
         let (_, metrics) = server.get("/metrics").await;
         metrics.lines().any(|line| line == "bbq_streams{transport=\"h2\"} 2").then_some(())
     })
     .await;
     server.signal(Signal::TERM);
-    let (status, word) = eventually("not ready", async || {
-        let answer = server.get("/readyz").await;
-        (answer.0 != 200).then_some(answer)
+    let (status, body_text) = eventually("not ready", async || {
+        let reply = server.get("/readyz").await;
+        (reply.0 != 200).then_some(reply)
     })
     .await;
-    assert_eq!((status, word.as_str()), (503, "draining\n"));
+    assert_eq!((status, body_text.as_str()), (503, "draining\n"));
     assert_eq!(server.get("/healthz").await.0, 200);
     let last = within("the last status", watch.message()).await.unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);
     drop(watch);
-    held.send(()).unwrap();
-    within("the call that was under way", uploading).await.unwrap();
-    assert_eq!(server.process.ended().await.code(), Some(0));
+    finish_upload.send(()).unwrap();
+    within("the open call", uploading).await.unwrap();
+    assert_eq!(server.process.wait().await.code(), Some(0));
     let log = server.log();
     assert!(!log.contains("aborting calls"), "{log}");
     assert!(log.contains("draining") && log.contains("stopped after a final checkpoint"), "{log}");
 }
 
-/// A publish whose upload waits for a word, and its answer.
-async fn slow_publish(
+/// Makes a Receive call whose request is completed only when `upload` fires.
+async fn slow_receive(
     channel: tonic::transport::Channel,
     token: String,
     upload: tokio::sync::oneshot::Receiver<()>,
@@ -85,19 +85,19 @@ async fn slow_publish(
         .unwrap();
     let [first, second] = parts.map(|part| http_body::Frame::data(bytes::Bytes::from(part)));
     sender.send(Ok::<_, tonic::Status>(first)).await.unwrap();
-    let answering = tokio::spawn(channel.oneshot(request));
+    let pending = tokio::spawn(channel.oneshot(request));
     upload.await.unwrap();
     sender.send(Ok(second)).await.unwrap();
     drop(sender);
-    let response = answering.await.unwrap().unwrap();
+    let response = pending.await.unwrap().unwrap();
     let (head, body) = response.into_parts();
     let trailers = body.collect().await.unwrap().trailers().cloned().unwrap_or_default();
     let status = head.headers.get("grpc-status").or(trailers.get("grpc-status")).cloned();
-    // Finished, one way or the other: with an answer of the service, not by a connection that broke.
+    // The call must end with a gRPC status, not with a broken connection.
     assert!(status.is_some_and(|status| status == "0" || status == "14"));
 }
 
-/// The name and labels of a line of Prometheus' text format, and that its value is a number.
+/// Validates a sample line in the Prometheus text format and returns the metric name.
 fn sample(line: &str) -> &str {
     let (series, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("no value: {line}"));
     assert!(value.parse::<f64>().is_ok() || ["+Inf", "-Inf", "NaN"].contains(&value), "{line}");
@@ -125,7 +125,7 @@ async fn metrics_count_what_happened() {
         }
         subscription.close().await;
     }
-    // Gauges are set at a checkpoint; these wait for the last one.
+    // Gauges are updated at checkpoints, so wait for the last one.
     let text = eventually("the queue is empty in the metrics", async || {
         let (status, text) = server.get("/metrics").await;
         assert_eq!(status, 200);
@@ -182,9 +182,8 @@ async fn metrics_count_what_happened() {
     assert!(value("bbq_connections_total{transport=\"h2\"}") >= 1.0);
 }
 
-/// Logs are for machines unless a person looks: one JSON object a line.
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_are_json_when_nobody_looks() {
+async fn logs_are_json_lines_without_a_terminal() {
     let mut server = Server::start().await;
     assert_eq!(server.stop().await.code(), Some(0));
     let log = server.log();
@@ -197,7 +196,7 @@ async fn logs_are_json_when_nobody_looks() {
         }
     }
     assert!(!log.contains(&server.profile().token.unwrap()), "the log holds a token");
-    let setup = server.again().args(&["--log-format", "human", "--log-level", "error"]);
+    let setup = server.restart_setup().args(&["--log-format", "human", "--log-level", "error"]);
     drop(server);
     let mut quiet = setup.start().await;
     quiet.stop().await;
@@ -212,45 +211,46 @@ async fn reflection_of_both_versions_lists_the_services() {
     let channel = channel(&server).await;
     let expected = ["bbq.v1.AdminService", "bbq.v1.QueueService", "grpc.health.v1.Health"];
 
-    let ask = v1::ServerReflectionRequest {
+    let query = v1::ServerReflectionRequest {
         message_request: Some(v1::server_reflection_request::MessageRequest::ListServices(String::new())),
         ..Default::default()
     };
     let mut client = v1::server_reflection_client::ServerReflectionClient::new(channel.clone());
-    let mut answers = client.server_reflection_info(tokio_stream::iter([ask])).await.unwrap().into_inner();
-    let answer = within("an answer", answers.message()).await.unwrap().unwrap().message_response.unwrap();
-    let v1::server_reflection_response::MessageResponse::ListServicesResponse(listed) = answer else {
-        panic!("{answer:?}")
+    let mut replies = client.server_reflection_info(tokio_stream::iter([query])).await.unwrap().into_inner();
+    let reply = within("a response", replies.message()).await.unwrap().unwrap().message_response.unwrap();
+    let v1::server_reflection_response::MessageResponse::ListServicesResponse(listed) = reply else {
+        panic!("{reply:?}")
     };
     let names = listed.service.into_iter().map(|service| service.name).collect::<Vec<_>>();
     assert!(expected.iter().all(|name| names.iter().any(|found| found == name)), "{names:?}");
 
-    let ask = v1alpha::ServerReflectionRequest {
+    let query = v1alpha::ServerReflectionRequest {
         message_request: Some(
             v1alpha::server_reflection_request::MessageRequest::ListServices(String::new()),
         ),
         ..Default::default()
     };
     let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(channel);
-    let mut answers = client.server_reflection_info(tokio_stream::iter([ask])).await.unwrap().into_inner();
-    let answer = within("an answer", answers.message()).await.unwrap().unwrap().message_response.unwrap();
-    let v1alpha::server_reflection_response::MessageResponse::ListServicesResponse(listed) = answer else {
-        panic!("{answer:?}")
+    let mut replies = client.server_reflection_info(tokio_stream::iter([query])).await.unwrap().into_inner();
+    let reply = within("a response", replies.message()).await.unwrap().unwrap().message_response.unwrap();
+    let v1alpha::server_reflection_response::MessageResponse::ListServicesResponse(listed) = reply else {
+        panic!("{reply:?}")
     };
     let names = listed.service.into_iter().map(|service| service.name).collect::<Vec<_>>();
     assert!(expected.iter().all(|name| names.iter().any(|found| found == name)), "{names:?}");
 }
 
-/// Puts a certificate that signed itself, and its key, where the server looks; gives what clients must trust.
+/// Writes a self-signed certificate and its key to `directory`, and returns the certificate for clients to
+/// trust.
 fn install(directory: &Path) -> Pem {
-    let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    std::fs::write(directory.join("tls.key"), made.signing_key.serialize_pem()).unwrap();
-    std::fs::write(directory.join("tls.pem"), made.cert.pem()).unwrap();
-    Pem::Inline(made.cert.pem())
+    let generated = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(directory.join("tls.key"), generated.signing_key.serialize_pem()).unwrap();
+    std::fs::write(directory.join("tls.pem"), generated.cert.pem()).unwrap();
+    Pem::Inline(generated.cert.pem())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hangup_brings_in_the_new_certificate() {
+async fn sighup_reloads_the_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let old = install(directory.path());
     let set = |key: &str, file: &str| format!("{key}={}", directory.path().join(file).display());
@@ -265,7 +265,7 @@ async fn a_hangup_brings_in_the_new_certificate() {
     for transport in transports {
         connects(&old, transport).await.unwrap();
     }
-    let standing = bbq_client::Client::connect(trusting(&old, Transport::Http3)).await.unwrap();
+    let existing = bbq_client::Client::connect(trusting(&old, Transport::Http3)).await.unwrap();
 
     let new = install(directory.path());
     server.signal(Signal::HUP);
@@ -274,15 +274,15 @@ async fn a_hangup_brings_in_the_new_certificate() {
         connects(&new, transport).await.unwrap();
         assert!(matches!(connects(&old, transport).await, Err(bbq_client::Error::Certificate { .. })));
     }
-    // A connection that stands is none the worse.
-    standing.all_queues("").await.unwrap();
+    // Existing connections are unaffected.
+    existing.all_queues("").await.unwrap();
 
-    // Whoever renews it may send no signal.
+    // A renewal is also noticed without a signal.
     let newest = install(directory.path());
-    eventually("it is noticed", async || connects(&newest, Transport::Http2).await.ok()).await;
+    eventually("the reload", async || connects(&newest, Transport::Http2).await.ok()).await;
     let new = newest;
 
-    // What can't be used changes nothing.
+    // An invalid file is ignored.
     std::fs::write(directory.path().join("tls.pem"), "nonsense").unwrap();
     server.signal(Signal::HUP);
     server.process.stderr.contains("certificate not reloaded").await;
@@ -291,17 +291,17 @@ async fn a_hangup_brings_in_the_new_certificate() {
     }
 }
 
-/// A certificate that the server made is used only as it was made, also when it is read again.
+/// A generated certificate is verified against its CA on every reload.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hangup_does_not_bring_in_a_damaged_certificate() {
+async fn sighup_does_not_load_a_damaged_certificate() {
     let server = Server::start().await;
     let path = server.data().join("server.pem");
     let good = std::fs::read_to_string(&path).unwrap();
-    // The end is of the signature: it is a certificate still, and of the same key.
-    let place = good.find("\n-----END").unwrap() - 10;
-    let other = if good[place..].starts_with('A') { "B" } else { "A" };
+    // Damage the signature, so that the certificate still parses and matches its key.
+    let offset = good.find("\n-----END").unwrap() - 10;
+    let other = if good[offset..].starts_with('A') { "B" } else { "A" };
     let mut damaged = good.clone();
-    damaged.replace_range(place..=place, other);
+    damaged.replace_range(offset..=offset, other);
     std::fs::write(&path, damaged).unwrap();
     server.signal(Signal::HUP);
     server.process.stderr.contains("certificate not reloaded; the old one stays in use").await;
@@ -315,23 +315,22 @@ async fn a_hangup_does_not_bring_in_a_damaged_certificate() {
     server.process.stderr.contains("certificate reloaded").await;
 }
 
-/// A second signal is not needed, and does no harm.
 #[tokio::test(flavor = "multi_thread")]
-async fn either_signal_ends_the_server_in_order() {
+async fn sigterm_and_sigint_both_shut_down_gracefully() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut server = Server::start().await;
         let subscriber = server.client().await;
         subscriber.create_queue("q", QueueSettings::default()).await.unwrap();
         let _subscription = subscriber.subscribe("q").start().await.unwrap();
         server.signal(signal);
-        assert_eq!(server.process.ended().await.code(), Some(0));
+        assert_eq!(server.process.wait().await.code(), Some(0));
         assert!(!server.log().contains("ERROR"), "{}", server.log());
     }
 }
 
-/// A server on a Unix socket or a loopback port without TLS serves the same queues, and lists such a peer as h2c.
+/// The plaintext listener serves the same queues, and its peers are listed as h2c.
 #[tokio::test(flavor = "multi_thread")]
-async fn plaintext_on_this_machine_is_the_same_server() {
+async fn the_unix_socket_serves_the_same_queues() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("bbq.sock");
     let listen = format!("plaintext.listen=unix:{}", socket.display());
@@ -346,9 +345,9 @@ async fn plaintext_on_this_machine_is_the_same_server() {
     assert_eq!((&leases[0]["transport"], &leases[0]["peer"]), (&"h2c".into(), &"unix".into()));
 }
 
-/// What a call needs is there for the call: no stream, reader or waker outlives it on a connection that stands.
+/// No stream may outlive its call on a connection that stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_calls_leave_nothing_behind() {
+async fn a_thousand_calls_leak_no_streams() {
     let server = Server::start().await;
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;

@@ -1,4 +1,5 @@
-//! Order and turns, end to end: FIFO under consumers that die, a single active consumer, a pause, settings in use.
+//! FIFO order across crashes, the single active consumer, pausing, and changing the settings of a queue in
+//! use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +26,14 @@ fn number(delivery: &Delivery) -> usize {
     std::str::from_utf8(delivery.body()).unwrap().parse().unwrap()
 }
 
-/// What was acked, and the latest error of what was not.
+/// The successful acks in order, and the latest error for each message without one.
 #[derive(Default)]
 struct Acks {
     counted: Vec<usize>,
     failed: BTreeMap<usize, String>,
 }
 
-/// What counts is what was acked: in order, each once, whoever died in between.
+/// Acks must be in order and without duplicates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
     const MESSAGES: usize = 300;
@@ -53,21 +54,22 @@ async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
         for worker in workers {
             within("a round", worker).await.unwrap();
         }
-        // A killed server does not learn who has left, and keeps their messages for a while. So at the end it stays.
+        // A killed server holds the messages of departed consumers for a grace period, so stop killing it
+        // eventually.
         if round % 4 == 3 && round < 100 {
             server.kill().await;
             server = server.restart().await;
         }
     }
     let Acks { counted, failed } = &*acks.lock().await;
-    println!("without an ack that is known to count: {failed:?}");
+    println!("messages without a confirmed ack: {failed:?}");
     assert!(counted.is_sorted_by(|earlier, later| earlier < later), "{counted:?}");
     let lost: Vec<_> = (0..MESSAGES).filter(|n| !counted.contains(n) && !failed.contains_key(n)).collect();
     assert!(lost.is_empty(), "{lost:?} are gone, and nobody acked them");
     assert!(counted.len() > MESSAGES * 9 / 10, "only {} acks counted", counted.len());
 }
 
-/// Takes some messages one after the other, acks most of them, and goes away with the rest.
+/// Acks most of the messages it receives, then disconnects while holding the rest.
 async fn work(client: Client, round: usize, acks: Arc<Mutex<Acks>>) {
     let mut subscription = subscribe(&client, 7).await;
     for step in 0..30 {
@@ -76,29 +78,30 @@ async fn work(client: Client, round: usize, acks: Arc<Mutex<Acks>>) {
         };
         let delivery = delivery.unwrap().unwrap();
         if (step + round) % 11 == 5 {
-            // Some fail: they come again before all that follow them.
+            // A nacked message is redelivered before all later ones.
             let _ = delivery.nack_with(Nack::new()).await;
             continue;
         }
         let n = number(&delivery);
-        // One ack at a time, so that they are noted in the order in which they counted.
+        // The lock serializes acks, so that they are recorded in commit order.
         let mut acks = acks.lock().await;
         match within("an ack", delivery.ack()).await {
             Ok(()) => {
                 acks.failed.remove(&n);
-                // An ack of what somebody else has acked meanwhile is no error: the message is gone, as it should be.
+                // Acking a message that another consumer has already acked also succeeds.
                 if !acks.counted.contains(&n) {
                     acks.counted.push(n);
                 }
             }
-            // Mostly a nack of what is before it has taken it back. If the answer got lost, it counted.
+            // Usually a nack of an earlier message revoked the lease. If only the response was lost, the ack
+            // counted.
             Err(error) => _ = acks.failed.insert(n, error.to_string()),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nack_takes_back_what_was_delivered_after_it() {
+async fn a_fifo_nack_revokes_later_deliveries() {
     let server = Server::start().await;
     server.run(&["queue", "create", QUEUE, "--ordering", "fifo"]).await.ok();
     server.run(&["publish", QUEUE, "0", "1", "2"]).await.ok();
@@ -126,7 +129,7 @@ async fn the_next_consumer_takes_over_when_the_active_one_leaves() {
     for delivery in held {
         delivery.ack().await.unwrap();
     }
-    // The one that leaves holds nothing.
+    // The departing consumer holds no leases.
     drop(first);
     eventually("one consumer is left", async || {
         let stats = clients[1].get_queue(QUEUE).await.unwrap().stats.unwrap();
@@ -138,7 +141,7 @@ async fn the_next_consumer_takes_over_when_the_active_one_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_queue_goes_on_where_it_was() {
+async fn a_pause_survives_a_kill_until_resumed() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", QUEUE]).await.ok();
     server.run(&["queue", "pause", QUEUE]).await.ok();
@@ -166,10 +169,10 @@ async fn settings_change_while_the_queue_is_in_use() {
         (&changed["settings"]["max_attempts"], &changed["settings"]["durability"]),
         (&json!(3), &json!("buffered"))
     );
-    let why = server.run(&["queue", "update", QUEUE, "--ordering", "fifo"]).await.refused();
-    assert!(why.contains("ordering") && why.contains("drain or purge"), "{why}");
-    let why = server.run(&["queue", "update", QUEUE]).await.refused();
-    assert!(why.contains("nothing to change"), "{why}");
+    let error = server.run(&["queue", "update", QUEUE, "--ordering", "fifo"]).await.error_line();
+    assert!(error.contains("ordering") && error.contains("drain or purge"), "{error}");
+    let error = server.run(&["queue", "update", QUEUE]).await.error_line();
+    assert!(error.contains("nothing to change"), "{error}");
     server.run(&["queue", "purge", QUEUE]).await.ok();
     server.run(&["queue", "update", QUEUE, "--ordering", "fifo", "--max-attempts", "0"]).await.ok();
     let shown = server.run(&["queue", "show", QUEUE, "--json"]).await.json().remove(0);

@@ -1,4 +1,5 @@
-//! Every kind of caller tries every call of the descriptors. The answers make the table of the security page.
+//! Every kind of caller tries every method in the descriptors. The results must match the table in
+//! docs/security.md.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -15,18 +16,19 @@ use crate::support::pages::page;
 use crate::support::raw::{channel, endpoint_with};
 use crate::support::{Server, within};
 
-/// All calls are about `q`.
+/// All calls target the queue or topic `q`.
 const GRANTS: [&str; 5] = ["manage:other", "publish:q", "consume:q", "manage:q", "admin"];
 
-/// A connection, and a header for its calls.
+/// A connection, and the name and value of a header to send with each call.
 struct Principal(Channel, &'static str, String);
 
 impl Principal {
-    async fn tries(&self, method: &MethodDescriptor) -> Code {
+    async fn try_call(&self, method: &MethodDescriptor) -> Code {
         let receipts = json!({ "queue": "q", "receipts": ["1.1.1.1"] });
         let mut fields = json!({
             "name": "q", "queue": "q", "receipts": receipts["receipts"], "messages": [{}], "acks": [receipts],
-            "binding": { "topic": "q", "queue": "q", "pattern": "a" }, "pattern": "a", "sequences": [1], "updateMask": "paused", "settings": {},
+            "binding": { "topic": "q", "queue": "q", "pattern": "a" }, "pattern": "a", "sequences": [1],
+            "updateMask": "paused", "settings": {},
         });
         if method.name() != "Publish" {
             fields["topic"] = "q".into();
@@ -62,24 +64,24 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         "--set=limits.stream_heartbeat_ms=20",
     ])
     .await;
-    let showing = async |name: &str| {
+    let connect_as = async |name: &str| {
         ca.issue("me", name, HOUR);
         let pem = std::fs::read(ca.path("me")).unwrap();
         let tls = ClientTlsConfig::new().identity(Identity::from_pem(&pem, &pem));
         endpoint_with(&server, server.address, tls).connect().await.unwrap()
     };
-    let (plain, proxy) = (channel(&server).await, showing("proxy.example.com").await);
+    let (plain, proxy) = (channel(&server).await, connect_as("proxy.example.com").await);
     let kinds = async |secret: &str, jwt: String, id: &str| {
         [
             Principal(plain.clone(), "authorization", format!("Bearer {}", secret.trim())),
             Principal(plain.clone(), "authorization", format!("Bearer {jwt}")),
-            Principal(showing(id).await, "x-forwarded-client-cert", "URI=spiffe://a/admin".to_owned()),
+            Principal(connect_as(id).await, "x-forwarded-client-cert", "URI=spiffe://a/admin".to_owned()),
             Principal(proxy.clone(), "x-forwarded-client-cert", format!("URI={id}")),
         ]
     };
-    let mut strangers =
+    let mut unknown_callers =
         Vec::from(kinds("wrong", JwtIssuer::new("1").sign(&json!({})), "spiffe://a/stranger").await);
-    strangers.push(Principal(plain.clone(), "x-nothing", String::new()));
+    unknown_callers.push(Principal(plain.clone(), "x-nothing", String::new()));
     let mut known = Vec::new();
     for grant in GRANTS {
         let id = format!("spiffe://a/{}", grant.replace(':', "/"));
@@ -91,19 +93,19 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
     let mut rows: Vec<(&str, Vec<String>)> = Vec::new();
     let descriptors = DescriptorPool::decode(bbq::service::proto::DESCRIPTORS).unwrap();
     for method in descriptors.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
-        for stranger in &strangers {
-            assert_eq!(stranger.tries(&method).await, Code::Unauthenticated, "{}", method.name());
+        for caller in &unknown_callers {
+            assert_eq!(caller.try_call(&method).await, Code::Unauthenticated, "{}", method.name());
         }
         let mut allowed = Vec::new();
         for kinds in &known {
-            let mut answers = Vec::new();
+            let mut permitted = Vec::new();
             for principal in kinds {
-                let code = principal.tries(&method).await;
+                let code = principal.try_call(&method).await;
                 assert_ne!(code, Code::Unauthenticated, "{}", method.name());
-                answers.push(code != Code::PermissionDenied);
+                permitted.push(code != Code::PermissionDenied);
             }
-            answers.dedup();
-            allowed.extend(answers);
+            permitted.dedup();
+            allowed.extend(permitted);
         }
         let needs = match allowed[..] {
             [true, true, true, true, true] => "any token",
@@ -114,7 +116,7 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
             [false, false, false, false, true] => "`admin`",
             _ => panic!("{}: {allowed:?} for {GRANTS:?}", method.name()),
         };
-        match rows.iter_mut().find(|(its, _)| *its == needs) {
+        match rows.iter_mut().find(|(permission, _)| *permission == needs) {
             Some((_, calls)) => calls.push(method.name().to_owned()),
             None => rows.push((needs, vec![method.name().to_owned()])),
         }

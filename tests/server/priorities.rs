@@ -1,4 +1,4 @@
-//! Priorities, end to end: what is urgent goes first, also after a kill.
+//! Message priorities.
 
 use bbq_client::Message;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::support::Server;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_urgent_goes_first_also_after_a_kill() {
+async fn higher_priorities_are_delivered_first_across_a_kill() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["publish", "q", "a", "b"]).await.ok();
@@ -24,6 +24,6 @@ async fn what_is_urgent_goes_first_also_after_a_kill() {
     let shown = server.run(&["queue", "show", "q", "--json"]).await.json().remove(0);
     assert_eq!((&shown["ready"], &shown["leased"], &shown["bytes"]), (&json!(0), &json!(0), &json!(0)));
     let client = server.client().await;
-    let why = client.publish("q", Message::new("x").priority(10)).await.unwrap_err().to_string();
-    assert!(why.contains("priority") && why.contains("0 to 9"), "{why}");
+    let error = client.publish("q", Message::new("x").priority(10)).await.unwrap_err().to_string();
+    assert!(error.contains("priority") && error.contains("0 to 9"), "{error}");
 }

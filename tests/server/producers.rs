@@ -1,4 +1,5 @@
-//! A publish that is repeated is stored once, in every queue: whatever became of its answer, its connection and the server.
+//! Idempotent producers: a retried publish is stored once in every queue, whether its response, its
+//! connection or the server was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,26 +17,26 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::support::raw::{self, Raw, refusal, refuses_field};
+use crate::support::raw::{self, Raw, assert_invalid_field, expect_status};
 use crate::support::{Server, Setup, eventually, within};
 
-/// Call `call` of a producer that still waits for `open` and what follows.
-fn publish(producer: &str, call: u64, open: u64, target: Target, body: &str) -> PublishRequest {
+/// Builds request number `call` of a producer whose first unconfirmed request is `unconfirmed`.
+fn publish(producer: &str, call: u64, unconfirmed: u64, target: Target, body: &str) -> PublishRequest {
     PublishRequest {
         target: Some(target),
         messages: vec![proto::Message { body: body.to_owned().into(), ..Default::default() }],
         producer_id: producer.to_owned(),
         request_sequence: call,
-        first_unconfirmed_sequence: open,
+        first_unconfirmed_sequence: unconfirmed,
         ..Default::default()
     }
 }
 
-fn to_queue(producer: &str, call: u64, open: u64, body: &str) -> PublishRequest {
-    publish(producer, call, open, Target::Queue("q".to_owned()), body)
+fn to_queue(producer: &str, call: u64, unconfirmed: u64, body: &str) -> PublishRequest {
+    publish(producer, call, unconfirmed, Target::Queue("q".to_owned()), body)
 }
 
-/// All that is in a queue: bodies, with their numbers.
+/// Returns the body and sequence of every message in the queue.
 async fn messages(client: &Client, queue: &str) -> Vec<(String, u64)> {
     let (mut found, mut token) = (Vec::new(), String::new());
     loop {
@@ -52,42 +53,46 @@ async fn messages(client: &Client, queue: &str) -> Vec<(String, u64)> {
     }
 }
 
-/// One connection to the server, from which answers are lost as soon as it is deaf.
-async fn relay(listener: TcpListener, to: SocketAddr, deaf: watch::Receiver<bool>) -> std::io::Result<()> {
+/// Relays one connection to the server, and discards responses once `drop_responses` is set.
+async fn relay(
+    listener: TcpListener,
+    to: SocketAddr,
+    drop_responses: watch::Receiver<bool>,
+) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = listener.accept().await?.0.into_split();
     let (mut from_server, mut to_server) = TcpStream::connect(to).await?.into_split();
-    let asked = tokio::io::copy(&mut from_client, &mut to_server);
-    let answered = async {
-        let mut answers = [0; 4096];
+    let upstream = tokio::io::copy(&mut from_client, &mut to_server);
+    let downstream = async {
+        let mut responses = [0; 4096];
         loop {
-            match from_server.read(&mut answers).await? {
+            match from_server.read(&mut responses).await? {
                 0 => return Ok(()),
-                _ if *deaf.borrow() => {}
-                count => to_client.write_all(&answers[..count]).await?,
+                _ if *drop_responses.borrow() => {}
+                count => to_client.write_all(&responses[..count]).await?,
             }
         }
     };
-    tokio::try_join!(asked, answered).map(drop)
+    tokio::try_join!(upstream, downstream).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_lost_the_answer_repeats_its_publish_and_it_is_stored_once() {
+async fn a_publish_retried_after_a_lost_response_is_stored_once() {
     let mut server = Server::start().await;
     let admin = server.client().await;
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
     let token = server.profile().token.unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, (lose, deaf)) = (listener.local_addr().unwrap(), watch::channel(false));
-    let relay = tokio::spawn(relay(listener, server.address, deaf));
+    let (address, (start_dropping, drop_responses)) = (listener.local_addr().unwrap(), watch::channel(false));
+    let relay = tokio::spawn(relay(listener, server.address, drop_responses));
     let mut lossy = Raw::over(&raw::channel_at(&server, address).await, &token);
     let first = lossy.queues.publish(to_queue("p", 1, 1, "a")).await.unwrap().into_inner();
     assert_eq!(first.results[0].sequence, 1);
-    lose.send(true).unwrap();
+    start_dropping.send(true).unwrap();
     let lost = tokio::spawn(async move { lossy.queues.publish(to_queue("p", 2, 2, "b")).await });
     server.until_counts("q", 2, 0).await;
     relay.abort();
-    assert!(within("the call to end", lost).await.unwrap().is_err(), "the answer is lost");
+    assert!(within("the call to end", lost).await.unwrap().is_err(), "the response is lost");
 
     for stop in [None, Some(false), Some(true)] {
         match stop {
@@ -96,7 +101,7 @@ async fn a_client_that_lost_the_answer_repeats_its_publish_and_it_is_stored_once
             Some(false) => server.kill().await,
         }
         if stop.is_some() {
-            server = server.again().start().await;
+            server = server.restart_setup().start().await;
         }
         let mut raw = Raw::connect(&server).await;
         let again = raw.queues.publish(to_queue("p", 2, 2, "b")).await.unwrap().into_inner();
@@ -106,9 +111,10 @@ async fn a_client_that_lost_the_answer_repeats_its_publish_and_it_is_stored_once
     assert_eq!(messages(&server.client().await, "q").await, stored);
 }
 
-/// A producer belongs to the name of a token: a new one takes over, and strangers have numbers of their own.
+/// Producer ids are scoped by token name: a rotated token continues the producer, and other names are
+/// separate.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeat_with_a_new_token_of_the_same_name_is_stored_once() {
+async fn a_retry_with_a_new_token_of_the_same_name_is_stored_once() {
     let server = Server::start().await;
     let admin = server.client().await;
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
@@ -123,7 +129,7 @@ async fn a_repeat_with_a_new_token_of_the_same_name_is_stored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_numbered_badly_is_refused_by_name_and_stores_nothing() {
+async fn an_invalid_request_sequence_is_rejected_and_stores_nothing() {
     let server = Server::start().await;
     let admin = server.client().await;
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
@@ -137,31 +143,31 @@ async fn a_call_that_is_numbered_badly_is_refused_by_name_and_stores_nothing() {
         ("request_sequence", to_queue("p", 10_001, 1, "x")),
         ("request_sequence", to_queue("p", 10_001, 0, "x")),
     ] {
-        refuses_field(raw.queues.publish(bad).await, field);
+        assert_invalid_field(raw.queues.publish(bad).await, field);
     }
     let transact = proto::TransactRequest { publishes: vec![to_queue("p", 1, 1, "x")], ..Default::default() };
-    refuses_field(raw.queues.transact(transact).await, "publishes[0].producer_id");
+    assert_invalid_field(raw.queues.transact(transact).await, "publishes[0].producer_id");
     assert!(messages(&admin, "q").await.is_empty());
 
     raw.queues.publish(to_queue("p", 10_001, 2, "x")).await.unwrap();
-    let other = refusal(raw.queues.publish(to_queue("p", 10_001, 2, "y")).await);
+    let other = expect_status(raw.queues.publish(to_queue("p", 10_001, 2, "y")).await);
     assert_eq!((other.0, other.1.as_str()), (Code::InvalidArgument, "SEQUENCE_REUSED"), "{}", other.3);
-    let over = refusal(raw.queues.publish(to_queue("p", 1, 1, "z")).await);
+    let over = expect_status(raw.queues.publish(to_queue("p", 1, 1, "z")).await);
     assert_eq!((over.0, over.1.as_str()), (Code::FailedPrecondition, "SEQUENCE_TOO_OLD"), "{}", over.3);
     assert_eq!(messages(&admin, "q").await, [("x".to_owned(), 1)]);
 }
 
-/// Where a body went, as its answers said: queues with its number there.
-type Answers = Arc<Mutex<BTreeMap<String, BTreeMap<String, u64>>>>;
+/// For each body, its sequence in each queue according to the responses.
+type Responses = Arc<Mutex<BTreeMap<String, BTreeMap<String, u64>>>>;
 
-/// A producer with up to 16 open calls, each repeated until it has an answer, and sometimes after that.
+/// A producer with up to 16 open calls. It retries each until it gets a response, and sometimes once more.
 struct Producer {
     id: String,
     target: Target,
     token: String,
     channel: tonic::transport::Channel,
-    answers: Answers,
-    open: Mutex<BTreeSet<u64>>,
+    responses: Responses,
+    unconfirmed: Mutex<BTreeSet<u64>>,
 }
 
 const CALLS: u64 = 600;
@@ -174,7 +180,7 @@ impl Producer {
             if calls.len() == 16 {
                 calls.join_next().await.unwrap().unwrap();
             }
-            producer.open.lock().unwrap().insert(call);
+            producer.unconfirmed.lock().unwrap().insert(call);
             calls.spawn(Arc::clone(&producer).call(call));
         }
         while let Some(ended) = calls.join_next().await {
@@ -185,32 +191,36 @@ impl Producer {
     async fn call(self: Arc<Self>, call: u64) {
         let mut rng = StdRng::seed_from_u64(call);
         let body = format!("{}-{call}", self.id);
-        let first = self.answer(call, &body).await;
+        let first = self.publish_confirmed(call, &body).await;
         if rng.random_bool(0.2) {
-            assert_eq!(self.answer(call, &body).await, first, "a repeated publish has the same outcome");
+            assert_eq!(
+                self.publish_confirmed(call, &body).await,
+                first,
+                "a repeated publish has the same outcome"
+            );
         }
-        self.open.lock().unwrap().remove(&call);
-        self.answers.lock().unwrap().insert(body, first);
+        self.unconfirmed.lock().unwrap().remove(&call);
+        self.responses.lock().unwrap().insert(body, first);
     }
 
-    /// Where the message went, after as many tries as it takes.
-    async fn answer(&self, call: u64, body: &str) -> BTreeMap<String, u64> {
+    /// Retries until the publish is confirmed, and returns the sequence in each queue.
+    async fn publish_confirmed(&self, call: u64, body: &str) -> BTreeMap<String, u64> {
         let tries = async {
             loop {
-                if let Some(answer) = self.try_publish(call, body).await {
-                    return answer;
+                if let Some(response) = self.try_publish(call, body).await {
+                    return response;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        within("an answer", tries).await
+        within("a response", tries).await
     }
 
-    /// Nothing if an answer was lost.
+    /// Returns `None` if a response was lost.
     async fn try_publish(&self, call: u64, body: &str) -> Option<BTreeMap<String, u64>> {
-        let open = *self.open.lock().unwrap().first().unwrap();
-        let request = publish(&self.id, call, open, self.target.clone(), body);
-        // A proxy may send it twice at once.
+        let unconfirmed = *self.unconfirmed.lock().unwrap().first().unwrap();
+        let request = publish(&self.id, call, unconfirmed, self.target.clone(), body);
+        // Send the request twice concurrently, as a proxy might.
         let mut raw = Raw::over(&self.channel, &self.token);
         let mut proxy = raw.queues.clone();
         let result = match tokio::join!(raw.queues.publish(request.clone()), proxy.publish(request)) {
@@ -232,7 +242,7 @@ impl Producer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_publish_is_stored_once_however_often_the_server_is_killed() {
+async fn each_publish_is_stored_once_across_repeated_kills() {
     let seed = std::env::var("BBQ_SOAK_SEED")
         .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
     eprintln!("BBQ_SOAK_SEED={seed}");
@@ -253,7 +263,7 @@ async fn each_publish_is_stored_once_however_often_the_server_is_killed() {
         let binding = Binding { queue: queue.to_owned(), pattern: "#".to_owned(), ..Default::default() };
         client.create_binding("t", binding).await.unwrap();
     }
-    let answers = Answers::default();
+    let responses = Responses::default();
     let mut producers = JoinSet::new();
     let targets =
         [Target::Queue("q".to_owned()), Target::Queue("buffered".to_owned()), Target::Topic("t".to_owned())];
@@ -264,16 +274,17 @@ async fn each_publish_is_stored_once_however_often_the_server_is_killed() {
             target,
             token: server.profile().token.unwrap(),
             channel: raw::channel(&server).await,
-            answers: Arc::clone(&answers),
-            open: Mutex::default(),
+            responses: Arc::clone(&responses),
+            unconfirmed: Mutex::default(),
         };
         producers.spawn(producer.run());
     }
     for part in 1..=5 {
         let enough = usize::try_from(all * part / 6).unwrap();
-        eventually("more answers", async || (answers.lock().unwrap().len() >= enough).then_some(())).await;
+        eventually("more responses", async || (responses.lock().unwrap().len() >= enough).then_some(()))
+            .await;
         server.kill().await;
-        server = server.again().start().await;
+        server = server.restart_setup().start().await;
     }
     while let Some(ended) = within("the producers to end", producers.join_next()).await {
         ended.unwrap();
@@ -287,5 +298,5 @@ async fn each_publish_is_stored_once_however_often_the_server_is_killed() {
         }
     }
     assert_eq!(found.len() as u64, all);
-    assert!(found == *answers.lock().unwrap(), "each is where its answers said");
+    assert!(found == *responses.lock().unwrap(), "the stored sequences differ from the responses");
 }

@@ -1,20 +1,20 @@
-//! A namespace stops at its quota. Its workers and its neighbours go on.
+//! Quotas: a namespace cannot grow past its quota, while its consumers and other namespaces are unaffected.
 
 use std::time::Duration;
 
 use bbq_client::{Error, proto};
 
-use crate::support::raw::{Raw, refusal};
+use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, within};
 
 #[track_caller]
-fn is_over<T: std::fmt::Debug>(outcome: Result<T, Error>, told: &str) {
+fn assert_over_quota<T: std::fmt::Debug>(outcome: Result<T, Error>, expected: &str) {
     let error = outcome.unwrap_err();
-    assert!(error.reason() == Some("QUOTA_EXCEEDED") && error.to_string().contains(told), "{error}");
+    assert!(error.reason() == Some("QUOTA_EXCEEDED") && error.to_string().contains(expected), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_namespace_refuses_growth_and_nothing_else() {
+async fn a_full_namespace_rejects_only_growth() {
     let quotas =
         ["--set=quotas.namespaces.shop={queues=2,messages=3}", "--set=quotas.namespaces.*.bytes=1000"];
     let mut server = Server::start_with(&quotas).await;
@@ -26,20 +26,20 @@ async fn a_full_namespace_refuses_growth_and_nothing_else() {
     for queue in ["shop/in", "shop/in", "shop/in", "mail/in", "plain"] {
         client.publish(queue, vec![0; 600]).await.unwrap();
     }
-    is_over(client.publish("shop/out", "x").await, "4 messages, its quota is 3");
+    assert_over_quota(client.publish("shop/out", "x").await, "4 messages, its quota is 3");
     server.kill().await;
     let server = server.restart().await;
     let client = server.client().await;
-    is_over(client.publish("shop/out", "x").await, "4 messages, its quota is 3");
-    is_over(client.publish("mail/in", vec![0; 600]).await, "bytes, its quota is 1000");
-    is_over(client.create_queue("shop/more", proto::QueueSettings::default()).await, "3 queues");
+    assert_over_quota(client.publish("shop/out", "x").await, "4 messages, its quota is 3");
+    assert_over_quota(client.publish("mail/in", vec![0; 600]).await, "bytes, its quota is 1000");
+    assert_over_quota(client.create_queue("shop/more", proto::QueueSettings::default()).await, "3 queues");
 
     let take = async || client.receive("shop/in", 1, Duration::from_secs(30), None).await.unwrap().remove(0);
     within("a result", take().await.ack_and_publish("shop/out", "done")).await.unwrap();
     client.publish("shop/out", "drops the oldest").await.unwrap();
-    let fills_up = async |room| {
-        client.publish_all("shop/in", vec!["x".into(); room]).await.unwrap();
-        is_over(client.publish("shop/in", "x").await, "4 messages");
+    let fills_up = async |free| {
+        client.publish_all("shop/in", vec!["x".into(); free]).await.unwrap();
+        assert_over_quota(client.publish("shop/in", "x").await, "4 messages");
     };
     take().await.ack().await.unwrap();
     fills_up(1).await;
@@ -51,19 +51,19 @@ async fn a_full_namespace_refuses_growth_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_with_all_its_streams_can_still_call() {
+async fn a_token_at_its_stream_quota_can_still_make_unary_calls() {
     let server = Server::start_with(&["--set=quotas.tokens.shop={streams=1,calls=1}"]).await;
     server.run(&["queue", "create", "q"]).await.ok();
     let secret = server.run(&["token", "create", "shop", "--grant", "consume"]).await.ok();
     let mut shop = Raw::with_token(&server, secret.trim()).await;
     let request = proto::SubscribeRequest { queue: "q".to_owned(), ..Default::default() };
     let _open = shop.queues.subscribe(request.clone()).await.unwrap();
-    assert!(refusal(shop.queues.subscribe(request).await).3.contains("quota of 1 open streams"));
+    assert!(expect_status(shop.queues.subscribe(request).await).3.contains("quota of 1 open streams"));
     shop.admin.get_server(proto::GetServerRequest {}).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_reasons_of_dead_letters_buy_no_room() {
+async fn dead_letter_reasons_cannot_be_traded_for_quota() {
     let server = Server::start_with(&["--set=quotas.namespaces.*.bytes=400"]).await;
     server.run(&["queue", "create", "dead"]).await.ok();
     server.run(&["queue", "create", "q", "--dead-letter-queue=dead"]).await.ok();
@@ -80,5 +80,5 @@ async fn the_reasons_of_dead_letters_buy_no_room() {
     };
     let acks = vec![proto::AckRequest { queue: "dead".to_owned(), receipts }];
     let trade = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
-    assert_eq!(refusal(Raw::connect(&server).await.queues.transact(trade).await).1, "QUOTA_EXCEEDED");
+    assert_eq!(expect_status(Raw::connect(&server).await.queues.transact(trade).await).1, "QUOTA_EXCEEDED");
 }

@@ -1,6 +1,7 @@
-//! A consumer that goes away gives its messages back: cancelled, closed, reset, killed or stopped, over both transports.
+//! A consumer's messages are requeued when it cancels, disconnects, resets its stream, is killed or is
+//! stopped, over both transports.
 //!
-//! Leases last an hour here, so it is never a deadline that brings a message back.
+//! Leases last an hour here, so lease expiry never causes the requeue.
 
 use std::any::Any;
 use std::net::{SocketAddr, UdpSocket};
@@ -16,16 +17,16 @@ use crate::wire_h3::Raw;
 const QUEUE: &str = "jobs";
 const HELD: u32 = 10;
 const ROUNDS: usize = 200;
-const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
+const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
-/// A server with a queue, and who watches over it.
-struct Stage {
+/// A server with a queue, and a client that observes it.
+struct Fixture {
     server: Server,
     client: Client,
 }
 
-impl Stage {
-    async fn set(transport: Transport) -> Self {
+impl Fixture {
+    async fn start(transport: Transport) -> Self {
         let server = Server::start().await;
         let client = server.client_over(transport).await;
         let lease_duration = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
@@ -43,28 +44,28 @@ impl Stage {
         self.client.get_queue(QUEUE).await.unwrap().stats.unwrap_or_default()
     }
 
-    /// Waits until somebody holds everything.
-    async fn all_held(&self) {
+    /// Waits until all messages are leased.
+    async fn until_all_leased(&self) {
         eventually("everything is held", async || {
             (self.stats().await.leased == u64::from(HELD)).then_some(())
         })
         .await;
     }
 
-    /// A consumer that waits for messages that others hold.
+    /// Subscribes a second consumer, which has to wait.
     async fn waiting(&self) -> Subscription {
         subscribe(&self.client).await
     }
 
-    /// Everything comes to whoever waits, for the second time, and is acked.
-    async fn comes_back_to(&self, mut waiting: Subscription) {
+    /// Asserts that `waiting` gets every message as a second attempt, and acks them.
+    async fn assert_redelivered_to(&self, mut waiting: Subscription) {
         let got = take(&mut waiting, 2).await;
         for ack in got.into_iter().map(Delivery::ack).collect::<Vec<_>>() {
             within("an ack", ack).await.unwrap();
         }
         drop(waiting);
-        // A consumer that is still there would get the messages of the next round.
-        let stats = eventually("nobody is left", async || {
+        // A lingering consumer would get the next round's messages.
+        let stats = eventually("no consumer is left", async || {
             let stats = self.stats().await;
             (stats.consumers == 0).then_some(stats)
         });
@@ -78,7 +79,7 @@ async fn subscribe(client: &Client) -> Subscription {
     within("subscribing", builder.start()).await.unwrap()
 }
 
-/// Takes everything, in order, all of it for the same time.
+/// Receives all messages in order, and asserts their attempt number.
 async fn take(from: &mut Subscription, attempt: u32) -> Vec<Delivery> {
     let mut got = Vec::new();
     for n in 0..HELD {
@@ -90,37 +91,39 @@ async fn take(from: &mut Subscription, attempt: u32) -> Vec<Delivery> {
     got
 }
 
-/// Rounds of: the holder gets everything, another one waits, the holder goes.
-async fn rounds(transport: Transport, count: usize, mut leave: impl AsyncFnMut(&Stage) -> Holder) {
-    let stage = Stage::set(transport).await;
+/// In each round, one consumer leases everything, a second one subscribes, and the first one leaves.
+async fn rounds(transport: Transport, count: usize, mut leave: impl AsyncFnMut(&Fixture) -> Holder) {
+    let fixture = Fixture::start(transport).await;
     for _ in 0..count {
-        stage.publish().await;
-        let holder = leave(&stage).await;
-        let waiting = stage.waiting().await;
+        fixture.publish().await;
+        let holder = leave(&fixture).await;
+        let waiting = fixture.waiting().await;
         let kept = holder.leave().await;
-        stage.comes_back_to(waiting).await;
+        fixture.assert_redelivered_to(waiting).await;
         drop(kept);
     }
 }
 
-/// Who holds everything, and how it goes.
+/// A consumer that holds all messages, by the way it will leave.
 enum Holder {
     Cancels(Subscription),
     Closes(Client, Subscription),
     Resets(Raw, quinn::SendStream, quinn::RecvStream),
     StopsReading(Raw, quinn::SendStream, quinn::RecvStream),
-    Vanishes(Raw, quinn::SendStream, quinn::RecvStream),
+    ClosesQuic(Raw, quinn::SendStream, quinn::RecvStream),
     IsCut(oneshot::Sender<()>, Client, Subscription),
 }
 
 impl Holder {
-    /// Goes. What comes back lives on meanwhile, so that its end is not what is noticed.
+    /// Leaves. The caller keeps the returned handles alive, so that dropping them is not what the server
+    /// notices.
     async fn leave(self) -> Option<Box<dyn Any + Send>> {
         match self {
             Self::Cancels(subscription) => drop(subscription),
             Self::Closes(client, _subscription) => client.close().await,
             Self::Resets(raw, mut send, mut recv) => {
-                // As clients cancel that do not look how far the call is: the request was sent, so there is nothing to reset.
+                // Cancel both directions, as clients do. The reset may fail because the request is already
+                // complete.
                 _ = send.reset(0x10c_u32.into());
                 recv.stop(0x10c_u32.into()).unwrap();
                 return Some(Box::new((raw, send, recv)));
@@ -129,7 +132,7 @@ impl Holder {
                 recv.stop(0_u32.into()).unwrap();
                 return Some(Box::new((raw, send, recv)));
             }
-            Self::Vanishes(raw, send, recv) => {
+            Self::ClosesQuic(raw, send, recv) => {
                 raw.connection.close(0xdead_u32.into(), b"gone");
                 return Some(Box::new((send, recv)));
             }
@@ -144,9 +147,9 @@ impl Holder {
 
 async fn cancelled(transport: Transport) {
     let mut holders = Vec::new();
-    rounds(transport, ROUNDS, async |stage| {
+    rounds(transport, ROUNDS, async |fixture| {
         if holders.is_empty() {
-            holders.push(stage.server.client_over(transport).await);
+            holders.push(fixture.server.client_over(transport).await);
         }
         let mut subscription = subscribe(&holders[0]).await;
         take(&mut subscription, 1).await;
@@ -156,19 +159,19 @@ async fn cancelled(transport: Transport) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_stream_gives_everything_back_over_http3() {
+async fn a_cancelled_stream_requeues_over_http3() {
     cancelled(Transport::Http3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_stream_gives_everything_back_over_http2() {
+async fn a_cancelled_stream_requeues_over_http2() {
     cancelled(Transport::Http2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_connection_gives_everything_back_over_http3() {
-    rounds(Transport::Http3, ROUNDS, async |stage| {
-        let client = stage.server.client_over(Transport::Http3).await;
+async fn a_closed_connection_requeues_over_http3() {
+    rounds(Transport::Http3, ROUNDS, async |fixture| {
+        let client = fixture.server.client_over(Transport::Http3).await;
         let mut subscription = subscribe(&client).await;
         take(&mut subscription, 1).await;
         Holder::Closes(client, subscription)
@@ -176,13 +179,13 @@ async fn a_closed_connection_gives_everything_back_over_http3() {
     .await;
 }
 
-/// Over HTTP/2 the connection breaks without a word of HTTP: the socket is reset.
+/// The TCP connection is reset without any HTTP/2 frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_connection_gives_everything_back_over_http2() {
-    rounds(Transport::Http2, ROUNDS, async |stage| {
-        let (address, cut) = relay(stage.server.address).await;
+async fn a_broken_connection_requeues_over_http2() {
+    rounds(Transport::Http2, ROUNDS, async |fixture| {
+        let (address, cut) = relay(fixture.server.address).await;
         let url = format!("https://{address}");
-        let profile = Profile { url, transport: Transport::Http2, ..stage.server.profile() };
+        let profile = Profile { url, transport: Transport::Http2, ..fixture.server.profile() };
         let client = within("connecting", Client::connect(profile)).await.unwrap();
         let mut subscription = subscribe(&client).await;
         take(&mut subscription, 1).await;
@@ -191,76 +194,76 @@ async fn a_broken_connection_gives_everything_back_over_http2() {
     .await;
 }
 
-/// Takes one connection to the server and carries its bytes until it is told to cut it.
+/// Relays one connection to the server, and resets it when the returned sender fires.
 async fn relay(to: SocketAddr) -> (SocketAddr, oneshot::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (cut, told) = oneshot::channel();
+    let (cut, cut_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let (mut near, _) = listener.accept().await.unwrap();
+        let (mut downstream, _) = listener.accept().await.unwrap();
         drop(listener);
-        let mut far = TcpStream::connect(to).await.unwrap();
-        for side in [&near, &far] {
+        let mut upstream = TcpStream::connect(to).await.unwrap();
+        for side in [&downstream, &upstream] {
             side.set_zero_linger().unwrap();
         }
         tokio::select! {
-            _ = told => {}
-            _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+            _ = cut_rx => {}
+            _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream) => {}
         }
     });
     (address, cut)
 }
 
-async fn raw(stage: &Stage) -> (Raw, quinn::SendStream, quinn::RecvStream) {
-    let raw = Raw::connect(&stage.server).await;
+async fn raw(fixture: &Fixture) -> (Raw, quinn::SendStream, quinn::RecvStream) {
+    let raw = Raw::connect(&fixture.server).await;
     let request = proto::SubscribeRequest {
         queue: QUEUE.to_owned(),
         max_in_flight: HELD,
         ..proto::SubscribeRequest::default()
     };
     let (send, recv) = raw.subscribe(&request).await;
-    stage.all_held().await;
+    fixture.until_all_leased().await;
     (raw, send, recv)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_and_a_stop_give_everything_back() {
-    rounds(Transport::Http3, 20, async |stage| {
-        let (raw, send, recv) = raw(stage).await;
+async fn reset_stream_with_stop_sending_requeues() {
+    rounds(Transport::Http3, 20, async |fixture| {
+        let (raw, send, recv) = raw(fixture).await;
         Holder::Resets(raw, send, recv)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_of_the_response_gives_everything_back() {
-    rounds(Transport::Http3, 20, async |stage| {
-        let (raw, send, recv) = raw(stage).await;
+async fn stop_sending_alone_requeues() {
+    rounds(Transport::Http3, 20, async |fixture| {
+        let (raw, send, recv) = raw(fixture).await;
         Holder::StopsReading(raw, send, recv)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_closed_in_mid_call_gives_everything_back() {
-    rounds(Transport::Http3, 20, async |stage| {
-        let (raw, send, recv) = raw(stage).await;
-        Holder::Vanishes(raw, send, recv)
+async fn a_connection_closed_mid_call_requeues() {
+    rounds(Transport::Http3, 20, async |fixture| {
+        let (raw, send, recv) = raw(fixture).await;
+        Holder::ClosesQuic(raw, send, recv)
     })
     .await;
 }
 
-/// From one network to another: nothing says goodbye, and nobody is gone.
+/// QUIC connection migration is not a disconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_that_changes_networks_keeps_everything() {
-    let stage = Stage::set(Transport::Http3).await;
-    stage.publish().await;
-    let (raw, send, recv) = raw(&stage).await;
+    let fixture = Fixture::start(Transport::Http3).await;
+    fixture.publish().await;
+    let (raw, send, recv) = raw(&fixture).await;
     raw.endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     let request = proto::SubscribeRequest { queue: QUEUE.to_owned(), ..proto::SubscribeRequest::default() };
     let more = raw.subscribe(&request).await;
-    let stats = eventually("the server hears it", async || {
-        let stats = stage.stats().await;
+    let stats = eventually("the server sees the second stream", async || {
+        let stats = fixture.stats().await;
         (stats.consumers == 2).then_some(stats)
     });
     let stats = stats.await;
@@ -268,55 +271,55 @@ async fn a_consumer_that_changes_networks_keeps_everything() {
     drop((send, recv, more));
 }
 
-/// A consumer that is a process of its own, holding everything.
-async fn process(stage: &Stage, transport: Transport, args: &[&str]) -> Process {
-    stage.publish().await;
+/// Starts a consumer process and waits until it holds all messages.
+async fn process(fixture: &Fixture, transport: Transport, args: &[&str]) -> Process {
+    fixture.publish().await;
     let holds = HELD.to_string();
-    let mut cli = stage.server.cli(&["subscribe", QUEUE, "--max-in-flight", &holds]).args(args);
+    let mut cli = fixture.server.cli(&["subscribe", QUEUE, "--max-in-flight", &holds]).args(args);
     if transport == Transport::Http2 {
         cli = cli.args(&["--http2"]);
     }
     let process = cli.spawn();
-    stage.all_held().await;
+    fixture.until_all_leased().await;
     process
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_consumer_gives_everything_back() {
-    for transport in BOTH {
-        let stage = Stage::set(transport).await;
-        let mut consumer = process(&stage, transport, &["--no-ack"]).await;
+async fn killing_a_consumer_requeues() {
+    for transport in TRANSPORTS {
+        let fixture = Fixture::start(transport).await;
+        let mut consumer = process(&fixture, transport, &["--no-ack"]).await;
         consumer.stdout.lines(HELD as usize).await;
-        let waiting = stage.waiting().await;
+        let waiting = fixture.waiting().await;
         consumer.kill().await;
-        stage.comes_back_to(waiting).await;
+        fixture.assert_redelivered_to(waiting).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_killed_at_work_gives_everything_back() {
-    for transport in BOTH {
-        let stage = Stage::set(transport).await;
-        // It ends with the process that started it.
+async fn killing_a_busy_consumer_requeues() {
+    for transport in TRANSPORTS {
+        let fixture = Fixture::start(transport).await;
+        // The command exits when its parent does.
         let work = "while [ $PPID != 1 ] && kill -0 $PPID 2>/dev/null; do sleep 0.2; done";
         let parallel = HELD.to_string();
-        let consumer = process(&stage, transport, &["--exec", work, "--parallel", &parallel]).await;
-        let waiting = stage.waiting().await;
-        // Its command may hold its output open for a moment longer.
+        let consumer = process(&fixture, transport, &["--exec", work, "--parallel", &parallel]).await;
+        let waiting = fixture.waiting().await;
+        // Don't wait for the process: its commands may keep its output open a little longer.
         consumer.signal(Signal::KILL);
-        stage.comes_back_to(waiting).await;
+        fixture.assert_redelivered_to(waiting).await;
     }
 }
 
-/// Nothing is closed, and nothing answers any more.
+/// With SIGSTOP the connection stays open but stops responding.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_consumer_gives_everything_back() {
-    for transport in BOTH {
-        let stage = Stage::set(transport).await;
-        let mut consumer = process(&stage, transport, &["--no-ack"]).await;
-        let waiting = stage.waiting().await;
+async fn stopping_a_consumer_requeues() {
+    for transport in TRANSPORTS {
+        let fixture = Fixture::start(transport).await;
+        let mut consumer = process(&fixture, transport, &["--no-ack"]).await;
+        let waiting = fixture.waiting().await;
         consumer.signal(Signal::STOP);
-        stage.comes_back_to(waiting).await;
+        fixture.assert_redelivered_to(waiting).await;
         consumer.kill().await;
     }
 }

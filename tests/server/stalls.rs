@@ -1,5 +1,5 @@
-//! What stands still, and clocks that jump: a consumer that is stopped holds its messages only as long as its lease, a server
-//! that is stopped goes on where it was, and a jump of the wall clock neither ends leases in a burst nor makes them last.
+//! Stalls and clock jumps: a stopped consumer keeps its messages only until the lease expires, a stopped
+//! server resumes, and a wall clock jump neither shortens nor extends leases.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use bbq_client::{Client, Delivery, Error, Message, proto};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::support::notices::notice;
+use crate::support::notices::report_skipped;
 use crate::support::raw::Raw;
 use crate::support::{Server, Setup, within};
 
@@ -24,16 +24,15 @@ async fn queue(server: &Server) -> Client {
     client
 }
 
-/// The next message, however long it takes.
+/// Waits for the next message.
 async fn next(client: &Client) -> Delivery {
-    let taken = client.receive("q", 1, crate::support::LONG, Some(LEASE));
+    let taken = client.receive("q", 1, crate::support::TIMEOUT, Some(LEASE));
     within("a message", taken).await.unwrap().remove(0)
 }
 
-/// A consumer that is stopped with a message in its hands.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_consumer_holds_its_message_only_until_the_deadline() {
-    // Its connection stays as it is meanwhile, so that nothing else than the deadline gives the message back.
+    // Keep the connection alive, so that only lease expiry can requeue the message.
     let server = Server::start_with(&["--set", "http2.keep_alive_ms=3600000"]).await;
     let client = queue(&server).await;
     client.publish("q", "a").await.unwrap();
@@ -49,9 +48,9 @@ async fn a_stopped_consumer_holds_its_message_only_until_the_deadline() {
     stopped.kill().await;
 }
 
-/// Clients give up on a server that is stopped; it goes on where it was.
+/// Clients time out while the server is stopped with SIGSTOP.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_server_goes_on_where_it_was() {
+async fn a_stopped_server_resumes() {
     let server = Server::start().await;
     let client = queue(&server).await;
     client.publish("q", "a").await.unwrap();
@@ -62,7 +61,7 @@ async fn a_stopped_server_goes_on_where_it_was() {
     assert!(matches!(error, Error::DeadlineExceeded(_) | Error::Unavailable(_)), "{error:?}");
     tokio::time::sleep(LEASE).await;
     server.signal(Signal::CONT);
-    // The lease ran out meanwhile, so the message comes again; the one without an answer may be there or not.
+    // The lease expired meanwhile, so "a" is redelivered. The unconfirmed "b" may or may not be stored.
     let client = server.client().await;
     loop {
         let delivery = next(&client).await;
@@ -79,13 +78,13 @@ async fn a_stopped_server_goes_on_where_it_was() {
     assert_eq!(client.publish("q", "c").await.unwrap().min(2), 2);
 }
 
-/// A server whose wall clock can be set.
-struct Jumping {
+/// Runs servers with an adjustable wall clock.
+struct FakeClock {
     directory: TempDir,
     library: PathBuf,
 }
 
-impl Jumping {
+impl FakeClock {
     /// Needs a C compiler, which Rust's own linking needs too.
     fn new() -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
@@ -96,7 +95,7 @@ impl Jumping {
         if built.as_ref().is_ok_and(|output| output.status.success()) {
             return Some(Self { directory, library });
         }
-        notice(&format!("jumps of the wall clock: cc can't build a library to preload here ({built:?})"));
+        report_skipped(&format!("wall clock jumps: cc cannot build the preload library ({built:?})"));
         None
     }
 
@@ -107,51 +106,51 @@ impl Jumping {
             .env("WALL_CLOCK_OFFSET", file.to_str().unwrap())
     }
 
-    /// Sets the wall clock so many seconds off.
+    /// Offsets the wall clock by `seconds`.
     fn jump(&self, seconds: i64) {
-        // In one step, so that nobody reads half of it.
+        // Replace the file atomically, so that the server never reads a partial write.
         let new = self.directory.path().join("offset.new");
         std::fs::write(&new, seconds.to_string()).unwrap();
         std::fs::rename(new, self.directory.path().join("offset")).unwrap();
     }
 }
 
-/// The lease holds as long as it should, and no longer, by a clock that nobody sets.
-async fn lease_lasts(client: &Client, jump: impl FnOnce()) {
+/// Asserts that a lease expires after about its duration, measured on the monotonic clock.
+async fn assert_lease_duration(client: &Client, jump: impl FnOnce()) {
     let taken = tokio::time::Instant::now();
     let held = next(client).await;
     jump();
     let again = next(client).await;
     let after = taken.elapsed();
     assert_eq!((again.sequence(), again.attempt()), (held.sequence(), held.attempt() + 1));
-    // A tenth is what the engine's clock may be drawn towards the wall clock.
+    // The engine's clock may slew towards the wall clock by a tenth.
     assert!(after > LEASE * 8 / 10, "the lease ended after {after:?}");
     again.nack().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_outlast_jumps_of_the_wall_clock_and_end_all_the_same() {
-    let Some(jumping) = Jumping::new() else { return };
-    jumping.jump(0);
-    let mut server = jumping.setup().start().await;
+async fn wall_clock_jumps_do_not_change_lease_durations() {
+    let Some(clock) = FakeClock::new() else { return };
+    clock.jump(0);
+    let mut server = clock.setup().start().await;
     let client = queue(&server).await;
     client.publish("q", Message::new("a")).await.unwrap();
     for seconds in [HOUR, 0, -HOUR, HOUR] {
-        lease_lasts(&client, || jumping.jump(seconds)).await;
+        assert_lease_duration(&client, || clock.jump(seconds)).await;
     }
-    // The clock goes back while the server is down: its own time does not, and does not wait for it either.
+    // The clock goes back while the server is down. The server's time neither goes back nor waits for it.
     let held = next(&client).await;
     server.kill().await;
-    jumping.jump(-HOUR);
-    let server = jumping.setup().start().await;
+    clock.jump(-HOUR);
+    let server = clock.setup().start().await;
     let client = server.client().await;
     let again = next(&client).await;
     assert_eq!((again.sequence(), again.attempt()), (held.sequence(), held.attempt() + 1));
-    lease_lasts(&client, || ()).await;
+    assert_lease_duration(&client, || ()).await;
 }
 
-/// A stream that reads one answer and then stands still: its leases end, and nothing of that is lost or piles up. Attempts that
-/// never left the server don't count, so what it did not get is not given up.
+/// A stream reads one response and then stalls. Its leases expire, and no backlog builds up in the server.
+/// Deliveries that were never sent don't count as attempts, so no message is dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_stops_reading_takes_no_memory_and_loses_nothing() {
     const MESSAGES: u64 = 2000;
@@ -165,28 +164,28 @@ async fn a_stream_that_stops_reading_takes_no_memory_and_loses_nothing() {
     };
     client.create_queue("q", settings).await.unwrap();
     let mut raw = Raw::connect(&server).await;
-    let wanted = proto::SubscribeRequest {
+    let request = proto::SubscribeRequest {
         queue: "q".to_owned(),
         max_in_flight: 2000,
         max_in_flight_bytes: 64 << 20,
         ..Default::default()
     };
-    let mut stalled = within("a stream", raw.queues.subscribe(wanted)).await.unwrap().into_inner();
+    let mut stalled = within("a stream", raw.queues.subscribe(request)).await.unwrap().into_inner();
     for _ in 0..10 {
         let messages = (0..MESSAGES / 10).map(|_| Message::new(vec![b'x'; BODY])).collect();
         client.publish_all("q", messages).await.unwrap();
     }
-    assert!(within("an answer", stalled.message()).await.unwrap().is_some());
-    // Had they been sent again and again, they would have been given up by now.
+    assert!(within("a response", stalled.message()).await.unwrap().is_some());
+    // Repeated redelivery to the stalled stream would have exhausted `max_attempts` by now.
     server.until_counts("q", MESSAGES, 0).await;
     let metrics = server.get("/metrics").await.1;
     let delivered = metrics.lines().find_map(|line| line.strip_prefix("bbq_messages_delivered_total "));
     let delivered: u64 = delivered.unwrap().parse().unwrap();
     assert!(delivered <= 2 * MESSAGES, "{delivered} deliveries for a stream that holds {MESSAGES}");
 
-    let mut honest = client.subscribe("q").max_in_flight(100).start().await.unwrap();
+    let mut healthy = client.subscribe("q").max_in_flight(100).start().await.unwrap();
     for _ in 0..MESSAGES {
-        let delivery = within("a message", honest.next()).await.unwrap().unwrap();
+        let delivery = within("a message", healthy.next()).await.unwrap().unwrap();
         within("an ack", delivery.ack()).await.unwrap();
     }
     server.until_counts("q", 0, 0).await;

@@ -6,28 +6,28 @@ use bbq_client::{Client, Error, Message, Profile, Transport, proto};
 use proto::{Permission, QueueReport, QueueSettings, WatchStatsRequest, WatchStatsResponse};
 use rustix::process::Signal;
 
-use crate::support::raw::{Raw, refuses_field};
+use crate::support::raw::{Raw, assert_invalid_field};
 use crate::support::{Server, eventually, within};
 
 type Reports = bbq_client::Responses<WatchStatsResponse>;
 
-fn length(ms: i32) -> Option<prost_types::Duration> {
+fn millis(ms: i32) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds: i64::from(ms / 1000), nanos: ms % 1000 * 1_000_000 })
 }
 
 async fn watch(client: &Client, queue: &str, prefix: &str) -> Reports {
     let (queue, prefix) = (queue.to_owned(), prefix.to_owned());
-    let request = WatchStatsRequest { queue, prefix, interval: length(100) };
+    let request = WatchStatsRequest { queue, prefix, interval: millis(100) };
     within("watching", client.watch_stats(request)).await.unwrap()
 }
 
 async fn next(reports: &mut Reports) -> WatchStatsResponse {
-    within("a report", reports.next()).await.unwrap().expect("the watch goes on")
+    within("a report", reports.next()).await.unwrap().expect("the watch continues")
 }
 
-/// Reads reports until one is as wanted.
+/// Reads reports until one satisfies `wanted`.
 async fn until(reports: &mut Reports, wanted: impl Fn(&QueueReport) -> bool) -> QueueReport {
-    within("such a report", async {
+    within("a matching report", async {
         loop {
             let found = next(reports).await.queues.into_iter().find(|report| wanted(report));
             if let Some(report) = found {
@@ -39,18 +39,18 @@ async fn until(reports: &mut Reports, wanted: impl Fn(&QueueReport) -> bool) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_shows_what_is_there_at_once_and_what_happens_as_rates() {
+async fn a_watch_reports_counts_immediately_and_then_rates() {
     let server = Server::start().await;
     let client = server.client().await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
     client.publish("q", Message::new("a")).await.unwrap();
-    let hour = WatchStatsRequest { queue: "q".into(), interval: length(3_600_000), ..Default::default() };
+    let hour = WatchStatsRequest { queue: "q".into(), interval: millis(3_600_000), ..Default::default() };
     let mut slow = client.watch_stats(hour).await.unwrap();
     let first = next(&mut slow).await.queues.remove(0);
     let stats = first.stats.unwrap();
     assert_eq!((first.queue.as_str(), stats.ready, stats.leased, stats.consumers), ("q", 1, 0, 0));
     assert!(stats.bytes > 0 && stats.oldest_published_at.is_some(), "{stats:?}");
-    assert!(first.published_per_second == 0.0, "nothing to compare with: {first:?}");
+    assert!(first.published_per_second == 0.0, "the first report has no rates: {first:?}");
 
     let mut reports = watch(&client, "q", "").await;
     next(&mut reports).await;
@@ -71,7 +71,7 @@ async fn a_watch_shows_what_is_there_at_once_and_what_happens_as_rates() {
     assert_eq!((stats.ready, stats.leased, stats.oldest_published_at), (0, 1, None));
 
     client.delete_queue("q").await.unwrap();
-    let ended = within("the end", async {
+    let ended = within("the end of the stream", async {
         loop {
             if let Err(error) = reports.next().await {
                 return error;
@@ -81,7 +81,7 @@ async fn a_watch_shows_what_is_there_at_once_and_what_happens_as_rates() {
     assert!(matches!(ended.await, Error::NotFound(_)));
 }
 
-/// The age of the oldest message is known although no checkpoint left it in memory.
+/// After a restart, no message is in memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oldest_message_of_a_watched_queue_is_found_on_disk() {
     let mut server = Server::start().await;
@@ -94,7 +94,7 @@ async fn the_oldest_message_of_a_watched_queue_is_found_on_disk() {
     let stats = next(&mut watch(&client, "q", "").await).await.queues[0].stats.unwrap();
     assert!(stats.oldest_published_at.is_some(), "{stats:?}");
     let mut all = watch(&client, "", "q").await;
-    eventually("it is found for a list of queues, too", async || {
+    eventually("a prefix watch finds it too", async || {
         next(&mut all).await.queues[0].stats.unwrap().oldest_published_at.map(drop)
     })
     .await;
@@ -122,7 +122,7 @@ async fn a_watch_shows_only_what_its_caller_may_see() {
         for (queue, denied) in [("other", true), ("team/none", false)] {
             let request = WatchStatsRequest { queue: queue.to_owned(), ..Default::default() };
             let outcome = async { client.watch_stats(request).await?.next().await };
-            let error = within("a refusal", outcome).await.unwrap_err();
+            let error = within("an error", outcome).await.unwrap_err();
             let expected = if denied {
                 matches!(error, Error::PermissionDenied(_))
             } else {
@@ -133,24 +133,24 @@ async fn a_watch_shows_only_what_its_caller_may_see() {
     }
 }
 
-/// However many queues there are, a report is bounded, and says that it is not all.
+/// A truncated report is marked as such.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_has_at_most_a_thousand_queues() {
     let server = Server::start().await;
     let client = server.client().await;
-    let made = (0..2100).map(|n| {
+    let task = (0..2100).map(|n| {
         let client = client.clone();
         tokio::spawn(async move {
             client.create_queue(&format!("q{n:04}"), QueueSettings::default()).await.map(drop)
         })
     });
-    for made in made.collect::<Vec<_>>() {
-        within("a queue", made).await.unwrap().unwrap();
+    for task in task.collect::<Vec<_>>() {
+        within("a queue", task).await.unwrap().unwrap();
     }
     let report = next(&mut watch(&client, "", "").await).await;
     assert_eq!((report.queues.len(), report.truncated), (1000, true));
     assert_eq!(report.queues[999].queue, "q0999");
-    // More queues than one step of the stats copies.
+    // These queues lie beyond the first batch that the stats collector copies.
     let report = next(&mut watch(&client, "", "q20").await).await;
     assert_eq!((report.queues.len(), report.truncated), (100, false));
     assert_eq!(report.queues[99].queue, "q2099");
@@ -161,12 +161,12 @@ async fn a_watch_out_of_bounds_is_refused_by_field() {
     let server = Server::start().await;
     let admin = &mut Raw::connect(&server).await.admin;
     for (field, request) in [
-        ("interval", WatchStatsRequest { interval: length(99), ..Default::default() }),
-        ("interval", WatchStatsRequest { interval: length(3_600_001), ..Default::default() }),
+        ("interval", WatchStatsRequest { interval: millis(99), ..Default::default() }),
+        ("interval", WatchStatsRequest { interval: millis(3_600_001), ..Default::default() }),
         ("queue", WatchStatsRequest { queue: "a b".into(), ..Default::default() }),
         ("prefix", WatchStatsRequest { queue: "q".into(), prefix: "q".into(), ..Default::default() }),
     ] {
-        refuses_field(within(field, admin.watch_stats(request)).await, field);
+        assert_invalid_field(within(field, admin.watch_stats(request)).await, field);
     }
 }
 
@@ -175,18 +175,18 @@ async fn a_watch_out_of_bounds_is_refused_by_field() {
 async fn a_watch_ends_with_the_drain() {
     let mut server = Server::start_with(&["--set", "drain_timeout_ms=60000"]).await;
     let client = server.client().await;
-    let request = WatchStatsRequest { interval: length(3_600_000), ..Default::default() };
+    let request = WatchStatsRequest { interval: millis(3_600_000), ..Default::default() };
     let mut reports = client.watch_stats(request).await.unwrap();
     next(&mut reports).await;
     server.signal(Signal::TERM);
-    let error = within("the end", reports.next()).await.unwrap_err();
+    let error = within("the end of the stream", reports.next()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)) && error.reason() == Some("DRAINING"), "{error:?}");
     client.close().await;
-    assert!(server.process.ended().await.success());
+    assert!(server.process.wait().await.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_prints_reports_and_ends_when_told() {
+async fn queue_watch_prints_reports_and_exits_on_sigint() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["publish", "q", "a"]).await.ok();
@@ -201,25 +201,25 @@ async fn the_command_prints_reports_and_ends_when_told() {
     }
     let table = server.run(&watch).await.ok();
     assert!(table.contains("NAME") && table.contains("OLDEST") && !table.contains('\x1b'), "{table}");
-    let refused = server.run(&["queue", "watch", "nope"]).await.refused();
-    assert!(refused.contains("no queue nope"), "{refused}");
+    let error = server.run(&["queue", "watch", "nope"]).await.error_line();
+    assert!(error.contains("no queue nope"), "{error}");
     let mut running = server.cli(&["queue", "watch", "q", "--interval", "1h", "--json"]).spawn();
     running.stdout.contains("\"ready\":1").await;
     running.signal(Signal::INT);
-    assert_eq!(running.ended().await.code(), Some(0));
+    assert_eq!(running.wait().await.code(), Some(0));
 }
 
-/// What the client logs goes to a file without the colours of a terminal.
+/// The client's log must have no ANSI colours when it is not on a terminal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_server_is_told_without_colours() {
+async fn a_lost_connection_is_logged_without_colours() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     let mut running =
         server.cli(&["queue", "watch", "q", "--interval", "100ms", "--json", "--http2"]).spawn();
     running.stdout.contains("\"ready\":0").await;
     server.kill().await;
-    let told = running.stderr.contains("trying again").await;
-    assert!(!told.contains('\x1b'), "{told:?}");
+    let log = running.stderr.contains("trying again").await;
+    assert!(!log.contains('\x1b'), "{log:?}");
     running.signal(Signal::INT);
-    assert_eq!(running.ended().await.code(), Some(0));
+    assert_eq!(running.wait().await.code(), Some(0));
 }

@@ -1,10 +1,10 @@
-//! The session of docs/tools.md, with `grpcurl` and with `buf curl`, run as it is printed.
+//! Runs the session in docs/tools.md verbatim, with `grpcurl` and with `buf curl`.
 
 use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::pages::{Block, Reader, blocks, page};
+use crate::support::pages::{Block, DocShell, blocks, page};
 
 /// The methods that the session calls, `package.Service/Method`.
 fn calls() -> Vec<String> {
@@ -16,7 +16,7 @@ fn calls() -> Vec<String> {
     blocks.iter().flat_map(|block| block.text.lines().filter_map(called).collect::<Vec<_>>()).collect()
 }
 
-/// All methods of the two services, as their files name them.
+/// All methods that the proto files declare.
 fn methods() -> Vec<String> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/bbq/v1");
     let mut methods = Vec::new();
@@ -40,14 +40,13 @@ fn methods() -> Vec<String> {
 fn every_method_is_shown() {
     let health = ["Check", "Watch"].map(|method| format!("grpc.health.v1.Health/{method}"));
     let shown = calls();
-    // What nodes ask each other is not for other tools; `bbq cluster` does the rest.
+    // `ClusterService` is for nodes and for `bbq cluster`, not for generic tools.
     let others = methods().into_iter().filter(|method| !method.contains("ClusterService"));
     for method in others.chain(health) {
         assert!(shown.contains(&method), "{method} is not shown");
     }
 }
 
-/// Whoever comes from another queue finds each setting and each call.
 #[test]
 fn the_migration_page_names_every_setting_and_every_call_of_the_data_plane() {
     let page = page("docs/migrating.md");
@@ -65,31 +64,32 @@ fn the_migration_page_names_every_setting_and_every_call_of_the_data_plane() {
     assert_eq!(missing.collect::<Vec<_>>(), Vec::<String>::new());
 }
 
-/// The JSON documents among what was printed. Both tools begin and end each at the start of a line.
+/// Extracts the JSON documents from the output. Both tools put the outer braces at the start of a line.
 fn documents(printed: &str) -> Vec<Value> {
     let mut documents = Vec::new();
-    let mut open = String::new();
+    let mut pending = String::new();
     for line in printed.lines() {
-        if !open.is_empty() || line.starts_with('{') {
-            open.push_str(line);
+        if !pending.is_empty() || line.starts_with('{') {
+            pending.push_str(line);
         }
-        if !open.is_empty() && line.starts_with(['}', '{']) && line.ends_with('}') {
-            documents.push(serde_json::from_str(&open).unwrap_or_else(|error| panic!("{error}: {open}")));
-            open.clear();
+        if !pending.is_empty() && line.starts_with(['}', '{']) && line.ends_with('}') {
+            documents
+                .push(serde_json::from_str(&pending).unwrap_or_else(|error| panic!("{error}: {pending}")));
+            pending.clear();
         }
     }
     documents
 }
 
-/// What a session must have shown, heading by heading.
-fn shows_what_it_should(transport: &str, heading: &str, printed: &str) {
-    let answers = documents(printed);
+/// Checks the output of the section called `heading`.
+fn check_section(transport: &str, heading: &str, printed: &str) {
+    let responses = documents(printed);
     let first = |key: &str| {
-        let answer = answers.iter().find(|answer| !answer[key].is_null());
-        answer.unwrap_or_else(|| panic!("{heading}: no {key} in {printed}"))[key].clone()
+        let response = responses.iter().find(|response| !response[key].is_null());
+        response.unwrap_or_else(|| panic!("{heading}: no {key} in {printed}"))[key].clone()
     };
     let attempts = || {
-        let deliveries = answers.iter().filter_map(|answer| answer["deliveries"][0].as_object());
+        let deliveries = responses.iter().filter_map(|response| response["deliveries"][0].as_object());
         let attempt = |delivery: &serde_json::Map<String, Value>| {
             (delivery["sequence"].as_str().unwrap().to_owned(), delivery["attempt"].as_u64().unwrap())
         };
@@ -99,13 +99,13 @@ fn shows_what_it_should(transport: &str, heading: &str, printed: &str) {
         "Health" => assert_eq!(first("status"), "SERVING"),
         "The server" => assert_eq!(first("grants")[0]["permission"], "PERMISSION_ADMIN"),
         "Queues" => {
-            let settings = answers[4]["queue"]["settings"].clone();
-            assert_eq!(settings["leaseDuration"], "60s", "{answers:?}");
+            let settings = responses[4]["queue"]["settings"].clone();
+            assert_eq!(settings["leaseDuration"], "60s", "{responses:?}");
             assert_eq!(
                 (&settings["maxAttempts"], &settings["deadLetterQueue"]),
                 (&5.into(), &"letters-failed".into())
             );
-            assert_eq!(answers[5]["queues"].as_array().map(Vec::len), Some(3), "{answers:?}");
+            assert_eq!(responses[5]["queues"].as_array().map(Vec::len), Some(3), "{responses:?}");
         }
         "Messages" => {
             assert_eq!(first("messages").as_array().map(Vec::len), Some(3));
@@ -137,34 +137,34 @@ fn shows_what_it_should(transport: &str, heading: &str, printed: &str) {
         }
         "A backup" => assert!(printed.contains("restored holds the state at entry"), "{printed}"),
         "Clean up" => assert_eq!(first("purged"), "1"),
-        other => panic!("nothing says what must come of {other:?}"),
+        other => panic!("no expectation for the section {other:?}"),
     }
     assert!(!printed.contains("\"failures\"") && !printed.contains("rror"), "{heading}: {printed}");
 }
 
-async fn works_as_printed(tool: &str, transport: &str) {
-    let reader = Reader::start().await;
+async fn run_session(tool: &str, transport: &str) {
+    let shell = DocShell::start().await;
     let page = page("docs/tools.md");
     let mut session: Vec<Block> = blocks(&page, tool);
     session.extend(blocks(&page, "session"));
-    let printed = reader.copies_blocks(&session, &[tool]).await;
-    assert!(printed[0].1.contains("Publish"), "{tool} shows what the server has: {printed:?}");
+    let printed = shell.run_blocks(&session, &[tool]).await;
+    assert!(printed[0].1.contains("Publish"), "{tool} lists the methods: {printed:?}");
     for (heading, printed) in &printed[2..] {
-        shows_what_it_should(transport, heading, printed);
+        check_section(transport, heading, printed);
     }
     assert_eq!(printed.len(), 15, "a section has no block: {printed:?}");
-    assert_eq!(reader.server.run(&["queue", "list", "--json"]).await.ok(), "");
-    assert_eq!(reader.server.run(&["topic", "list", "--json"]).await.ok(), "");
-    let tokens = reader.server.run(&["token", "list", "--json"]).await.json();
+    assert_eq!(shell.server.run(&["queue", "list", "--json"]).await.ok(), "");
+    assert_eq!(shell.server.run(&["topic", "list", "--json"]).await.ok(), "");
+    let tokens = shell.server.run(&["token", "list", "--json"]).await.json();
     assert_eq!(tokens.len(), 1, "the session's token was revoked: {tokens:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_session_with_grpcurl_works_as_printed() {
-    works_as_printed("grpcurl", "h2").await;
+async fn the_session_works_with_grpcurl() {
+    run_session("grpcurl", "h2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_session_with_buf_works_as_printed() {
-    works_as_printed("buf", "h3").await;
+async fn the_session_works_with_buf() {
+    run_session("buf", "h3").await;
 }

@@ -1,4 +1,4 @@
-//! Transactions, end to end: acks and publishes over several queues, all of it or nothing, also when the server is killed.
+//! Transactions: acks and publishes across queues are atomic, also when the server is killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic_types::StatusExt as _;
 
-use crate::support::raw::{Raw, refusal, refuses_field};
+use crate::support::raw::{Raw, assert_invalid_field, expect_status};
 use crate::support::{Server, Setup, within};
 
 fn ack(queue: &str, receipts: &[&str]) -> proto::AckRequest {
@@ -22,7 +22,7 @@ fn ack(queue: &str, receipts: &[&str]) -> proto::AckRequest {
     proto::AckRequest { queue: queue.to_owned(), receipts }
 }
 
-fn to(target: Target, key: &str, bodies: &[&str]) -> proto::PublishRequest {
+fn publish_to(target: Target, key: &str, bodies: &[&str]) -> proto::PublishRequest {
     let message = |body: &&str| proto::Message { body: body.to_string().into(), ..Default::default() };
     let messages = bodies.iter().map(message).collect();
     proto::PublishRequest {
@@ -34,7 +34,7 @@ fn to(target: Target, key: &str, bodies: &[&str]) -> proto::PublishRequest {
 }
 
 fn to_queue(queue: &str, bodies: &[&str]) -> proto::PublishRequest {
-    to(Target::Queue(queue.to_owned()), "", bodies)
+    publish_to(Target::Queue(queue.to_owned()), "", bodies)
 }
 
 fn request(
@@ -45,7 +45,7 @@ fn request(
     proto::TransactRequest { acks, publishes, transaction_id: id.to_owned() }
 }
 
-fn bound(queue: &str, pattern: &str) -> Binding {
+fn by_pattern(queue: &str, pattern: &str) -> Binding {
     Binding { queue: queue.to_owned(), pattern: pattern.to_owned(), ..Default::default() }
 }
 
@@ -54,7 +54,7 @@ async fn receive(client: &Client, queue: &str, count: u32) -> Vec<String> {
     taken.iter().map(|delivery| delivery.receipt().to_owned()).collect()
 }
 
-/// All that is in a queue, in whatever state.
+/// Returns the bodies of all messages in the queue, in any state.
 async fn bodies(client: &Client, queue: &str) -> Vec<String> {
     let (mut found, mut token) = (Vec::new(), String::new());
     loop {
@@ -81,16 +81,16 @@ async fn server_with_queues() -> (Server, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_acked_and_what_is_published_happens_together_over_both_transports() {
+async fn acks_and_publishes_commit_together_over_both_transports() {
     let (server, admin) = server_with_queues().await;
     admin.create_topic("t").await.unwrap();
-    admin.create_binding("t", bound("log", "done.#")).await.unwrap();
-    admin.create_binding("t", bound("out", "#")).await.unwrap();
+    admin.create_binding("t", by_pattern("log", "done.#")).await.unwrap();
+    admin.create_binding("t", by_pattern("out", "#")).await.unwrap();
     for (round, transport) in (0_u64..).zip([Transport::Http3, Transport::Http2]) {
         let client = server.client_over(transport).await;
         client.publish("in", "a").await.unwrap();
         let receipts = receive(&client, "in", 1).await;
-        let topic = to(Target::Topic("t".to_owned()), "done.a", &["c"]);
+        let topic = publish_to(Target::Topic("t".to_owned()), "done.a", &["c"]);
         let publishes = vec![to_queue("out", &["b1", "b2"]), topic, to_queue("log", &["d"])];
         let done = client.transact(request("", vec![ack("in", &[&receipts[0]])], publishes)).await.unwrap();
         let sequences = |at: usize| done[at].results.iter().map(|one| one.sequence).collect::<Vec<_>>();
@@ -105,25 +105,28 @@ async fn what_is_acked_and_what_is_published_happens_together_over_both_transpor
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_stale_receipt_aborts_all_and_is_named() {
+async fn a_stale_receipt_aborts_the_transaction() {
     let (_server, client) = server_with_queues().await;
     client.publish_all("in", vec![Message::new("a"), Message::new("b")]).await.unwrap();
     let receipts = receive(&client, "in", 2).await;
     client.ack("in", &[&receipts[1]]).await.unwrap();
-    for (bad, why) in
+    for (bad, expected) in
         [(receipts[1].as_str(), "gone"), ("nonsense", "not a receipt"), ("1.1.1.99", "not a receipt")]
     {
         let acks = vec![ack("in", &[&receipts[0], bad])];
         let error = client.transact(request("", acks, vec![to_queue("out", &["x"])])).await.unwrap_err();
         assert!(matches!(error, Error::Aborted(_)) && error.reason() == Some("STALE_RECEIPT"), "{error:?}");
         let message = error.to_string();
-        assert!(message.contains(bad) && message.contains("queue in") && message.contains(why), "{message}");
+        assert!(
+            message.contains(bad) && message.contains("queue in") && message.contains(expected),
+            "{message}"
+        );
     }
     assert_eq!(bodies(&client, "in").await, ["a"]);
     assert!(bodies(&client, "out").await.is_empty());
 }
 
-/// An id belongs to the name of a token: a new one takes over, and strangers have ids of their own.
+/// Transaction ids are scoped by token name: a rotated token shares them, and other names do not.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_with_a_new_token_of_the_same_name_is_stored_once() {
     let (server, admin) = server_with_queues().await;
@@ -131,8 +134,8 @@ async fn a_retry_with_a_new_token_of_the_same_name_is_stored_once() {
         let grant = Grant { permission: Permission::Publish.into(), queue_pattern: "out".to_owned() };
         let (token, secret) = admin.create_token(name, vec![grant], None).await.unwrap();
         let client = Client::connect(server.profile_of(Some(&secret), Transport::Http2)).await.unwrap();
-        let asked = request("payment-1", Vec::new(), vec![to_queue("out", &["x"])]);
-        let done = client.transact(asked).await.unwrap();
+        let transaction = request("payment-1", Vec::new(), vec![to_queue("out", &["x"])]);
+        let done = client.transact(transaction).await.unwrap();
         assert_eq!(done[0].results[0].sequence, sequence, "{name}");
         admin.revoke_token(&token.id).await.unwrap();
     }
@@ -149,27 +152,27 @@ async fn the_same_id_gives_the_first_outcome_again_across_kills() {
         let message = proto::Message { attributes, ..Default::default() };
         proto::PublishRequest { messages: vec![message], ..to_queue("log", &[]) }
     };
-    let asked = || {
+    let transaction = || {
         request("job-1", vec![ack("in", &[&receipts[0]])], vec![to_queue("out", &["x"]), with_attributes()])
     };
-    let first = client.transact(asked()).await.unwrap();
+    let first = client.transact(transaction()).await.unwrap();
     for stop in [false, true] {
-        assert_eq!(server.client().await.transact(asked()).await.unwrap(), first);
+        assert_eq!(server.client().await.transact(transaction()).await.unwrap(), first);
         if stop {
             assert!(server.stop().await.success());
         } else {
             server.kill().await;
         }
-        server = server.again().start().await;
+        server = server.restart_setup().start().await;
     }
     let client = server.client().await;
-    assert_eq!(client.transact(asked()).await.unwrap(), first);
+    assert_eq!(client.transact(transaction()).await.unwrap(), first);
     assert_eq!(bodies(&client, "out").await, ["x"]);
     let other =
         client.transact(request("job-1", Vec::new(), vec![to_queue("out", &["y"])])).await.unwrap_err();
     assert_eq!(other.reason(), Some("TRANSACTION_ID_REUSED"), "{other}");
     assert!(other.to_string().contains("job-1"), "{other}");
-    // Another namespace has ids of its own, and what was refused is not remembered.
+    // Ids are scoped by namespace too, and a failed transaction does not use up its id.
     client.transact(request("job-1", Vec::new(), vec![to_queue("n/q", &["y"])])).await.unwrap();
     let stale = request("job-2", vec![ack("in", &[&receipts[0]])], vec![to_queue("out", &["z"])]);
     assert!(matches!(client.transact(stale).await, Err(Error::Aborted(_))));
@@ -178,7 +181,7 @@ async fn the_same_id_gives_the_first_outcome_again_across_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_field_is_refused_by_place_and_nothing_is_done() {
+async fn an_invalid_field_is_rejected_with_its_path_and_nothing_is_applied() {
     let server = Server::start_with(&["--set", "limits.batch_items=4"]).await;
     let client = server.client().await;
     for queue in ["in", "out", "n/q"] {
@@ -195,24 +198,27 @@ async fn a_bad_field_is_refused_by_place_and_nothing_is_done() {
         ("publishes[1].queue", request("", receipt(), vec![good(), to_queue("n/q", &["x"])])),
         (
             "publishes[1].topic",
-            request("", receipt(), vec![good(), to(Target::Topic("n/t".into()), "", &["x"])]),
+            request("", receipt(), vec![good(), publish_to(Target::Topic("n/t".into()), "", &["x"])]),
         ),
         (
             "publishes[0].routing_key",
-            request("", receipt(), vec![to(Target::Queue("out".into()), "k", &["x"])]),
+            request("", receipt(), vec![publish_to(Target::Queue("out".into()), "k", &["x"])]),
         ),
         ("publishes[0].messages", request("", receipt(), vec![to_queue("out", &[])])),
         ("publishes[0].queue", request("", receipt(), vec![proto::PublishRequest::default()])),
     ] {
-        refuses_field(raw.queues.transact(bad).await, field);
+        assert_invalid_field(raw.queues.transact(bad).await, field);
     }
     let many = request("", vec![ack("in", &["1.1.1.1"; 2])], vec![to_queue("out", &["x", "y", "z"])]);
-    let (code, reason, _, message) = refusal(raw.queues.transact(many).await);
+    let (code, reason, _, message) = expect_status(raw.queues.transact(many).await);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "LIMIT_EXCEEDED"), "{message}");
     assert!(message.contains("limits.batch_items"), "{message}");
     for (reason, missing) in [
         ("QUEUE_NOT_FOUND", request("", Vec::new(), vec![good(), to_queue("nowhere", &["x"])])),
-        ("TOPIC_NOT_FOUND", request("", Vec::new(), vec![good(), to(Target::Topic("t".into()), "", &["x"])])),
+        (
+            "TOPIC_NOT_FOUND",
+            request("", Vec::new(), vec![good(), publish_to(Target::Topic("t".into()), "", &["x"])]),
+        ),
         ("QUEUE_NOT_FOUND", request("", vec![ack("nowhere", &["1.1.1.1"])], vec![good()])),
     ] {
         assert_eq!(client.transact(missing).await.unwrap_err().reason(), Some(reason));
@@ -221,7 +227,7 @@ async fn a_bad_field_is_refused_by_place_and_nothing_is_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_refuses_all_of_it() {
+async fn a_full_queue_fails_the_whole_transaction() {
     let (server, client) = server_with_queues().await;
     let mut raw = Raw::connect(&server).await;
     let full = QueueSettings { max_messages: 1, ..Default::default() };
@@ -236,9 +242,9 @@ async fn a_full_queue_refuses_all_of_it() {
         assert_eq!(
             error.get_details_retry_info().is_some(),
             waits,
-            "a worker has nowhere else to put its result"
+            "only a transaction with acks gets RetryInfo"
         );
-        assert_eq!(refusal::<()>(Err(error)).1, "QUEUE_FULL");
+        assert_eq!(expect_status::<()>(Err(error)).1, "QUEUE_FULL");
     }
     assert!(bodies(&client, "out").await.is_empty());
     let taken = receive(&client, "full", 1).await;
@@ -255,12 +261,12 @@ async fn each_queue_needs_its_own_permission() {
     let (server, admin) = server_with_queues().await;
     admin.create_topic("t").await.unwrap();
     let all = [(Permission::Consume, "in"), (Permission::Publish, "out"), (Permission::Publish, "t")];
-    let asked = || {
-        let publishes = vec![to_queue("out", &["x"]), to(Target::Topic("t".into()), "", &["x"])];
+    let transaction = || {
+        let publishes = vec![to_queue("out", &["x"]), publish_to(Target::Topic("t".into()), "", &["x"])];
         request("", vec![ack("in", &["1.1.1.1"])], publishes)
     };
     for lacking in 0..=all.len() {
-        let grants = all.iter().enumerate().filter(|(place, _)| *place != lacking);
+        let grants = all.iter().enumerate().filter(|(index, _)| *index != lacking);
         let grant = |(_, &(permission, queues)): (_, &(Permission, &str))| Grant {
             permission: permission.into(),
             queue_pattern: queues.to_owned(),
@@ -268,10 +274,10 @@ async fn each_queue_needs_its_own_permission() {
         let (_, secret) = admin.create_token("t", grants.map(grant).collect(), None).await.unwrap();
         let profile = server.profile_of(Some(&secret), Transport::Http2);
         let client = within("connecting", Client::connect(profile)).await.unwrap();
-        let error = client.transact(asked()).await.unwrap_err();
+        let error = client.transact(transaction()).await.unwrap_err();
         let missing = match (lacking, error) {
             (3, Error::Aborted(_)) => continue,
-            (_, Error::PermissionDenied(refusal)) => refusal.message,
+            (_, Error::PermissionDenied(status)) => status.message,
             (_, other) => panic!("{lacking}: {other:?}"),
         };
         let wanted = ["consume on queue in", "publish on queue out", "publish on topic t"];
@@ -279,7 +285,7 @@ async fn each_queue_needs_its_own_permission() {
     }
 }
 
-/// Producers of inputs, and workers that make an output of each in one step with the ack.
+/// Producers publish inputs. Workers ack each input and publish its outputs in one transaction.
 #[derive(Clone, Default)]
 struct Work {
     next: Arc<AtomicU64>,
@@ -309,9 +315,9 @@ impl Work {
             let taken = client.receive("in", rng.random_range(1..4), Duration::from_secs(1), lease).await;
             for delivery in taken.unwrap_or_default() {
                 let body = String::from_utf8(delivery.body().to_vec()).unwrap();
-                // By topic it goes to both queues, else each is named.
+                // Reach both queues either through the topic or by name.
                 let publishes = if rng.random() {
-                    vec![to(Target::Topic("t".to_owned()), "k", &[&body])]
+                    vec![publish_to(Target::Topic("t".to_owned()), "k", &[&body])]
                 } else {
                     vec![to_queue("out", &[&body]), to_queue("log", &[&body])]
                 };
@@ -332,9 +338,9 @@ impl Work {
     }
 }
 
-/// However often the server is killed, an input is there and has no output, or is gone and has one in each queue.
+/// Each input either is still queued and has no output, or is gone and has one output in each queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_or_neither_however_often_the_server_is_killed() {
+async fn transactions_stay_atomic_across_repeated_kills() {
     let rounds = std::env::var("BBQ_SOAK_ROUNDS").map_or(8, |rounds| rounds.parse().expect("a number"));
     let seed = std::env::var("BBQ_SOAK_SEED")
         .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
@@ -357,8 +363,8 @@ async fn both_or_neither_however_often_the_server_is_killed() {
         client.create_queue(queue, QueueSettings::default()).await.unwrap();
     }
     client.create_topic("t").await.unwrap();
-    client.create_binding("t", bound("out", "#")).await.unwrap();
-    client.create_binding("t", bound("log", "k")).await.unwrap();
+    client.create_binding("t", by_pattern("out", "#")).await.unwrap();
+    client.create_binding("t", by_pattern("log", "k")).await.unwrap();
     let work = Work::default();
     for round in 0..rounds {
         if round > 0 {
@@ -383,9 +389,9 @@ async fn both_or_neither_however_often_the_server_is_killed() {
     let server = setup(&mut rng).start().await;
     let client = server.client().await;
     let mut counts: BTreeMap<String, [u32; 3]> = BTreeMap::new();
-    for (place, queue) in ["in", "out", "log"].into_iter().enumerate() {
+    for (index, queue) in ["in", "out", "log"].into_iter().enumerate() {
         for body in bodies(&client, queue).await {
-            counts.entry(body).or_default()[place] += 1;
+            counts.entry(body).or_default()[index] += 1;
         }
     }
     for (id, count) in &counts {
@@ -393,8 +399,8 @@ async fn both_or_neither_however_often_the_server_is_killed() {
     }
     let lost: Vec<_> =
         work.confirmed.lock().unwrap().iter().filter(|id| !counts.contains_key(*id)).cloned().collect();
-    assert!(lost.is_empty(), "confirmed, and neither there nor done: {lost:?}");
+    assert!(lost.is_empty(), "confirmed inputs were lost: {lost:?}");
     let done = work.done.load(Ordering::Relaxed);
     eprintln!("{} inputs, {done} transactions confirmed", counts.len());
-    assert!(done > 0 && counts.values().any(|count| count[1] == 1), "nothing was done");
+    assert!(done > 0 && counts.values().any(|count| count[1] == 1), "no transaction committed");
 }

@@ -1,4 +1,4 @@
-//! What a browser gets: the page, and calls as JSON.
+//! The web listener: the page itself, and Connect calls with JSON.
 
 use bbq_client::proto::QueueSettings;
 use http::{Request, Response, StatusCode};
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 
 use crate::support::{Server, Setup, eventually, within};
 
-/// A server, and where its page is.
+/// A server and the address of its web listener.
 struct Page {
     server: Server,
     address: String,
@@ -26,13 +26,13 @@ impl Page {
     }
 
     async fn of(server: Server, token: String) -> Self {
-        let greeting = server.process.stdout.contains("web page at http://").await;
-        let after = greeting.split("web page at http://").nth(1).unwrap();
+        let banner = server.process.stdout.contains("web page at http://").await;
+        let after = banner.split("web page at http://").nth(1).unwrap();
         let address = after.split_whitespace().next().unwrap().to_owned();
         Self { server, address, token }
     }
 
-    /// Sends a request on a connection of its own, which ends with the answer.
+    /// Sends a request on a new connection.
     async fn send(&self, request: http::request::Builder, body: &[u8]) -> Response<Incoming> {
         let tcp = TcpStream::connect(&self.address).await.unwrap();
         let (mut sender, connection) = http1::handshake(TokioIo::new(tcp)).await.unwrap();
@@ -40,7 +40,7 @@ impl Page {
         let host = request.headers_ref().is_some_and(|headers| headers.contains_key("host"));
         let request = if host { request } else { request.header("host", &self.address) };
         let request = request.body(Full::new(Bytes::copy_from_slice(body))).unwrap();
-        within("an answer", sender.send_request(request)).await.unwrap()
+        within("a response", sender.send_request(request)).await.unwrap()
     }
 
     fn post(&self, method: &str) -> http::request::Builder {
@@ -65,11 +65,11 @@ impl Page {
 
 async fn json(response: Response<Incoming>) -> (StatusCode, Value) {
     let status = response.status();
-    let body = within("the whole answer", response.into_body().collect()).await.unwrap().to_bytes();
+    let body = within("the response body", response.into_body().collect()).await.unwrap().to_bytes();
     (status, serde_json::from_slice(&body).unwrap_or_else(|error| panic!("{status}: {error}: {body:?}")))
 }
 
-/// The next envelope of a stream: its flags and its JSON.
+/// Reads the next Connect envelope of a stream and returns its flags and JSON.
 async fn envelope(stream: &mut Incoming, read: &mut Vec<u8>) -> (u8, Value) {
     loop {
         if let Some((head, rest)) = read.split_first_chunk::<5>() {
@@ -80,13 +80,13 @@ async fn envelope(stream: &mut Incoming, read: &mut Vec<u8>) -> (u8, Value) {
                 return found;
             }
         }
-        let frame = within("an envelope", stream.frame()).await.expect("the stream goes on").unwrap();
+        let frame = within("an envelope", stream.frame()).await.expect("the stream continues").unwrap();
         read.extend_from_slice(&frame.into_data().unwrap());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_gets_the_page_and_nothing_from_elsewhere() {
+async fn the_page_is_served_with_security_headers_and_no_other_files() {
     let page = Page::start(&[]).await;
     let response = page.send(Request::get("/"), b"").await;
     assert_eq!(response.status(), 200);
@@ -114,11 +114,11 @@ async fn a_call_is_json_in_both_directions() {
     assert_eq!(status, 200);
     let publish =
         json!({ "queue": "jobs", "messages": [{ "body": "aGVsbG8=", "attributes": { "a": "b" } }] });
-    let (status, answer) = page.call("QueueService/Publish", &publish).await;
-    assert_eq!(status, 200, "{answer}");
+    let (status, reply) = page.call("QueueService/Publish", &publish).await;
+    assert_eq!(status, 200, "{reply}");
     let (_, peeked) = page.call("AdminService/PeekMessages", &json!({ "queue": "jobs" })).await;
     let message = &peeked["messages"][0];
-    assert_eq!(message["sequence"], "1", "64 bits are a text");
+    assert_eq!(message["sequence"], "1", "64-bit integers are JSON strings");
     assert_eq!(message["message"], publish["messages"][0]);
     assert_eq!(message["state"], "MESSAGE_STATE_READY");
 
@@ -149,14 +149,13 @@ async fn a_stream_is_json_in_envelopes_and_ends_with_its_browser() {
     drop(stream);
     eventually("the stream has ended", async || (streams().await == "0").then_some(())).await;
 
-    let mut refused = page.watch(&json!({ "queue": "nope" })).await.into_body();
-    let (flags, end) = envelope(&mut refused, &mut read).await;
+    let mut failing = page.watch(&json!({ "queue": "nope" })).await.into_body();
+    let (flags, end) = envelope(&mut failing, &mut read).await;
     assert_eq!((flags, &end["error"]["code"]), (2, &"not_found".into()));
 }
 
-/// What a consumer in a browser held goes back when its tab is closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_tab_gives_its_messages_back() {
+async fn a_closed_tab_requeues_its_messages() {
     let page = Page::start(&[]).await;
     let client = page.server.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
@@ -174,15 +173,15 @@ async fn a_closed_tab_gives_its_messages_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_may_do_what_its_token_may() {
+async fn web_calls_need_the_same_permissions() {
     let mut page = Page::start(&[]).await;
-    let made =
+    let created =
         page.server.run(&["token", "create", "seer", "--grant", "consume:jobs", "--json"]).await.json();
-    page.token = made[0]["secret"].as_str().unwrap().to_owned();
+    page.token = created[0]["secret"].as_str().unwrap().to_owned();
     let (status, error) = page.call("AdminService/CreateQueue", &json!({ "name": "jobs" })).await;
     assert_eq!((status.as_u16(), &error["code"]), (403, &"permission_denied".into()));
     page.token = "wrong".to_owned();
-    // Who may not call is told so before anything is read.
+    // Authentication fails before the body is parsed.
     for request in [&b"{}"[..], b"nonsense"] {
         let (status, error) = json(page.send(page.post("AdminService/ListQueues"), request).await).await;
         assert_eq!((status.as_u16(), &error["code"]), (401, &"unauthenticated".into()));
@@ -190,24 +189,41 @@ async fn a_browser_may_do_what_its_token_may() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_call_is_refused_with_what_is_wrong() {
+async fn an_invalid_request_is_rejected_with_the_reason() {
     let page =
         Page::start(&["--set", "limits.request_bytes=65536", "--set", "limits.message_bytes=1024"]).await;
-    let refused = async |request: http::request::Builder, body: &[u8], code: &str, said: &str| {
+    let assert_rejected = async |request: http::request::Builder, body: &[u8], code: &str, expected: &str| {
         let (status, error) = json(page.send(request, body).await).await;
         assert!(!status.is_success());
         assert_eq!(error["code"], code, "{error}");
-        assert!(error["message"].as_str().unwrap().contains(said), "{error}");
+        assert!(error["message"].as_str().unwrap().contains(expected), "{error}");
     };
     let list = || page.post("AdminService/ListQueues");
-    refused(page.post("AdminService/Nothing"), b"{}", "unimplemented", "/bbq.v1.AdminService/Nothing").await;
-    refused(list(), b"{", "invalid_argument", "line 1").await;
-    refused(list(), b"{\"nothing\": 1}", "invalid_argument", "nothing").await;
-    refused(list(), &[b' '; 70_000], "resource_exhausted", "limits.request_bytes").await;
-    refused(list().header("connect-timeout-ms", "soon"), b"{}", "invalid_argument", "connect-timeout-ms")
-        .await;
-    refused(list().header("origin", "http://evil.example"), b"{}", "permission_denied", "evil.example").await;
-    refused(list().header("host", "evil.example"), b"{}", "permission_denied", "tls.names").await;
+    assert_rejected(
+        page.post("AdminService/Nothing"),
+        b"{}",
+        "unimplemented",
+        "/bbq.v1.AdminService/Nothing",
+    )
+    .await;
+    assert_rejected(list(), b"{", "invalid_argument", "line 1").await;
+    assert_rejected(list(), b"{\"nothing\": 1}", "invalid_argument", "nothing").await;
+    assert_rejected(list(), &[b' '; 70_000], "resource_exhausted", "limits.request_bytes").await;
+    assert_rejected(
+        list().header("connect-timeout-ms", "soon"),
+        b"{}",
+        "invalid_argument",
+        "connect-timeout-ms",
+    )
+    .await;
+    assert_rejected(
+        list().header("origin", "http://evil.example"),
+        b"{}",
+        "permission_denied",
+        "evil.example",
+    )
+    .await;
+    assert_rejected(list().header("host", "evil.example"), b"{}", "permission_denied", "tls.names").await;
     let mut text = list();
     text.headers_mut().unwrap().insert("content-type", "text/plain".parse().unwrap());
     assert_eq!(page.send(text, b"{}").await.status(), 415);
@@ -215,7 +231,7 @@ async fn what_is_no_call_is_refused_with_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browsers_deadline_is_the_calls() {
+async fn connect_timeout_ms_sets_the_deadline() {
     let page = Page::start(&[]).await;
     page.server.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
     let request = page.post("QueueService/Receive").header("connect-timeout-ms", "50");
@@ -224,7 +240,7 @@ async fn a_browsers_deadline_is_the_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_of_a_node_that_follows_shows_what_the_leader_has() {
+async fn a_follower_forwards_web_calls_to_the_leader() {
     let web = ["--set", "web.listen=127.0.0.1:0"];
     let leader = Server::start().await;
     let client = leader.client().await;
@@ -240,7 +256,7 @@ async fn the_page_of_a_node_that_follows_shows_what_the_leader_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_prints_where_the_page_is() {
+async fn the_web_command_prints_the_url() {
     let page = Page::start(&[]).await;
     let printed = page.server.run(&["web", "--no-open"]).await.ok();
     assert_eq!(printed.trim(), format!("http://{}/#token={}", page.address, page.token));
@@ -251,10 +267,10 @@ async fn a_million_empty_objects_are_refused_before_they_are_built() {
     let page = Page::start(&[]).await;
     page.server.run(&["queue", "create", "q"]).await.ok();
     let flood = format!(r#"{{"queue":"q\"","messages":[{}{{}}]}}"#, "{},".repeat(1_000_000));
-    let (_, refusal) = json(page.send(page.post("QueueService/Publish"), flood.as_bytes()).await).await;
-    assert!(refusal["message"].as_str().unwrap().contains("more than 100000 fields"), "{refusal}");
+    let (_, error) = json(page.send(page.post("QueueService/Publish"), flood.as_bytes()).await).await;
+    assert!(error["message"].as_str().unwrap().contains("more than 100000 fields"), "{error}");
     let messages = vec![json!({ "attributes": { "a": ",".repeat(200) } }); 1000];
-    let (status, answer) =
+    let (status, reply) =
         page.call("QueueService/Publish", &json!({ "queue": "q", "messages": messages })).await;
-    assert_eq!(status, StatusCode::OK, "{answer}");
+    assert_eq!(status, StatusCode::OK, "{reply}");
 }

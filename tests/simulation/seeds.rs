@@ -12,7 +12,7 @@ use super::raft_cluster::{self, RaftBugs};
 use super::replicas;
 use super::truncations;
 use super::world::{PlantedBugs, Stats, World};
-use crate::support::variable;
+use crate::support::env_number;
 
 /// How many seeds `make test` runs: about 10 s in a debug build on two cores.
 const ROUNDS: u64 = 40;
@@ -54,8 +54,8 @@ fn add(sum: &mut Stats, stats: &Stats) {
 
 #[test]
 fn confirmed_results_hold_in_every_schedule() {
-    let first = variable("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
     let (mut sum, started) = (Stats::default(), Instant::now());
     for seed in first..first + rounds {
         let _hint = ReplayHint(seed);
@@ -107,7 +107,7 @@ fn confirmed_results_hold_in_every_schedule() {
 
 /// Runs a truncation simulation for `rounds` seeds, which must average more than one truncation each.
 fn run_truncations(what: &str, rounds: u64, run: impl Fn(u64) -> Result<u64, String>) {
-    let first = variable("BBQ_SIM_SEED").unwrap_or(1);
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
     let mut truncations = 0;
     for seed in first..first + rounds {
         let _hint = ReplayHint(seed);
@@ -119,19 +119,19 @@ fn run_truncations(what: &str, rounds: u64, run: impl Fn(u64) -> Result<u64, Str
 
 #[test]
 fn journal_truncation_survives_crashes() {
-    let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) * 3;
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) * 3;
     run_truncations("journals", rounds, |seed| truncations::run(seed, None));
 }
 
 #[test]
 fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
-    run_truncations("replicas", variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS), replicas::run);
+    run_truncations("replicas", env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS), replicas::run);
 }
 
 #[test]
 fn raft_keeps_acknowledged_entries_under_faults() {
-    let first = variable("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) / 8;
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) / 8;
     for size in [3, 5] {
         let mut sum = raft_cluster::Stats::default();
         for seed in first..first + rounds.max(1) {

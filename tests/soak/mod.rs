@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::rig;
-use crate::support::vitals::Vitals;
-use crate::support::{LONG, Server, Setup, eventually, variable};
+use crate::support::resource_usage::ResourceUsage;
+use crate::support::{Server, Setup, TIMEOUT, env_number, eventually};
 use crate::workload::{self, Actor, Pace, Remote, Tally, Wave, Workload};
 
 /// The parameters of a run.
@@ -36,7 +36,7 @@ struct Soak {
 /// One measurement of the server.
 struct Sample {
     minutes: f64,
-    vitals: Vitals,
+    vitals: ResourceUsage,
     /// The backlog over all queues.
     messages: u64,
     stored_kib: u64,
@@ -133,7 +133,7 @@ async fn take_sample(server: &Server, client: &Client, started: Instant) -> Samp
     let sum = |value_of: fn(&bbq_client::proto::QueueStats) -> u64| {
         queues.iter().filter_map(|queue| queue.stats.as_ref()).map(value_of).sum()
     };
-    let vitals = Vitals::of(server.process.pid(), &server.data()).await;
+    let vitals = ResourceUsage::of(server.process.pid(), &server.data()).await;
     assert_eq!(vitals.blobs, 0, "sled must not create blobs of its own");
     let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let bound = u64::try_from(workers).expect("few CPUs") + BLOCKING_THREADS_MAX;
@@ -149,7 +149,7 @@ async fn take_sample(server: &Server, client: &Client, started: Instant) -> Samp
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_under_churn_levels_off() {
-    let soak = variable("BBQ_SOAK_MINUTES").map_or_else(Soak::short, Soak::long);
+    let soak = env_number("BBQ_SOAK_MINUTES").map_or_else(Soak::short, Soak::long);
     let mut server = Setup::new().args(soak.args).start().await;
     let client = server.client_over(Transport::Http2).await;
     let started = Instant::now();
@@ -159,7 +159,7 @@ async fn a_server_under_churn_levels_off() {
     let mut ticks = tokio::time::interval(soak.wave / 15);
     // A busy machine may need extra time until every kind of event has occurred.
     while started.elapsed() < soak.length
-        || started.elapsed() < soak.length + LONG && tally.missing(&CHURN).is_some()
+        || started.elapsed() < soak.length + TIMEOUT && tally.missing(&CHURN).is_some()
     {
         ticks.tick().await;
         actors.iter().for_each(|actor| tally.add_events(&actor.workload.history.take_events()));

@@ -1,6 +1,7 @@
-//! A certificate authority with a directory for its files, as cert-manager keeps one.
+//! A certificate authority for tests. It keeps its files in one directory and replaces them atomically, as
+//! cert-manager does.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,16 +20,16 @@ pub struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// With `ca.pem`, and a `crl.pem` that revokes nothing.
+    /// Creates `ca.pem` and an empty `crl.pem`.
     pub fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let made = Self { issuer, directory: tempfile::tempdir().unwrap() };
-        made.write("ca.pem", &made.pem());
-        made.revoke(&[]);
-        made
+        let authority = Self { issuer, directory: tempfile::tempdir().unwrap() };
+        authority.write("ca.pem", &authority.pem());
+        authority.revoke(&[]);
+        authority
     }
 
     pub fn pem(&self) -> String {
@@ -39,7 +40,7 @@ impl CertificateAuthority {
         self.directory.path().join(file)
     }
 
-    /// The flag that sets a key to one of its files.
+    /// Returns the `--set` flag that points the setting `key` at `file`.
     pub fn set(&self, key: &str, file: &str) -> String {
         format!("--set={key}={}", self.path(file).display())
     }
@@ -49,19 +50,21 @@ impl CertificateAuthority {
         std::fs::rename(self.path("new"), self.path(file)).unwrap();
     }
 
-    /// Writes a certificate and its key into one file, and gives its serial number.
-    pub fn issue(&self, file: &str, name: &str, lasts: Duration) -> u64 {
+    /// Writes a certificate and its key to `file` and returns the serial number. `name` is a DNS name, an IP
+    /// address or a URI.
+    pub fn issue(&self, file: &str, name: &str, validity: Duration) -> u64 {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         if name.contains("://") {
             params.subject_alt_names = vec![SanType::URI(name.try_into().unwrap())];
         }
         let (key, serial) = (KeyPair::generate().unwrap(), rand::random::<u64>());
-        (params.serial_number, params.not_after) = (Some(serial.into()), OffsetDateTime::now_utc() + lasts);
+        (params.serial_number, params.not_after) =
+            (Some(serial.into()), OffsetDateTime::now_utc() + validity);
         self.write(file, &(params.signed_by(&key, &self.issuer).unwrap().pem() + &key.serialize_pem()));
         serial
     }
 
-    /// Appends a list, and leaves the older ones in the file.
+    /// Appends a CRL to `crl.pem`, keeping the earlier ones.
     pub fn revoke(&self, serials: &[u64]) {
         let now = OffsetDateTime::now_utc();
         let revoked = |&serial: &u64| RevokedCertParams {
@@ -82,8 +85,8 @@ impl CertificateAuthority {
         self.write("crl.pem", &(older + &list.signed_by(&self.issuer).unwrap().pem().unwrap()));
     }
 
-    /// The profile with this client certificate.
-    pub fn showing(&self, file: &str, profile: Profile) -> Profile {
+    /// Returns `profile` with `file` as its client certificate and key.
+    pub fn with_certificate(&self, file: &str, profile: Profile) -> Profile {
         let file = Some(Pem::File(self.path(file)));
         Profile { client_certificate: file.clone(), client_key: file, ..profile }
     }

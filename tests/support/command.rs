@@ -1,4 +1,4 @@
-//! Commands of the real binary, run to their end.
+//! Runs the `bbq` binary and checks its output.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ pub struct Cli {
     directory: Option<PathBuf>,
 }
 
-/// How a command ended.
+/// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
     pub code: Option<i32>,
@@ -26,13 +26,13 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// A `bbq` without anything from this process's environment that could steer it.
+/// Returns a `bbq` command without this process's `BBQ_*` variables.
 pub fn bbq() -> Command {
-    // `make powerloss BINARY=...` and its like test another build.
+    // `BBQ_BINARY` selects another build, as in `make powerloss BINARY=...`.
     binary(Path::new(&std::env::var_os("BBQ_BINARY").unwrap_or(BBQ.into())))
 }
 
-/// Another program, without this process's settings.
+/// Returns a command for `path` without this process's `BBQ_*` variables.
 pub fn binary(path: &Path) -> Command {
     let mut command = Command::new(path);
     for (name, _) in std::env::vars_os() {
@@ -43,47 +43,43 @@ pub fn binary(path: &Path) -> Command {
     command
 }
 
-/// A command line from words.
-pub fn words(args: &[&str]) -> Vec<String> {
-    args.iter().map(|&word| word.to_owned()).collect()
+pub fn to_strings(args: &[&str]) -> Vec<String> {
+    args.iter().map(|&arg| arg.to_owned()).collect()
 }
 
 impl Cli {
     pub fn new(args: &[&str]) -> Self {
-        Self { args: words(args), stdin: Vec::new(), environment: Vec::new(), directory: None }
+        Self { args: to_strings(args), stdin: Vec::new(), environment: Vec::new(), directory: None }
     }
 
-    /// Adds words.
     #[must_use]
     pub fn args(mut self, args: &[&str]) -> Self {
-        self.args.extend(words(args));
+        self.args.extend(to_strings(args));
         self
     }
 
-    /// Names the profile.
+    /// Adds `--profile`.
     #[must_use]
     pub fn profile(self, path: &Path) -> Self {
-        let path = path.to_str().expect("test directories have plain names").to_owned();
+        let path = path.to_str().expect("test paths are UTF-8").to_owned();
         self.args(&["--profile", &path])
     }
 
-    /// Feeds standard input.
     #[must_use]
     pub fn stdin(mut self, text: impl Into<Vec<u8>>) -> Self {
         self.stdin = text.into();
         self
     }
 
-    /// Sets a variable.
     #[must_use]
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Runs it in a directory.
+    /// Sets the working directory.
     #[must_use]
-    pub fn within(mut self, directory: &Path) -> Self {
+    pub fn current_dir(mut self, directory: &Path) -> Self {
         self.directory = Some(directory.to_owned());
         self
     }
@@ -97,33 +93,33 @@ impl Cli {
         command
     }
 
-    /// Starts it and returns while it runs, with its standard input open.
+    /// Starts the command with its standard input open.
     pub fn spawn(self) -> Process {
         Process::spawn(self.command())
     }
 
-    /// Runs it to its end.
+    /// Runs the command to completion.
     pub async fn run(self) -> Output {
         let mut process = Process::spawn(self.command());
-        // A command that does not read all of it has its reasons.
+        // Write errors are ignored: a command may exit without reading all of its input.
         if let Some(mut stdin) = process.stdin.take() {
             let text = self.stdin.clone();
             tokio::spawn(async move { tokio::io::AsyncWriteExt::write_all(&mut stdin, &text).await });
         }
-        let status = process.ended().await;
-        Output { code: status.code(), stdout: process.stdout.now(), stderr: process.stderr.now() }
+        let status = process.wait().await;
+        Output { code: status.code(), stdout: process.stdout.text(), stderr: process.stderr.text() }
     }
 }
 
 impl Output {
-    /// What it printed, if it succeeded.
+    /// Asserts success and returns standard output.
     #[track_caller]
     pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
         self.stdout
     }
 
-    /// What it printed as JSON objects, one a line, if it succeeded.
+    /// Asserts success and parses standard output as JSON lines.
     #[track_caller]
     pub fn json(self) -> Vec<Value> {
         let text = self.ok();
@@ -131,13 +127,14 @@ impl Output {
         text.lines().map(parse).collect()
     }
 
-    /// The one line that says why it failed, with exit code 1 and nothing on standard output.
+    /// Asserts exit code 1, empty standard output and exactly one `error: ` line, and returns that line's
+    /// text.
     #[track_caller]
-    pub fn refused(self) -> String {
+    pub fn error_line(self) -> String {
         assert_eq!(self.code, Some(1), "{self:?}");
         assert_eq!(self.stdout, "", "{self:?}");
         let errors = self.stderr.lines().filter(|line| line.starts_with("error: ")).collect::<Vec<_>>();
-        assert_eq!(errors.len(), 1, "one line says what is wrong: {self:?}");
+        assert_eq!(errors.len(), 1, "expected exactly one error line: {self:?}");
         errors[0]["error: ".len()..].to_owned()
     }
 }

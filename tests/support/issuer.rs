@@ -1,6 +1,6 @@
-//! An issuer of JWTs, with one key.
+//! A JWT issuer with one Ed25519 key.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -22,13 +22,16 @@ impl JwtIssuer {
         json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "kid": self.id, "x": x }] }).to_string()
     }
 
-    /// A JWT of `issuer` for `bbq` that lets `mail` manage all queues, with these changes. `null` takes a claim out.
+    /// Signs a JWT that lets the subject `mail` manage all queues. `changes` overrides claims; `null` removes
+    /// one.
     pub fn sign(&self, changes: &Value) -> String {
         self.sign_as("EdDSA", changes)
     }
 
     pub fn sign_as(&self, algorithm: &str, changes: &Value) -> String {
-        let mut claims = json!({ "iss": "issuer", "aud": "bbq", "sub": "mail", "exp": 1_u64 << 33, "bbq_grants": "manage" });
+        let mut claims = json!({
+            "iss": "issuer", "aud": "bbq", "sub": "mail", "exp": 1_u64 << 33, "bbq_grants": "manage",
+        });
         let all = claims.as_object_mut().unwrap();
         all.extend(changes.as_object().unwrap().clone());
         all.retain(|_, value| !value.is_null());

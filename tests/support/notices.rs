@@ -1,11 +1,11 @@
-//! What could not be run on this machine.
+//! Reports tests that this machine cannot run.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::PathBuf;
 
-/// Says what was left out and why, where `make test` and `make test-clients` end with it.
-pub fn notice(line: &str) {
+/// Records a skipped test and the reason. `make test` and `make test-clients` print the list at the end.
+pub fn report_skipped(line: &str) {
     eprintln!("NOT RUN: {line}");
     let path = std::env::var_os("BBQ_NOTICES").filter(|path| !path.is_empty());
     let Some(path) = path.map(PathBuf::from) else { return };

@@ -1,4 +1,4 @@
-//! A process of ours: what it prints, how it ends, and that it ends with the test.
+//! A child process with captured output.
 
 use std::fmt;
 use std::process::{ExitStatus, Stdio};
@@ -9,73 +9,73 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 
-use super::waiting::{LONG, within};
+use super::waiting::{TIMEOUT, within};
 
-/// A running process. Dropping it kills it.
+/// A running process. Dropping it kills the process.
 pub struct Process {
     child: Child,
     pub stdin: Option<ChildStdin>,
-    pub stdout: Text,
-    pub stderr: Text,
-    what: String,
+    pub stdout: Captured,
+    pub stderr: Captured,
+    label: String,
 }
 
-/// What a process has printed so far.
-pub struct Text {
-    of: String,
-    seen: watch::Receiver<String>,
+/// One output stream of a process, captured so far.
+pub struct Captured {
+    label: String,
+    output: watch::Receiver<String>,
 }
 
 impl Process {
-    /// Starts a command with all three standard streams held here.
+    /// Starts `command` with all three standard streams piped.
     pub fn spawn(mut command: Command) -> Self {
-        let what = format!("{:?}", command.as_std());
+        let label = format!("{:?}", command.as_std());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("{what}: {error}"));
-        let stdout = Text::read(format!("{what}: stdout"), child.stdout.take().expect("stdout is piped"));
-        let stderr = Text::read(format!("{what}: stderr"), child.stderr.take().expect("stderr is piped"));
-        Self { stdin: child.stdin.take(), child, stdout, stderr, what }
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("{label}: {error}"));
+        let stdout =
+            Captured::read(format!("{label}: stdout"), child.stdout.take().expect("stdout is piped"));
+        let stderr =
+            Captured::read(format!("{label}: stderr"), child.stderr.take().expect("stderr is piped"));
+        Self { stdin: child.stdin.take(), child, stdout, stderr, label }
     }
 
-    /// Its number, while it runs.
+    /// Panics if the process has been reaped.
     pub fn pid(&self) -> Pid {
-        let id = self.child.id().unwrap_or_else(|| panic!("{}: it has ended", self.what));
+        let id = self.child.id().unwrap_or_else(|| panic!("{}: the process has exited", self.label));
         Pid::from_raw(i32::try_from(id).expect("a pid fits")).expect("a pid is not 0")
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).unwrap_or_else(|error| panic!("{}: {error}", self.what));
+        kill_process(self.pid(), signal).unwrap_or_else(|error| panic!("{}: {error}", self.label));
     }
 
-    /// How it ended, if it did.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("our own child can be waited for")
+    /// Returns the exit status if the process has exited.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().expect("wait on a child process")
     }
 
-    /// Waits for its end, and for the end of what it prints.
-    pub async fn ended(&mut self) -> ExitStatus {
-        let Ok(status) = tokio::time::timeout(LONG, self.child.wait()).await else {
-            panic!("{}: still running after {LONG:?}; {self:?}", self.what)
+    /// Waits for the process to exit and for its output to end.
+    pub async fn wait(&mut self) -> ExitStatus {
+        let Ok(status) = tokio::time::timeout(TIMEOUT, self.child.wait()).await else {
+            panic!("{}: still running after {TIMEOUT:?}; {self:?}", self.label)
         };
-        self.stdout.ended().await;
-        self.stderr.ended().await;
-        status.expect("our own child can be waited for")
+        self.stdout.wait().await;
+        self.stderr.wait().await;
+        status.expect("wait on a child process")
     }
 
-    /// Kills it and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) {
         self.signal(Signal::KILL);
-        self.ended().await;
+        self.wait().await;
     }
 
-    /// Writes to its standard input.
     pub async fn write(&mut self, text: &[u8]) {
         let stdin = self.stdin.as_mut().expect("standard input is open");
-        within("writing to standard input", stdin.write_all(text)).await.expect("it reads");
-        stdin.flush().await.expect("it reads");
+        within("writing to standard input", stdin.write_all(text)).await.expect("write to standard input");
+        stdin.flush().await.expect("flush standard input");
     }
 
-    /// Ends its standard input.
     pub fn close_stdin(&mut self) {
         self.stdin = None;
     }
@@ -83,14 +83,14 @@ impl Process {
 
 impl fmt::Debug for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n-- stdout --\n{}-- stderr --\n{}", self.what, self.stdout.now(), self.stderr.now())
+        write!(f, "{}\n-- stdout --\n{}-- stderr --\n{}", self.label, self.stdout.text(), self.stderr.text())
     }
 }
 
-/// A failing test shows what its processes said; and whatever a test is about, no process of ours may panic.
+/// Prints the output if the test is failing. Otherwise asserts that the process did not panic.
 impl Drop for Process {
     fn drop(&mut self) {
-        // Gone before its directory is removed: it could still make files there.
+        // Wait for the exit, or the process could create files while its directory is being removed.
         if self.child.start_kill().is_ok() {
             for _ in 0..1000 {
                 if !matches!(self.child.try_wait(), Ok(None)) {
@@ -102,70 +102,71 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("{self:?}");
         } else {
-            assert!(!has_panicked(&self.stderr.now()), "{self:?}");
+            assert!(!has_panicked(&self.stderr.text()), "{self:?}");
         }
     }
 }
 
-impl Text {
-    fn read(of: String, mut from: impl AsyncRead + Unpin + Send + 'static) -> Self {
-        let (sender, seen) = watch::channel(String::new());
+impl Captured {
+    fn read(label: String, mut reader: impl AsyncRead + Unpin + Send + 'static) -> Self {
+        let (sender, output) = watch::channel(String::new());
         tokio::spawn(async move {
             let mut partial = Vec::new();
             loop {
-                let read = from.read_buf(&mut partial).await.unwrap_or(0);
-                // A character may be cut in two; only the end of the output may end in half of one.
-                let whole = match std::str::from_utf8(&partial) {
+                let read = reader.read_buf(&mut partial).await.unwrap_or(0);
+                // A read may end inside a UTF-8 sequence. Keep the incomplete bytes unless this is EOF.
+                let complete = match std::str::from_utf8(&partial) {
                     Err(error) if error.error_len().is_none() && read > 0 => error.valid_up_to(),
                     Ok(_) | Err(_) => partial.len(),
                 };
-                let text = String::from_utf8_lossy(&partial[..whole]).into_owned();
-                partial.drain(..whole);
-                sender.send_modify(|seen| seen.push_str(&text));
+                let text = String::from_utf8_lossy(&partial[..complete]).into_owned();
+                partial.drain(..complete);
+                sender.send_modify(|output| output.push_str(&text));
                 if read == 0 {
                     return;
                 }
             }
         });
-        Self { of, seen }
+        Self { label, output }
     }
 
-    /// All so far.
-    pub fn now(&self) -> String {
-        self.seen.borrow().clone()
+    pub fn text(&self) -> String {
+        self.output.borrow().clone()
     }
 
-    /// Waits until what was printed is enough, and returns it.
-    pub async fn until(&self, what: &str, enough: impl Fn(&str) -> bool) -> String {
-        let mut seen = self.seen.clone();
-        match tokio::time::timeout(LONG, seen.wait_for(|text| enough(text))).await {
+    /// Waits until the output satisfies `condition`, and returns it.
+    pub async fn until(&self, label: &str, condition: impl Fn(&str) -> bool) -> String {
+        let mut output = self.output.clone();
+        match tokio::time::timeout(TIMEOUT, output.wait_for(|text| condition(text))).await {
             Ok(Ok(text)) => text.clone(),
-            Ok(Err(_)) => panic!("{} ended without {what}:\n{}", self.of, self.now()),
-            Err(_) => panic!("{}: no {what} within {LONG:?}:\n{}", self.of, self.now()),
+            Ok(Err(_)) => panic!("{} ended without {label}:\n{}", self.label, self.text()),
+            Err(_) => panic!("{}: no {label} within {TIMEOUT:?}:\n{}", self.label, self.text()),
         }
     }
 
-    /// Waits until this was printed.
+    /// Waits until the output contains `text`, and returns it.
     pub async fn contains(&self, text: &str) -> String {
-        self.until(&format!("{text:?}"), |seen| seen.contains(text)).await
+        self.until(&format!("{text:?}"), |output| output.contains(text)).await
     }
 
-    /// Waits until this was printed, or the output has ended without it; says whether it came.
-    pub async fn comes(&self, text: &str) -> bool {
-        let mut seen = self.seen.clone();
-        within(&format!("{text:?} of {}", self.of), seen.wait_for(|seen| seen.contains(text))).await.is_ok()
+    /// Like [`Self::contains`], but returns `false` if the output ends first.
+    pub async fn prints(&self, text: &str) -> bool {
+        let mut output = self.output.clone();
+        within(&format!("{text:?} of {}", self.label), output.wait_for(|output| output.contains(text)))
+            .await
+            .is_ok()
     }
 
-    /// Waits for so many whole lines, and returns them.
+    /// Waits for `count` complete lines and returns them.
     pub async fn lines(&self, count: usize) -> Vec<String> {
-        let text = self.until(&format!("line {count}"), |seen| seen.matches('\n').count() >= count).await;
+        let text = self.until(&format!("line {count}"), |output| output.matches('\n').count() >= count).await;
         text.lines().take(count).map(ToOwned::to_owned).collect()
     }
 
-    /// Waits for the end of the output.
-    async fn ended(&self) {
-        let mut seen = self.seen.clone();
-        within(&format!("the end of {}", self.of), async { while seen.changed().await.is_ok() {} }).await;
+    async fn wait(&self) {
+        let mut output = self.output.clone();
+        within(&format!("the end of {}", self.label), async { while output.changed().await.is_ok() {} })
+            .await;
     }
 }
 

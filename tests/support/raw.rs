@@ -1,4 +1,4 @@
-//! Calls as the wire has them: the generated clients over a bare HTTP/2 channel, without `bbq-client` around them.
+//! The generated gRPC clients over a plain HTTP/2 channel, for tests that must bypass `bbq-client`.
 
 use std::net::SocketAddr;
 
@@ -20,12 +20,12 @@ use super::waiting::within;
 pub struct Bearer(Option<MetadataValue<Ascii>>);
 
 /// A channel whose calls carry a token.
-pub type Wire = InterceptedService<Channel, Bearer>;
+pub type AuthChannel = InterceptedService<Channel, Bearer>;
 
 /// Both services of one server.
 pub struct Raw {
-    pub queues: QueueServiceClient<Wire>,
-    pub admin: AdminServiceClient<Wire>,
+    pub queues: QueueServiceClient<AuthChannel>,
+    pub admin: AdminServiceClient<AuthChannel>,
 }
 
 impl Interceptor for Bearer {
@@ -37,53 +37,52 @@ impl Interceptor for Bearer {
     }
 }
 
-/// HTTP/2 over TLS, without a token.
+/// Connects with HTTP/2 over TLS, without a token.
 pub async fn channel(server: &Server) -> Channel {
     channel_at(server, server.address).await
 }
 
-/// The same by way of another address.
+/// Like [`channel`], through another address such as a relay's.
 pub async fn channel_at(server: &Server, address: SocketAddr) -> Channel {
-    within("a connection", endpoint(server, address).connect()).await.expect("the server takes connections")
+    within("a connection", endpoint(server, address).connect()).await.expect("the server accepts connections")
 }
 
-/// Where to connect, and whom to trust there.
+/// Returns an endpoint at `address` that trusts the server's CA.
 pub fn endpoint(server: &Server, address: SocketAddr) -> Endpoint {
     endpoint_with(server, address, ClientTlsConfig::new())
 }
 
-/// The same with other settings, such as a client certificate.
+/// Like [`endpoint`], with extra TLS settings such as a client certificate.
 pub fn endpoint_with(server: &Server, address: SocketAddr, tls: ClientTlsConfig) -> Endpoint {
-    let ca = std::fs::read(server.data().join("ca.pem")).expect("the server made an authority");
+    let ca = std::fs::read(server.data().join("ca.pem")).expect("the server generated a CA");
     let tls = tls.ca_certificate(Certificate::from_pem(ca)).domain_name("localhost");
     let endpoint = Endpoint::from_shared(format!("https://{address}")).expect("an address is a URL");
-    endpoint.tls_config(tls).expect("the authority can be used")
+    endpoint.tls_config(tls).expect("a valid CA certificate")
 }
 
 impl Raw {
-    /// With the admin's token.
+    /// Connects with the admin token.
     pub async fn connect(server: &Server) -> Self {
         let Profile { token, .. } = server.profile();
         Self::with_token(server, &token.expect("the admin has a token")).await
     }
 
-    /// With this token.
     pub async fn with_token(server: &Server, token: &str) -> Self {
         Self::over(&channel(server).await, token)
     }
 
-    /// With this token, over a channel that is there.
+    /// Uses an existing channel.
     pub fn over(channel: &Channel, token: &str) -> Self {
         let value = format!("Bearer {token}");
         let bearer = Bearer(Some(value.parse().expect("a token is ASCII")));
-        let wire = || InterceptedService::new(channel.clone(), bearer.clone());
-        Self { queues: QueueServiceClient::new(wire()), admin: AdminServiceClient::new(wire()) }
+        let authorized = || InterceptedService::new(channel.clone(), bearer.clone());
+        Self { queues: QueueServiceClient::new(authorized()), admin: AdminServiceClient::new(authorized()) }
     }
 }
 
-/// A refusal: its code, its stable reason, and the bad field if it names one.
+/// Asserts that a call failed and returns its code, reason, invalid field (or `""`) and message.
 #[track_caller]
-pub fn refusal<T>(outcome: Result<T, Status>) -> (Code, String, String, String) {
+pub fn expect_status<T>(outcome: Result<T, Status>) -> (Code, String, String, String) {
     let Err(status) = outcome else { panic!("the call succeeded") };
     let details = status.get_error_details();
     let reason = details.error_info().map(|info| info.reason.clone()).unwrap_or_default();
@@ -92,10 +91,10 @@ pub fn refusal<T>(outcome: Result<T, Status>) -> (Code, String, String, String) 
     (status.code(), reason, field, status.message().to_owned())
 }
 
-/// Insists that a field was refused: by INVALID_ARGUMENT, in the details and in the message.
+/// Asserts `INVALID_ARGUMENT`, with the field `expected` named in both the details and the message.
 #[track_caller]
-pub fn refuses_field<T>(outcome: Result<T, Status>, expected: &str) {
-    let (code, reason, field, message) = refusal(outcome);
+pub fn assert_invalid_field<T>(outcome: Result<T, Status>, expected: &str) {
+    let (code, reason, field, message) = expect_status(outcome);
     assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "INVALID_FIELD"), "{expected}: {message}");
     assert_eq!(field, expected, "{message}");
     assert!(message.starts_with(expected), "{message}");

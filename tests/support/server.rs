@@ -1,4 +1,4 @@
-//! `bbq serve` on ports of its own and a data directory of its own.
+//! Runs `bbq serve` with its own ports and data directory.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use super::command::{Cli, Output, bbq, binary, words};
+use super::command::{Cli, Output, bbq, binary, to_strings};
 use super::ports::non_ephemeral_address;
 use super::process::Process;
 use super::waiting::{eventually, within};
 
-/// What a server prints once it answers.
-pub const GREETING: &str = "next, in another terminal:";
+/// Printed when the server is ready.
+pub const READY_BANNER: &str = "next, in another terminal:";
 
-/// How to start a server.
+/// A builder for [`Server`].
 #[derive(Clone)]
 pub struct Setup {
     directory: Directory,
@@ -34,12 +34,12 @@ pub struct Setup {
 
 #[derive(Clone)]
 enum Directory {
-    /// Gone with the last server that used it.
+    /// Removed when the last server that uses it is dropped.
     Temporary(Arc<TempDir>),
     Given(PathBuf),
 }
 
-/// A server that answers. Dropping it kills it.
+/// A running server. Dropping it kills the process.
 pub struct Server {
     pub process: Process,
     /// HTTP/3 over UDP and HTTP/2 over TCP.
@@ -65,54 +65,51 @@ impl Setup {
             listen: non_ephemeral_address().to_string(),
             operations_listen: "127.0.0.1:0".to_owned(),
             args: Vec::new(),
-            // By itself it may take a port that another test's server had, and needs when it starts again.
+            // The default web port could be one that another test's server needs for its restart.
             environment: vec![("BBQ_WEB__LISTEN".to_owned(), "off".to_owned())],
             wrapper: Vec::new(),
             binary: None,
         }
     }
 
-    /// A data directory that someone else keeps.
+    /// Uses a data directory that the caller owns.
     pub fn at(directory: &Path) -> Self {
         Self { directory: Directory::Given(directory.to_owned()), ..Self::new() }
     }
 
-    /// Adds words to the command line.
     #[must_use]
     pub fn args(mut self, args: &[&str]) -> Self {
-        self.args.extend(words(args));
+        self.args.extend(to_strings(args));
         self
     }
 
-    /// Sets a variable.
     #[must_use]
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Listens there instead of on a free port.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = address.to_string();
         self
     }
 
-    /// Shows health and metrics there instead of on a free port.
+    /// Sets the address for health and metrics.
     #[must_use]
     pub fn operations_listen(mut self, address: SocketAddr) -> Self {
         self.operations_listen = address.to_string();
         self
     }
 
-    /// Runs the server by way of a command that gets the server's own command line as its arguments.
+    /// Runs the server through `wrapper`, which gets the server's command line as arguments.
     #[must_use]
     pub fn wrapper(mut self, wrapper: &[&str]) -> Self {
-        self.wrapper = words(wrapper);
+        self.wrapper = to_strings(wrapper);
         self
     }
 
-    /// Runs another build's binary, if one is named.
+    /// Runs another build, if `binary` is set.
     #[must_use]
     pub fn binary(mut self, binary: Option<PathBuf>) -> Self {
         self.binary = binary;
@@ -149,56 +146,55 @@ impl Setup {
             .arg(self.data())
             .args(&self.args)
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
-        // A `bbq.toml` of whoever runs the tests is none of theirs.
+        // Avoid picking up a `bbq.toml` from the developer's working directory.
         command.current_dir(self.data().parent().expect("a data directory is in a directory"));
         command
     }
 
-    /// Starts it and returns at once.
+    /// Starts the server without waiting for it.
     pub fn spawn(&self) -> Process {
         Process::spawn(self.command())
     }
 
-    /// Starts it and waits until it answers.
+    /// Starts the server and waits until it is ready.
     pub async fn start(self) -> Server {
         let process = self.spawn();
-        self.answering(process).await
+        self.wait_until_ready(process).await
     }
 
-    /// Waits until what was spawned answers.
-    pub async fn answering(self, process: Process) -> Server {
-        let greeting = process.stdout.contains(GREETING).await;
+    /// Waits until a process from [`Self::spawn`] is ready.
+    pub async fn wait_until_ready(self, process: Process) -> Server {
+        let banner = process.stdout.contains(READY_BANNER).await;
         let address = |after: &str| -> SocketAddr {
-            let from = greeting.find(after).map(|at| &greeting[at + after.len()..]);
+            let from = banner.find(after).map(|at| &banner[at + after.len()..]);
             let word = from.and_then(|text| text.split_whitespace().next());
             word.and_then(|word| word.parse().ok())
-                .unwrap_or_else(|| panic!("no address after {after:?}: {greeting}"))
+                .unwrap_or_else(|| panic!("no address after {after:?}: {banner}"))
         };
         let (calls, operations) = (address("https://"), address("http://"));
         Server { process, address: calls, operations, setup: self }
     }
 
-    /// Starts it, expects it to end by itself, and says how.
+    /// Runs a server that is expected to exit by itself.
     pub async fn run(self) -> Output {
         let mut process = Process::spawn(self.command());
         process.close_stdin();
-        let status = process.ended().await;
-        Output { code: status.code(), stdout: process.stdout.now(), stderr: process.stderr.now() }
+        let status = process.wait().await;
+        Output { code: status.code(), stdout: process.stdout.text(), stderr: process.stderr.text() }
     }
 }
 
 impl Server {
-    /// A server with an empty data directory.
+    /// Starts a server with an empty data directory.
     pub async fn start() -> Self {
         Setup::new().start().await
     }
 
-    /// The same with more words on its command line.
+    /// Like [`Self::start`], with extra arguments.
     pub async fn start_with(args: &[&str]) -> Self {
         Setup::new().args(args).start().await
     }
 
-    /// Its data directory.
     pub fn data(&self) -> PathBuf {
         self.setup.data()
     }
@@ -210,10 +206,10 @@ impl Server {
 
     /// The admin's profile.
     pub fn profile(&self) -> Profile {
-        Profile::load(self.profile_path()).expect("the server wrote it")
+        Profile::load(self.profile_path()).expect("the server wrote a profile")
     }
 
-    /// The admin's profile with a token of someone else's, or none, over one transport.
+    /// The admin's profile with the token and transport replaced.
     pub fn profile_of(&self, token: Option<&str>, transport: Transport) -> Profile {
         Profile { token: token.map(ToOwned::to_owned), transport, ..self.profile() }
     }
@@ -226,32 +222,32 @@ impl Server {
     /// A client with the admin's token.
     pub async fn client_over(&self, transport: Transport) -> Client {
         let profile = Profile { transport, ..self.profile() };
-        within("connecting", Client::connect(profile)).await.expect("the server takes connections")
+        within("connecting", Client::connect(profile)).await.expect("the server accepts connections")
     }
 
-    /// A command of the CLI with the admin's profile.
+    /// Builds a CLI command with the admin's profile.
     pub fn cli(&self, args: &[&str]) -> Cli {
         Cli::new(args).profile(&self.profile_path())
     }
 
-    /// Runs a command of the CLI with the admin's profile to its end.
+    /// Runs a CLI command with the admin's profile.
     pub async fn run(&self, args: &[&str]) -> Output {
         self.cli(args).run().await
     }
 
-    /// A join token with which another node joins this one.
+    /// Creates a join token for another node.
     pub async fn join_token(&self) -> String {
         let invited = self.run(&["cluster", "invite", "--json"]).await.ok();
         let invited: serde_json::Value = serde_json::from_str(&invited).expect("a line of JSON");
-        invited["join_token"].as_str().expect("a ticket").to_owned()
+        invited["join_token"].as_str().expect("a join token").to_owned()
     }
 
-    /// Waits until a queue's counts are so.
+    /// Waits until the queue has exactly these counts.
     pub async fn until_counts(&self, queue: &str, ready: u64, leased: u64) {
         let client = self.client().await;
         eventually(&format!("{ready} ready, {leased} leased"), async || {
-            let queue = client.get_queue(queue).await.expect("the queue is there");
-            let stats = queue.stats.expect("a queue has counts");
+            let queue = client.get_queue(queue).await.expect("the queue exists");
+            let stats = queue.stats.expect("a queue has stats");
             (stats.ready == ready && stats.leased == leased).then_some(())
         })
         .await;
@@ -261,50 +257,50 @@ impl Server {
         self.process.signal(signal);
     }
 
-    /// Stops it with SIGSTOP, and waits until none of its threads runs any more.
+    /// Sends SIGSTOP and waits until every thread has stopped.
     pub async fn pause(&self) {
         self.signal(Signal::STOP);
         let tasks = PathBuf::from(format!("/proc/{}/task", self.process.pid()));
         let stopped = || {
-            let mut tasks = std::fs::read_dir(&tasks).expect("it lives").flatten();
+            let mut tasks = std::fs::read_dir(&tasks).expect("the process exists").flatten();
             // The state is the field after the name, which is in parentheses.
             tasks.all(|task| {
                 let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
                 stat.rsplit_once(')').is_none_or(|(_, rest)| rest.starts_with(" T "))
             })
         };
-        eventually("the server stands still", async || stopped().then_some(())).await;
+        eventually("all threads to stop", async || stopped().then_some(())).await;
     }
 
-    /// All that it has logged so far.
+    /// The log so far.
     pub fn log(&self) -> String {
-        self.process.stderr.now()
+        self.process.stderr.text()
     }
 
-    /// Ends it in order, with SIGTERM, and waits.
+    /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.process.ended().await
+        self.process.wait().await
     }
 
-    /// Kills it with SIGKILL and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) {
         self.process.kill().await;
     }
 
-    /// How to start it again: on the same directory and the same port, once it has ended.
-    pub fn again(&self) -> Setup {
+    /// Returns the setup for a restart with the same directory and port.
+    pub fn restart_setup(&self) -> Setup {
         self.setup.clone().listen(self.address)
     }
 
-    /// Starts it again on the same directory and the same port, after it has ended.
+    /// Starts a stopped server again with the same directory and port.
     pub async fn restart(self) -> Self {
-        let setup = self.again();
+        let setup = self.restart_setup();
         drop(self);
         setup.start().await
     }
 
-    /// Asks the operations listener: status and body.
+    /// Sends a GET to the operations listener and returns the status and body.
     pub async fn get(&self, path: &str) -> (u16, String) {
         let exchange = async {
             let mut stream = TcpStream::connect(self.operations).await?;

@@ -1,29 +1,28 @@
-//! Waiting with a bound.
+//! Waiting with a timeout.
 
 use std::time::Duration;
 
-/// Nothing that works takes so long, however busy the machine; it is only how a broken test ends.
-pub const LONG: Duration = Duration::from_secs(60);
+/// Only a broken test reaches this, however busy the machine is.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to leave a server alone between two looks at something that it does not tell by itself.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The outcome of something that must come to an end.
+/// Awaits `future`. Panics with `what` after [`TIMEOUT`].
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(LONG, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(outcome) => outcome,
-        Err(_) => panic!("{what}: not within {LONG:?}"),
+        Err(_) => panic!("{what}: timed out after {TIMEOUT:?}"),
     }
 }
 
-/// Looks until there is something to see.
-pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+/// Calls `poll` until it returns `Some`. Panics with `what` after [`TIMEOUT`].
+pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     within(what, async {
         loop {
-            if let Some(seen) = look().await {
-                return seen;
+            if let Some(value) = poll().await {
+                return value;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
     .await

@@ -1,5 +1,5 @@
-/* A wall clock that jumps: preloaded into a server, it adds to the time what a file says, in seconds, as text.
- * The monotonic clock stays as it is, as it does when somebody sets the time of a machine. */
+/* An LD_PRELOAD library that shifts CLOCK_REALTIME by the seconds in the file that WALL_CLOCK_OFFSET names.
+ * The monotonic clock is unaffected, as when an operator sets the system time. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdlib.h>

@@ -17,7 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
 use super::queues::QUEUES;
-use crate::support::LONG;
+use crate::support::TIMEOUT;
 
 #[derive(Clone)]
 pub struct Remote {
@@ -294,7 +294,7 @@ pub fn depth(stats: &proto::QueueStats) -> u64 {
 }
 
 fn connect(profile: &Profile) -> Client {
-    Client::connect_lazily(profile).expect("a valid profile").with_deadline(LONG)
+    Client::connect_lazily(profile).expect("a valid profile").with_deadline(TIMEOUT)
 }
 
 /// Removes the whole hours by which tests skew a server's clock. No lease here lasts half an hour.

@@ -229,7 +229,7 @@ async fn a_learner_that_was_removed_while_down_exits() {
     let mut learner = setup.start().await;
     learner.kill().await;
     first.run(&["cluster", "remove", "2"]).await.ok();
-    let output = learner.again().run().await;
+    let output = learner.restart_setup().run().await;
     assert!(output.stderr.contains("removed from its cluster"), "{}", output.stderr);
 }
 
@@ -289,7 +289,7 @@ async fn force_new_continues_with_the_last_node() {
         .unwrap();
     cluster.until_caught_up(1).await;
     let data = cluster.server(1).data().display().to_string();
-    let refused = cluster.server(0).run(&["cluster", "force-new", &data]).await.refused();
+    let refused = cluster.server(0).run(&["cluster", "force-new", &data]).await.error_line();
     assert!(refused.contains("in use by process"), "{refused}");
     for index in 0..3 {
         cluster.kill(index).await;
@@ -338,9 +338,9 @@ async fn a_node_that_detected_lost_entries_refuses_to_restart() {
     node.kill().await;
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&old, &data).unwrap();
-    let message = node.again().run().await.stderr;
+    let message = node.restart_setup().run().await.stderr;
     assert!(message.contains("its disk lost synced data") && !message.contains("start again"), "{message}");
     drop(leader);
-    let message = node.again().run().await.stderr;
+    let message = node.restart_setup().run().await.stderr;
     assert!(message.contains("its vote could make the cluster lose them"), "{message}");
 }

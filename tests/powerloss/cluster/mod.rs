@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use crate::history::Event;
 use crate::powerloss::fault::{Call, Fault, FileKind};
 use crate::rig;
-use crate::support::variable;
+use crate::support::env_number;
 use crate::support::waiting::eventually;
 use crate::workload::{self, Remote, Workload};
 
@@ -84,10 +84,10 @@ const DISK: [ClusterFault; 4] =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
-    let requested = variable("BBQ_CLUSTER_ROUNDS");
+    let requested = env_number("BBQ_CLUSTER_ROUNDS");
     let isolation = if requested.is_some() { Isolation::PerNode } else { Isolation::None };
     let mut rounds = requested.unwrap_or(ROUNDS);
-    let mut seed = variable("BBQ_CLUSTER_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut all = Stats::default();
     while rounds > 0 {
         let count = rounds.min(ROUNDS_PER_RUN);

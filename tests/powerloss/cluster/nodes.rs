@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use super::namespaces::Namespaces;
 use crate::powerloss::disk::Disk;
 use crate::powerloss::mount::Mounted;
-use crate::support::notices::notice;
+use crate::support::notices::report_skipped;
 use crate::support::waiting::eventually;
 use crate::support::{Server, Setup};
 
@@ -54,7 +54,9 @@ impl Cluster {
         let is_own = isolation == Isolation::PerNode;
         let namespaces = is_own.then(Namespaces::new).and_then(|namespaces| {
             let warn = |message| {
-                notice(&format!("partitions: cannot create network namespaces ({message}); run as root"))
+                report_skipped(&format!(
+                    "partitions: cannot create network namespaces ({message}); run as root"
+                ))
             };
             namespaces.map_err(warn).ok()
         });
@@ -226,7 +228,7 @@ impl Cluster {
 
     /// Waits until the node's process exits.
     pub async fn until_exited(&mut self, index: usize) {
-        self.machines[index].server.as_mut().expect("the node was started").process.ended().await;
+        self.machines[index].server.as_mut().expect("the node was started").process.wait().await;
     }
 
     pub async fn restart(&mut self, index: usize) {
@@ -235,7 +237,7 @@ impl Cluster {
 
     pub async fn restart_with(&mut self, index: usize, args: &[&str]) {
         let server = self.machines[index].server.take().expect("the node was started");
-        let again = server.again().args(args);
+        let again = server.restart_setup().args(args);
         drop(server);
         self.machines[index].server = Some(again.start().await);
     }
@@ -244,14 +246,14 @@ impl Cluster {
     pub async fn upgrade(&mut self, index: usize, binary: Option<PathBuf>) {
         let mut server = self.machines[index].server.take().expect("the node was started");
         assert!(server.stop().await.success(), "{}", server.log());
-        let again = server.again().binary(binary);
+        let again = server.restart_setup().binary(binary);
         drop(server);
         self.machines[index].server = Some(again.start().await);
     }
 
     /// Starts a node that must fail to start, and returns its stderr.
     pub async fn start_error(&mut self, index: usize) -> String {
-        let output = self.server(index).again().binary(None).run().await;
+        let output = self.server(index).restart_setup().binary(None).run().await;
         assert_ne!(output.code, Some(0));
         output.stderr
     }
@@ -269,7 +271,7 @@ impl Cluster {
             disk.release_blocked();
         }
         for machine in &mut self.machines {
-            machine.server.as_mut().expect("the node was started").process.ended().await;
+            machine.server.as_mut().expect("the node was started").process.wait().await;
         }
         for machine in &mut self.machines {
             if let Some(disk) = machine.disk.take() {

@@ -1,4 +1,4 @@
-//! What people see: tables, facts and sentences; and what they are told beside them.
+//! The CLI's human-readable output: tables, details and hints.
 
 use serde_json::json;
 
@@ -11,10 +11,10 @@ async fn server_with_queue() -> Server {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_shows_what_is_dead_blocked_or_paused_where_something_is() {
+async fn a_list_shows_extra_columns_only_when_needed() {
     let server = server_with_queue().await;
-    let title = async || server.run(&["queue", "list"]).await.ok().lines().next().unwrap().to_owned();
-    let plain = title().await;
+    let header = async || server.run(&["queue", "list"]).await.ok().lines().next().unwrap().to_owned();
+    let plain = header().await;
     assert_eq!(
         plain.split_whitespace().collect::<Vec<_>>(),
         ["NAME", "READY", "DELAYED", "LEASED", "CONSUMERS", "SIZE"]
@@ -26,7 +26,7 @@ async fn a_list_shows_what_is_dead_blocked_or_paused_where_something_is() {
     assert_eq!(report["queues"][0]["paused"], true);
     assert_eq!(server.run(&["queue", "resume", "q"]).await.ok(), "queue q is resumed\n");
 
-    // One that waits for its dead-letter queue, and two behind one of their key.
+    // One pending dead letter, and two messages blocked behind the head of their key.
     let create = ["queue", "create", "keyed", "--ordering", "by-key", "--dead-letter-queue", "none-yet"];
     server.run(&create).await.ok();
     for key in ["k", "k", "k", "other"] {
@@ -40,9 +40,9 @@ async fn a_list_shows_what_is_dead_blocked_or_paused_where_something_is() {
     assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
 }
 
-/// Ten messages of twelve look like all of them.
+/// Without the hint, the first page would look like the whole queue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peek_says_that_more_may_follow_and_goes_on() {
+async fn a_peek_prints_the_token_for_the_next_page() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "1", "22", "--count", "6"]).await.ok();
     let first = server.run(&["peek", "q"]).await;
@@ -53,7 +53,7 @@ async fn a_peek_says_that_more_may_follow_and_goes_on() {
     let sequences: Vec<_> = rest.json().iter().map(|message| message["sequence"].as_u64().unwrap()).collect();
     assert_eq!(sequences, [11, 12]);
     let ends_with = |end: &str| first.stdout.lines().any(|line| line.ends_with(end));
-    assert!(ends_with("Z  1") && ends_with("Z  22"), "texts stand to the left: {first:?}");
+    assert!(ends_with("Z  1") && ends_with("Z  22"), "bodies are left-aligned: {first:?}");
     assert!(!first.stdout.contains("PRIORITY") && !first.stdout.contains("KEY"), "{first:?}");
     server.run(&["publish", "q", "urgent", "--priority", "7"]).await.ok();
     let table = server.run(&["peek", "q", "--count", "20"]).await.ok();
@@ -61,7 +61,7 @@ async fn a_peek_says_that_more_may_follow_and_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_is_shown_from_its_name_on_as_it_is_set() {
+async fn queue_show_starts_with_the_name_and_flattens_settings() {
     let server = Server::start().await;
     let create = ["queue", "create", "q", "--retry-initial", "1s", "--max-bytes", "1MiB", "--paused"];
     server.run(&create).await.ok();
@@ -77,7 +77,7 @@ async fn a_queue_is_shown_from_its_name_on_as_it_is_set() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn topics_are_listed_by_how_their_names_begin() {
+async fn topics_are_listed_by_prefix() {
     let server = Server::start().await;
     for name in ["team/a", "b"] {
         server.run(&["topic", "create", name]).await.ok();
@@ -90,13 +90,13 @@ async fn topics_are_listed_by_how_their_names_begin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_message_is_not_messages() {
+async fn counts_are_pluralized_correctly() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q", "--max-messages", "1"]).await.ok();
     server.run(&["publish", "q", "x"]).await.ok();
-    let full = server.run(&["publish", "q", "x"]).await.refused();
+    let full = server.run(&["publish", "q", "x"]).await.error_line();
     assert!(full.contains("it holds 1 message, the publish adds 1 message"), "{full}");
-    let refused = server.cli(&["publish", "q", "--lines", "-"]).stdin("a\n").run().await.refused();
-    assert!(refused.contains("0 messages were published before it"), "{refused}");
+    let error = server.cli(&["publish", "q", "--lines", "-"]).stdin("a\n").run().await.error_line();
+    assert!(error.contains("0 messages were published before it"), "{error}");
     assert_eq!(server.run(&["queue", "purge", "q"]).await.ok(), "1 message removed from q\n");
 }

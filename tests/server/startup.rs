@@ -1,4 +1,4 @@
-//! Why a server does not start: exit code 1, one line that names the thing and the way out, and nothing touched.
+//! Startup errors: exit code 1, one line that names the problem and the remedy, and no files changed.
 
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use tempfile::TempDir;
 use crate::support::ports::non_ephemeral_address;
 use crate::support::{Output, Server, Setup};
 
-/// One line on standard error that says why, exit code 1, and no greeting.
+/// Asserts exit code 1, no banner, no panic, and one error line that contains all `fragments`.
 #[track_caller]
-fn refused(output: &Output, words: &[&str]) {
-    let why = output.clone().refused();
-    for word in words {
-        assert!(why.contains(word), "{word:?} is not in: {why}");
+fn assert_fails(output: &Output, fragments: &[&str]) {
+    let error = output.clone().error_line();
+    for fragment in fragments {
+        assert!(error.contains(fragment), "{fragment:?} is not in: {error}");
     }
     assert!(!output.stderr.contains("panicked"), "{output:?}");
 }
@@ -26,13 +26,16 @@ async fn a_second_server_is_kept_out_of_a_data_directory() {
     let profile = std::fs::read(server.profile_path()).unwrap();
     let directory = server.data();
     let pid = server.process.pid().as_raw_nonzero().to_string();
-    refused(&Setup::at(&directory).run().await, &["in use by process", &pid, directory.to_str().unwrap()]);
-    // It has left all as it was: the profile still names the first one, which still works.
+    assert_fails(
+        &Setup::at(&directory).run().await,
+        &["in use by process", &pid, directory.to_str().unwrap()],
+    );
+    // The profile is unchanged, and the first server still works.
     assert_eq!(std::fs::read(server.profile_path()).unwrap(), profile);
     assert_eq!(server.run(&["receive", "q", "--json"]).await.json()[0]["body"], "a");
 }
 
-/// A port that both listeners can have, while this test runs alone on it.
+/// Binds a free port for both TCP and UDP.
 fn free_port() -> (TcpListener, UdpSocket) {
     let address = non_ephemeral_address();
     (TcpListener::bind(address).unwrap(), UdpSocket::bind(address).unwrap())
@@ -44,40 +47,43 @@ async fn a_port_in_use_is_named_with_its_protocol() {
     let address = tcp.local_addr().unwrap();
     let text = address.to_string();
     drop(udp);
-    refused(&Setup::new().listen(address).run().await, &["TCP", &text, "in use", "another address"]);
+    assert_fails(&Setup::new().listen(address).run().await, &["TCP", &text, "in use", "another address"]);
     let udp = UdpSocket::bind(address).unwrap();
     drop(tcp);
     let setup = Setup::new().listen(address);
     let directory = setup.data();
-    refused(&setup.clone().run().await, &["UDP", &text, "in use", "another address"]);
-    assert!(!directory.exists(), "a server that could not listen has made {}", directory.display());
+    assert_fails(&setup.clone().run().await, &["UDP", &text, "in use", "another address"]);
+    assert!(!directory.exists(), "a server that could not listen created {}", directory.display());
     drop(udp);
 
     let (tcp, _udp) = free_port();
     let address = tcp.local_addr().unwrap();
     let output = Setup::new().operations_listen(address).run().await;
-    refused(&output, &["operations", &address.to_string(), "operations_listen"]);
+    assert_fails(&output, &["operations", &address.to_string(), "operations_listen"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_of_another_machine_is_refused() {
     let address = "192.0.2.1:6789".parse().unwrap();
-    refused(&Setup::new().listen(address).run().await, &["192.0.2.1:6789", "not an address of this machine"]);
+    assert_fails(
+        &Setup::new().listen(address).run().await,
+        &["192.0.2.1:6789", "not an address of this machine"],
+    );
     let set = Setup::new().args(&["--set", "plaintext.listen=192.0.2.1:6788"]);
-    refused(&set.run().await, &["192.0.2.1:6788", "loopback"]);
+    assert_fails(&set.run().await, &["192.0.2.1:6788", "loopback"]);
 }
 
-/// A certificate and key of a server of its own.
+/// Writes a self-signed certificate and its key, and returns their paths.
 fn certificate(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let path = |ending| directory.join(format!("{name}.{ending}"));
-    std::fs::write(path("pem"), made.cert.pem()).unwrap();
-    std::fs::write(path("key"), made.signing_key.serialize_pem()).unwrap();
+    let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let path = |extension| directory.join(format!("{name}.{extension}"));
+    std::fs::write(path("pem"), generated.cert.pem()).unwrap();
+    std::fs::write(path("key"), generated.signing_key.serialize_pem()).unwrap();
     (path("pem"), path("key"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_can_not_be_used_is_named() {
+async fn an_unusable_certificate_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let (certificate_of_a, key_of_a) = certificate(directory.path(), "a");
     let (_, key_of_b) = certificate(directory.path(), "b");
@@ -92,7 +98,7 @@ async fn a_certificate_that_can_not_be_used_is_named() {
         Setup::new().args(&["--set", &certificate, "--set", &key])
     };
     let text = |path: &Path| path.to_str().unwrap().to_owned();
-    for (setup, words) in [
+    for (setup, fragments) in [
         (with(&missing, &key_of_a), [text(&missing), "no such file".to_owned()]),
         (with(&certificate_of_a, &missing), [text(&missing), "no such file".to_owned()]),
         (with(&garbage, &key_of_a), [text(&garbage), "-----BEGIN".to_owned()]),
@@ -102,26 +108,26 @@ async fn a_certificate_that_can_not_be_used_is_named() {
         (with(&certificate_of_a, &certificate_of_a), [text(&certificate_of_a), "no private key".to_owned()]),
         (with(&certificate_of_a, &key_of_b), [text(&key_of_b), "not the key".to_owned()]),
     ] {
-        refused(&setup.run().await, &[&words[0], &words[1]]);
+        assert_fails(&setup.run().await, &[&fragments[0], &fragments[1]]);
     }
     let alone = Setup::new().args(&["--set", &format!("tls.certificate={}", certificate_of_a.display())]);
-    refused(&alone.run().await, &["tls.key", "missing"]);
-    // The same files, used as they should be.
+    assert_fails(&alone.run().await, &["tls.key", "missing"]);
+    // Control: the same files work when paired correctly.
     with(&certificate_of_a, &key_of_a).start().await;
 }
 
-/// The keys that a first start made are never made anew over what is left of them.
+/// Regenerating would overwrite the CA that clients trust.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_certificate_is_not_made_anew() {
+async fn a_lost_key_is_not_regenerated() {
     let mut server = Server::start().await;
     server.stop().await;
     std::fs::remove_file(server.data().join("server.key")).unwrap();
-    refused(&server.again().run().await, &["server.key", "ca.pem", "restore"]);
+    assert_fails(&server.restart_setup().run().await, &["server.key", "ca.pem", "restore"]);
     assert!(server.data().join("ca.pem").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_nobody_knows_is_named_with_its_source() {
+async fn an_invalid_setting_is_reported_with_its_source() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("bbq.toml");
     let config = |text: &str| {
@@ -129,36 +135,39 @@ async fn a_key_that_nobody_knows_is_named_with_its_source() {
         Setup::new().args(&["--config", file.to_str().unwrap()])
     };
     let path = file.to_str().unwrap();
-    refused(&config("lisen = '127.0.0.1:0'").run().await, &[path, "`lisen`", "did you mean `listen`"]);
-    refused(
+    assert_fails(&config("lisen = '127.0.0.1:0'").run().await, &[path, "`lisen`", "did you mean `listen`"]);
+    assert_fails(
         &config("[limits]\nmesage_bytes = 5").run().await,
         &[path, "`limits.mesage_bytes`", "`limits.message_bytes`"],
     );
-    refused(&config("[limits]\nmessage_bytes = 'big'").run().await, &[path, "limits.message_bytes"]);
-    refused(&config("[limits\n").run().await, &[path]);
-    refused(
+    assert_fails(&config("[limits]\nmessage_bytes = 'big'").run().await, &[path, "limits.message_bytes"]);
+    assert_fails(&config("[limits\n").run().await, &[path]);
+    assert_fails(
         &config("[limits]\nmessage_bytes = 1").run().await,
         &[path, "limits.message_bytes", "is 1", "1024"],
     );
     let missing = Setup::new().args(&["--config", "nowhere.toml"]);
-    refused(&missing.run().await, &["nowhere.toml"]);
+    assert_fails(&missing.run().await, &["nowhere.toml"]);
 
     let env = Setup::new().env("BBQ_LISEN", "127.0.0.1:0");
-    refused(&env.run().await, &["BBQ_LISEN", "did you mean BBQ_LISTEN?"]);
+    assert_fails(&env.run().await, &["BBQ_LISEN", "did you mean BBQ_LISTEN?"]);
     let env = Setup::new().env("BBQ_LIMITS__CALLS", "many");
-    refused(&env.run().await, &["BBQ_LIMITS__CALLS", "limits.calls"]);
+    assert_fails(&env.run().await, &["BBQ_LIMITS__CALLS", "limits.calls"]);
 
     let set = |pair: &str| Setup::new().args(&["--set", pair]);
-    refused(&set("limits.cals=5").run().await, &["--set limits.cals", "`limits.cals`", "`limits.calls`"]);
-    refused(&set("limits.calls=0").run().await, &["--set limits.calls", "is 0", "1 to"]);
-    refused(&set("limits.calls").run().await, &["--set", "KEY=VALUE"]);
-    refused(&set("log.level=loud").run().await, &["log.level", "loud", "debug"]);
-    refused(&set("store.segment_bytes=1").run().await, &["store.segment_bytes", "65536"]);
-    refused(&Setup::new().args(&["--log-level", "loud"]).run().await, &["log.level", "loud", "debug"]);
+    assert_fails(
+        &set("limits.cals=5").run().await,
+        &["--set limits.cals", "`limits.cals`", "`limits.calls`"],
+    );
+    assert_fails(&set("limits.calls=0").run().await, &["--set limits.calls", "is 0", "1 to"]);
+    assert_fails(&set("limits.calls").run().await, &["--set", "KEY=VALUE"]);
+    assert_fails(&set("log.level=loud").run().await, &["log.level", "loud", "debug"]);
+    assert_fails(&set("store.segment_bytes=1").run().await, &["store.segment_bytes", "65536"]);
+    assert_fails(&Setup::new().args(&["--log-level", "loud"]).run().await, &["log.level", "loud", "debug"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flags_beat_the_environment_which_beats_the_file() {
+async fn flags_override_the_environment_which_overrides_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("bbq.toml");
     std::fs::write(&file, "[limits]\ncalls = 1\nbatch_items = 1\nmessage_bytes = 2000\n").unwrap();
@@ -171,7 +180,7 @@ async fn flags_beat_the_environment_which_beats_the_file() {
     let config: toml::Table = printed.parse().unwrap();
     let limit = |key: &str| config["limits"][key].as_integer().unwrap();
     assert_eq!((limit("calls"), limit("batch_items"), limit("message_bytes")), (3, 2, 2000));
-    assert!(!directory.exists(), "printing the configuration has made {}", directory.display());
+    assert!(!directory.exists(), "printing the configuration created {}", directory.display());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,8 +192,8 @@ async fn a_directory_of_another_format_is_left_alone() {
     let other = text.replacen("format 3 ", "format 99 ", 1);
     assert_ne!(other, text);
     std::fs::write(&format, &other).unwrap();
-    refused(
-        &server.again().run().await,
+    assert_fails(
+        &server.restart_setup().run().await,
         &["format 99", "the version of bbq that wrote it", server.data().to_str().unwrap()],
     );
     assert_eq!(std::fs::read_to_string(&format).unwrap(), other);
@@ -192,14 +201,14 @@ async fn a_directory_of_another_format_is_left_alone() {
     server.restart().await;
 }
 
-/// Pointed at somebody's home by mistake, it writes nothing there.
+/// A server that is pointed at a home directory by mistake writes nothing there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_directory_is_left_alone() {
     let directory = TempDir::new().unwrap();
     let inside = directory.path().join("home");
     std::fs::create_dir(&inside).unwrap();
     std::fs::write(inside.join("thesis.txt"), "precious").unwrap();
-    refused(
+    assert_fails(
         &Setup::at(&inside).run().await,
         &["thesis.txt", "not a data directory", inside.to_str().unwrap()],
     );
@@ -207,26 +216,26 @@ async fn a_foreign_directory_is_left_alone() {
         std::fs::read_dir(&inside).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
     assert_eq!(names, ["thesis.txt"]);
     let file = inside.join("thesis.txt");
-    refused(&Setup::at(&file).run().await, &[file.to_str().unwrap()]);
+    assert_fails(&Setup::at(&file).run().await, &[file.to_str().unwrap()]);
     assert_eq!(std::fs::read_to_string(file).unwrap(), "precious");
 }
 
-/// Runs a server with a limit of open files.
-fn with_files(limit: &str) -> Setup {
+/// Runs the server under `ulimit LIMIT`.
+fn with_ulimit(limit: &str) -> Setup {
     Setup::new().wrapper(&["sh", "-c", &format!("ulimit {limit}; exec \"$@\""), "sh"])
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_few_files_to_serve_anyone_are_refused_with_what_it_takes() {
-    let setup = with_files("-n 100");
+async fn a_low_open_file_limit_is_rejected_with_the_remedy() {
+    let setup = with_ulimit("-n 100");
     let directory = setup.data();
-    refused(&setup.run().await, &["100 files", "needs 112", "ulimit -n", "LimitNOFILE="]);
-    assert!(!directory.exists(), "nothing was begun");
+    assert_fails(&setup.run().await, &["100 files", "needs 112", "ulimit -n", "LimitNOFILE="]);
+    assert!(!directory.exists(), "the data directory was created");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_soft_limit_of_files_is_raised_to_the_hard_one() {
-    let server = with_files("-S -n 100").start().await;
+    let server = with_ulimit("-S -n 100").start().await;
     let limits = format!("/proc/{}/limits", server.process.pid().as_raw_nonzero());
     let limits = std::fs::read_to_string(limits).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -234,9 +243,9 @@ async fn a_soft_limit_of_files_is_raised_to_the_hard_one() {
     assert_eq!(values[0], values[1], "soft and hard");
 }
 
-/// Each profile that went missing would leave one more admin token that never ends.
+/// Otherwise every lost profile would leave behind another admin token that never expires.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_makes_no_second_admin_and_keeps_secrets_to_itself() {
+async fn a_restart_creates_no_second_admin_token_and_restores_file_permissions() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let mut server = Server::start().await;
@@ -247,11 +256,11 @@ async fn a_start_makes_no_second_admin_and_keeps_secrets_to_itself() {
     std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o666)).unwrap();
 
     let server = server.restart().await;
-    assert_eq!(std::fs::read(&tokens).unwrap(), before, "no token came, none went");
+    assert_eq!(std::fs::read(&tokens).unwrap(), before, "the tokens are unchanged");
     assert!(!server.profile_path().exists());
     assert_eq!(std::fs::metadata(&tokens).unwrap().permissions().mode() & 0o777, 0o600);
     let log = server.log();
-    for told in ["the admin profile is missing", "other users could have written this file"] {
-        assert!(log.contains(told), "{told}: {log}");
+    for expected in ["the admin profile is missing", "other users could have written this file"] {
+        assert!(log.contains(expected), "{expected}: {log}");
     }
 }

@@ -1,4 +1,4 @@
-//! `bbq subscribe --exec`: how many commands run at once, and how they end.
+//! `bbq subscribe --exec`: concurrency, shutdown, and the command's environment.
 
 use std::fs::OpenOptions;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::support::process::Process;
 use crate::support::{Server, eventually};
 
-/// Commands that tell when they have begun and go on when they are let go.
+/// Builds commands that announce their start and then block on a FIFO until the gate opens.
 struct Gate {
     _directory: TempDir,
     path: PathBuf,
@@ -28,10 +28,10 @@ impl Gate {
         format!("echo begun $BBQ_SEQUENCE $BBQ_ATTR_KIND; cat {} > /dev/null; {end}", self.path.display())
     }
 
-    /// Lets go all commands that wait, and those that are only about to.
+    /// Releases all waiting commands and all future ones.
     fn open(&self) {
         let path = self.path.clone();
-        // Each opening waits for somebody who reads. The last one waits for nobody, until the process ends.
+        // Each open blocks until a command reads. The last one blocks until the test process exits.
         std::thread::spawn(move || while OpenOptions::new().write(true).open(&path).is_ok() {});
     }
 }
@@ -43,38 +43,38 @@ async fn server_with(messages: &[&str]) -> Server {
     server
 }
 
-fn begun(worker: &Process) -> usize {
-    worker.stdout.now().lines().filter(|line| line.starts_with("begun ") && line.ends_with(" x")).count()
+fn started_count(worker: &Process) -> usize {
+    worker.stdout.text().lines().filter(|line| line.starts_with("begun ") && line.ends_with(" x")).count()
 }
 
-/// Each waits for the others, so that only all together can end.
+/// The gate opens only after all three commands have started.
 #[tokio::test(flavor = "multi_thread")]
-async fn as_many_commands_run_at_once_as_were_asked_for() {
+async fn parallel_runs_that_many_commands_concurrently() {
     for source in [&["--count", "3"][..], &[]] {
         let server = server_with(&["a", "b", "c"]).await;
         let gate = Gate::new().await;
         let command = gate.command("exit 0");
-        let words = [&["subscribe", "q", "--json", "--parallel", "3", "--exec", &command], source].concat();
-        let mut worker = server.cli(&words).spawn();
+        let args = [&["subscribe", "q", "--json", "--parallel", "3", "--exec", &command], source].concat();
+        let mut worker = server.cli(&args).spawn();
         worker.stdout.lines(3).await;
-        assert_eq!(begun(&worker), 3);
+        assert_eq!(started_count(&worker), 3);
         server.until_counts("q", 0, 3).await;
         gate.open();
         server.until_counts("q", 0, 0).await;
         if source.is_empty() {
             worker.signal(Signal::TERM);
         }
-        assert_eq!(worker.ended().await.code(), Some(0));
-        let outcomes = worker.stdout.now();
+        assert_eq!(worker.wait().await.code(), Some(0));
+        let outcomes = worker.stdout.text();
         let outcomes = outcomes.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         assert!(outcomes.clone().all(|outcome| outcome["outcome"] == json!("acked")));
         assert_eq!(outcomes.count(), 3);
     }
 }
 
-/// What runs is not cut, what it does counts, and the rest is there for others.
+/// Running commands finish, and their results count.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_interrupt_lets_commands_end_and_gives_the_rest_back() {
+async fn an_interrupt_lets_commands_finish_and_requeues_the_rest() {
     let server = server_with(&["a", "b", "c", "d"]).await;
     let gate = Gate::new().await;
     // One succeeds and one does not.
@@ -83,20 +83,20 @@ async fn an_interrupt_lets_commands_end_and_gives_the_rest_back() {
     worker.stdout.lines(2).await;
     server.until_counts("q", 2, 2).await;
     worker.signal(Signal::INT);
-    // Nothing more begins, and both still hold their messages.
+    // No new command starts, and both running ones keep their leases.
     server.until_counts("q", 2, 2).await;
     gate.open();
-    assert_eq!(worker.ended().await.code(), Some(0));
-    assert_eq!(begun(&worker), 2);
+    assert_eq!(worker.wait().await.code(), Some(0));
+    assert_eq!(started_count(&worker), 2);
     server.until_counts("q", 3, 0).await;
     let rest = server.run(&["peek", "q", "--json"]).await.json();
     let sequences = rest.iter().map(|message| &message["sequence"]).collect::<Vec<_>>();
     assert_eq!(sequences, [&json!(2), &json!(3), &json!(4)], "one was acked");
 }
 
-/// Of a queue whose messages are gone once they are taken, no more is taken than runs.
+/// At-most-once messages are gone once delivered, so the worker must not prefetch any.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_delivered_at_most_once_waits_in_its_queue() {
+async fn at_most_once_messages_are_not_prefetched() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q", "--delivery", "at-most-once"]).await.ok();
     server.run(&["publish", "q", "--attr", "kind=x", "a", "b", "c", "d", "e"]).await.ok();
@@ -106,16 +106,16 @@ async fn what_is_delivered_at_most_once_waits_in_its_queue() {
     worker.stdout.lines(2).await;
     worker.signal(Signal::INT);
     gate.open();
-    assert_eq!(worker.ended().await.code(), Some(0));
-    assert_eq!(begun(&worker), 2);
+    assert_eq!(worker.wait().await.code(), Some(0));
+    assert_eq!(started_count(&worker), 2);
     server.until_counts("q", 3, 0).await;
-    let why = server.run(&["subscribe", "q", "--no-ack", "--count", "1"]).await.refused();
-    assert!(why.contains("at most once") && why.contains("bbq peek q"), "{why}");
+    let printed = server.run(&["subscribe", "q", "--no-ack", "--count", "1"]).await.error_line();
+    assert!(printed.contains("at most once") && printed.contains("bbq peek q"), "{printed}");
     assert_eq!(server.run(&["subscribe", "q", "--count", "2"]).await.ok(), "c\nd\n");
     server.until_counts("q", 1, 0).await;
 }
 
-/// A worker that ends after so many messages is the active consumer until then.
+/// A worker with `--count` stays the active consumer until it exits.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_active_worker_with_a_count_keeps_the_others_waiting() {
     let server = Server::start().await;
@@ -127,19 +127,19 @@ async fn one_active_worker_with_a_count_keeps_the_others_waiting() {
     worker.stdout.lines(1).await;
     let mut next = server.cli(&["subscribe", "q", "--count", "1"]).spawn();
     let client = server.client().await;
-    eventually("another one waits", async || {
+    eventually("a second consumer waits", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
         (stats.consumers == 2).then_some(())
     })
     .await;
-    let why = server.run(&["explain", "q"]).await.ok();
-    assert!(why.contains("1 other waits") && why.contains("More workers don't help"), "{why}");
+    let printed = server.run(&["explain", "q"]).await.ok();
+    assert!(printed.contains("1 other waits") && printed.contains("More workers don't help"), "{printed}");
     gate.open();
-    assert_eq!(worker.ended().await.code(), Some(0));
-    assert_eq!(begun(&worker), 3, "it had all of them");
+    assert_eq!(worker.wait().await.code(), Some(0));
+    assert_eq!(started_count(&worker), 3, "the first worker got every message");
     server.run(&["publish", "q", "d"]).await.ok();
-    assert_eq!(next.ended().await.code(), Some(0));
-    assert_eq!(next.stdout.now(), "d\n");
+    assert_eq!(next.wait().await.code(), Some(0));
+    assert_eq!(next.stdout.text(), "d\n");
 }
 
 /// A command that takes longer than its lease keeps its message.
@@ -149,12 +149,12 @@ async fn leases_are_extended_while_commands_run() {
         let server = server_with(&["a", "b"]).await;
         let gate = Gate::new().await;
         let command = gate.command("exit 0");
-        let words = ["subscribe", "q", "--lease-duration", "10s", "--parallel", "2", "--exec", &command];
-        let mut worker = server.cli(&[&words, source].concat()).spawn();
+        let args = ["subscribe", "q", "--lease-duration", "10s", "--parallel", "2", "--exec", &command];
+        let mut worker = server.cli(&[&args, source].concat()).spawn();
         worker.stdout.lines(2).await;
         let leases = async || server.run(&["leases", "q", "--json"]).await.json();
         let first = leases().await;
-        // Past the end that both leases had at first, by the server's own account.
+        // Wait until the server reports later deadlines for both leases.
         eventually("both leases end later", async || {
             let later = leases().await;
             let moved = |n: usize| {
@@ -168,24 +168,24 @@ async fn leases_are_extended_while_commands_run() {
         gate.open();
         server.until_counts("q", 0, 0).await;
         worker.signal(Signal::TERM);
-        assert!(matches!(worker.ended().await.code(), Some(0)));
+        assert!(matches!(worker.wait().await.code(), Some(0)));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn parallel_needs_a_command_and_a_sensible_number() {
-    for words in [
+    for args in [
         &["--parallel", "2"][..],
         &["--exec", "x", "--parallel", "0"],
         &["--exec", "x", "--parallel", "1001"],
     ] {
-        let output = crate::support::command::Cli::new(&[&["subscribe", "q"], words].concat()).run().await;
+        let output = crate::support::command::Cli::new(&[&["subscribe", "q"], args].concat()).run().await;
         assert_eq!(output.code, Some(2), "{output:?}");
         assert!(output.stderr.contains("--parallel") || output.stderr.contains("--exec"), "{output:?}");
     }
 }
 
-/// `--exec "$CMD"` with nothing in the variable would settle every message, and run nothing.
+/// Otherwise `--exec "$CMD"` with an unset variable would ack every message without running anything.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_command_is_refused_and_settles_nothing() {
     let server = server_with(&["a"]).await;
@@ -199,9 +199,8 @@ async fn an_empty_command_is_refused_and_settles_nothing() {
     server.until_counts("q", 1, 0).await;
 }
 
-/// Where a message is delivered at most once there is nothing to give back.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_fails_where_nothing_comes_back_is_said_to_be_lost() {
+async fn a_failed_at_most_once_message_is_reported_as_lost() {
     let server = Server::start().await;
     server.run(&["queue", "create", "once", "--delivery", "at-most-once"]).await.ok();
     server.run(&["publish", "once", "x"]).await.ok();
@@ -212,7 +211,8 @@ async fn what_fails_where_nothing_comes_back_is_said_to_be_lost() {
     assert_eq!(output.json(), [expected]);
 }
 
-/// A body larger than a pipe holds neither blocks nor fails a command that does not read it, and is whole for one that does.
+/// A body larger than the pipe buffer must not block or fail a command that ignores it, and arrives in full
+/// for one that reads it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_need_not_read_the_body() {
     let server = Server::start().await;
@@ -225,7 +225,7 @@ async fn a_command_need_not_read_the_body() {
     server.until_counts("q", 0, 0).await;
 }
 
-/// Of attributes that get one name, the one that the help promises is the one that a command sees.
+/// Several attributes can map to one variable name. The help documents which one wins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_sees_the_last_of_attributes_with_one_name() {
     let server = Server::start().await;
@@ -238,7 +238,7 @@ async fn a_command_sees_the_last_of_attributes_with_one_name() {
     assert_eq!(server.run(&["subscribe", "q", "--count", "1", "--exec", command]).await.ok(), "last\n");
 }
 
-/// All of a message but its times is in the environment, and the help says under which names.
+/// The help must list every variable.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_finds_the_message_in_its_environment() {
     let server = Server::start().await;
@@ -248,9 +248,9 @@ async fn a_command_finds_the_message_in_its_environment() {
     server.run(&["publish", "urgent", "x", "--priority", "7"]).await.ok();
     let command =
         "echo \"$BBQ_QUEUE/$BBQ_SEQUENCE/$BBQ_ATTEMPT/$BBQ_ORDERING_KEY/$BBQ_PRIORITY/$BBQ_PUBLISHED_AT\"";
-    for (queue, begins) in [("keyed", "keyed/1/1/user 7/0/20"), ("urgent", "urgent/1/1//7/20")] {
+    for (queue, prefix) in [("keyed", "keyed/1/1/user 7/0/20"), ("urgent", "urgent/1/1//7/20")] {
         let line = server.run(&["subscribe", queue, "--exec", command, "--count", "1"]).await.ok();
-        assert!(line.starts_with(begins) && line.ends_with("Z\n"), "{line}");
+        assert!(line.starts_with(prefix) && line.ends_with("Z\n"), "{line}");
     }
     let help = crate::support::command::Cli::new(&["subscribe", "--help"]).run().await.ok();
     for name in ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_<KEY>"] {
@@ -258,30 +258,30 @@ async fn a_command_finds_the_message_in_its_environment() {
     }
 }
 
-/// The reason once, however many settlements it fails, and what it comes to.
+/// The cause is printed once, however many settlements fail, followed by a summary.
 #[tokio::test(flavor = "multi_thread")]
-async fn acks_that_a_lost_server_does_not_get_are_told_once() {
+async fn failed_acks_are_reported_once() {
     let mut server = server_with(&["a", "b", "c"]).await;
     let gate = Gate::new().await;
     let command = gate.command("exit 0");
-    let words = ["subscribe", "q", "--http2", "--count", "3", "--parallel", "3", "--exec", &command];
-    let mut worker = server.cli(&words).spawn();
+    let args = ["subscribe", "q", "--http2", "--count", "3", "--parallel", "3", "--exec", &command];
+    let mut worker = server.cli(&args).spawn();
     worker.stdout.lines(3).await;
     server.kill().await;
     gate.open();
-    assert_eq!(worker.ended().await.code(), Some(1));
-    let told = worker.stderr.now();
-    assert!(!told.contains("settlements failed"), "{told}");
-    assert!(told.ends_with("error: 3 messages were not settled and will be redelivered\n"), "{told}");
-    let mut warnings: Vec<_> = told.lines().filter(|line| line.starts_with("warning: ")).collect();
+    assert_eq!(worker.wait().await.code(), Some(1));
+    let stderr = worker.stderr.text();
+    assert!(!stderr.contains("settlements failed"), "{stderr}");
+    assert!(stderr.ends_with("error: 3 messages were not settled and will be redelivered\n"), "{stderr}");
+    let mut warnings: Vec<_> = stderr.lines().filter(|line| line.starts_with("warning: ")).collect();
     let count = warnings.len();
     warnings.dedup();
-    assert!(count >= 1 && warnings.len() == count, "{told}");
+    assert!(count >= 1 && warnings.len() == count, "{stderr}");
 }
 
-/// A command that is killed may have started others, and these must not go on beside whoever gets the message next.
+/// Child processes must not keep working on a message that is redelivered to another worker.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_a_killed_command_started_ends_with_it() {
+async fn killing_a_command_kills_its_children() {
     let server = server_with(&["a"]).await;
     let command = "sleep 1000 & echo $!; wait";
     let mut worker = server.cli(&["subscribe", "q", "--grace", "10ms", "--exec", command]).spawn();
@@ -289,7 +289,7 @@ async fn all_that_a_killed_command_started_ends_with_it() {
     let started = Pid::from_raw(started[0].parse().unwrap()).unwrap();
     test_kill_process(started).unwrap();
     worker.signal(Signal::INT);
-    worker.ended().await;
-    eventually("it has ended, too", async || test_kill_process(started).is_err().then_some(())).await;
+    worker.wait().await;
+    eventually("the child has exited", async || test_kill_process(started).is_err().then_some(())).await;
     server.until_counts("q", 1, 0).await;
 }

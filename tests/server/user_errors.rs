@@ -1,5 +1,5 @@
-//! What people get wrong: each is refused with its exit code and one line that names the thing, the bound and the way
-//! out, and nothing that was there before is lost.
+//! User errors: each gives the right exit code and one line that names the problem, the limit and the remedy,
+//! and none harms existing data.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use bbq_client::{Error, Nack, Profile, ReceiptFailure, Transport};
 use tonic::Code;
 
 use crate::support::command::Cli;
-use crate::support::raw::{Raw, refusal};
+use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, eventually};
 
 /// A server with a queue that holds one message.
@@ -19,17 +19,17 @@ async fn server_with_message() -> Server {
     server
 }
 
-/// The message is still there, alone.
-async fn unharmed(server: &Server) {
+/// Asserts that the queue still holds only its original message.
+async fn assert_unchanged(server: &Server) {
     let messages = server.run(&["peek", "q", "--json"]).await.json();
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert_eq!((&messages[0]["body"], &messages[0]["sequence"]), (&"first".into(), &1.into()));
 }
 
 #[track_caller]
-fn says(why: &str, words: &[&str]) {
+fn assert_mentions(error: &str, words: &[&str]) {
     for word in words {
-        assert!(why.contains(word), "{word:?} is not in: {why}");
+        assert!(error.contains(word), "{word:?} is not in: {error}");
     }
 }
 
@@ -51,13 +51,13 @@ async fn an_unknown_queue_is_named_by_every_command() {
         &["queue", "delete", "nope"],
         &["queue", "purge", "nope"],
     ] {
-        says(&server.run(command).await.refused(), &["nope", "queue create"]);
+        assert_mentions(&server.run(command).await.error_line(), &["nope", "queue create"]);
     }
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_name_is_shown_with_what_is_wrong() {
+async fn an_invalid_name_is_reported_with_the_reason() {
     let server = server_with_message().await;
     let long = "x".repeat(129);
     for (name, words) in [
@@ -67,10 +67,10 @@ async fn a_bad_name_is_shown_with_what_is_wrong() {
         ("", &["empty"]),
         (&long, &["129", "128"]),
     ] {
-        says(&server.run(&["queue", "create", name]).await.refused(), words);
-        says(&server.run(&["publish", name, "x"]).await.refused(), words);
+        assert_mentions(&server.run(&["queue", "create", name]).await.error_line(), words);
+        assert_mentions(&server.run(&["publish", name, "x"]).await.error_line(), words);
     }
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,15 +79,15 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
     let body = vec![b'x'; 5 << 20];
     for transport in [&[][..], &["--http2"]] {
         let words = [&["publish", "q"], transport].concat();
-        let why = server.cli(&words).stdin(body.clone()).run().await.refused();
-        says(&why, &["5242880", "4194304", "limits.message_bytes"]);
+        let error = server.cli(&words).stdin(body.clone()).run().await.error_line();
+        assert_mentions(&error, &["5242880", "4194304", "limits.message_bytes"]);
     }
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
         let error = client.publish("q", body.clone()).await.unwrap_err();
         assert!(matches!(&error, Error::ResourceExhausted(_)), "{error:?}");
         assert_eq!(error.reason(), Some("LIMIT_EXCEEDED"));
-        // As large as may be is fine.
+        // A message exactly at the limit is accepted.
         let sequence = client.publish("q", vec![b'x'; 4 << 20]).await.unwrap();
         let mut taken = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
         taken.extend(client.receive("q", 1, Duration::ZERO, None).await.unwrap());
@@ -97,70 +97,82 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
             if large { delivery.ack().await.unwrap() } else { delivery.nack().await.unwrap() }
         }
     }
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_over_the_limit_is_refused_with_the_limit() {
     let server = server_with_message().await;
-    let four = || bbq_client::Message::new(vec![b'x'; (4 << 20) - 100]);
+    let near_limit = || bbq_client::Message::new(vec![b'x'; (4 << 20) - 100]);
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
-        let error = client.publish_all("q", (0..5).map(|_| four()).collect()).await.unwrap_err();
+        let error = client.publish_all("q", (0..5).map(|_| near_limit()).collect()).await.unwrap_err();
         assert!(matches!(&error, Error::ResourceExhausted(_)), "{transport:?}: {error:?}");
-        says(&error.to_string(), &["16777216", "limits.request_bytes", "split it"]);
+        assert_mentions(&error.to_string(), &["16777216", "limits.request_bytes", "split it"]);
         assert_eq!(error.reason(), Some("REQUEST_TOO_LARGE"));
     }
     let mut raw = Raw::connect(&server).await;
     let messages = vec![proto::Message { body: vec![0; 17 << 20].into(), ..Default::default() }];
     let target = Some(Target::Queue("q".to_owned()));
     let outcome = raw.queues.publish(proto::PublishRequest { target, messages, ..Default::default() }).await;
-    let (code, reason, _, message) = refusal(outcome);
+    let (code, reason, _, message) = expect_status(outcome);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "REQUEST_TOO_LARGE"), "{message}");
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_are_what_the_configuration_says() {
+async fn limits_follow_the_configuration() {
     let server =
         Server::start_with(&["--set", "limits.message_bytes=1024", "--set", "limits.batch_items=2"]).await;
     server.run(&["queue", "create", "q"]).await.ok();
-    let why = server.cli(&["publish", "q"]).stdin(vec![b'x'; 1025]).run().await.refused();
-    says(&why, &["1025", "1024", "limits.message_bytes"]);
-    says(&server.run(&["publish", "q", "a", "b", "c"]).await.refused(), &["3", "2", "limits.batch_items"]);
+    let error = server.cli(&["publish", "q"]).stdin(vec![b'x'; 1025]).run().await.error_line();
+    assert_mentions(&error, &["1025", "1024", "limits.message_bytes"]);
+    assert_mentions(
+        &server.run(&["publish", "q", "a", "b", "c"]).await.error_line(),
+        &["3", "2", "limits.batch_items"],
+    );
     server.cli(&["publish", "q"]).stdin(vec![b'x'; 1024]).run().await.ok();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_out_of_bounds_is_refused_by_the_command_too() {
+async fn the_cli_rejects_out_of_range_settings() {
     let server = server_with_message().await;
-    says(
-        &server.run(&["queue", "create", "new", "--lease-duration", "500ms"]).await.refused(),
+    assert_mentions(
+        &server.run(&["queue", "create", "new", "--lease-duration", "500ms"]).await.error_line(),
         &["1s to 12h"],
     );
-    says(
-        &server.run(&["publish", "q", "x", "--ordering-key", "k"]).await.refused(),
+    assert_mentions(
+        &server.run(&["publish", "q", "x", "--ordering-key", "k"]).await.error_line(),
         &["ordering_key", "BY_KEY"],
     );
-    says(&server.run(&["publish", "q", "x", "--delay", "31d"]).await.refused(), &["delay", "30 days"]);
-    says(&server.run(&["publish", "q", "x", "--ttl", "0s"]).await.refused(), &["time_to_live", "unset"]);
+    assert_mentions(
+        &server.run(&["publish", "q", "x", "--delay", "31d"]).await.error_line(),
+        &["delay", "30 days"],
+    );
+    assert_mentions(
+        &server.run(&["publish", "q", "x", "--ttl", "0s"]).await.error_line(),
+        &["time_to_live", "unset"],
+    );
     let late = ["publish", "q", "x", "--ttl", "1s", "--delay", "2s"];
-    says(&server.run(&late).await.refused(), &["delay", "2s", "1s"]);
-    says(
-        &server.run(&["publish", "q", "x", "--attr", "bbq-x=1"]).await.refused(),
+    assert_mentions(&server.run(&late).await.error_line(), &["delay", "2s", "1s"]);
+    assert_mentions(
+        &server.run(&["publish", "q", "x", "--attr", "bbq-x=1"]).await.error_line(),
         &["bbq-x", "reserved for the server"],
     );
-    let why = server.run(&["nack", "q", "1.1.1.1", "--delay", "13h"]).await.refused();
-    says(&why, &["delay", "12h"]);
+    let error = server.run(&["nack", "q", "1.1.1.1", "--delay", "13h"]).await.error_line();
+    assert_mentions(&error, &["delay", "12h"]);
     let once = ["queue", "create", "new", "--delivery", "at-most-once", "--max-attempts", "3"];
-    says(&server.run(&once).await.refused(), &["settings.max_attempts", "leave max_attempts unset"]);
-    says(&server.run(&["queue", "show", "new"]).await.refused(), &["new"]);
-    unharmed(&server).await;
+    assert_mentions(
+        &server.run(&once).await.error_line(),
+        &["settings.max_attempts", "leave max_attempts unset"],
+    );
+    assert_mentions(&server.run(&["queue", "show", "new"]).await.error_line(), &["new"]);
+    assert_unchanged(&server).await;
 }
 
-/// Only the latest attempt's receipt settles, and each other one learns why not.
+/// Only the latest attempt's receipt settles a message. Any other gets a specific reason.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receipt_that_settles_nothing_says_why() {
+async fn a_failed_receipt_reports_its_reason() {
     let server = Server::start().await;
     let client = server.client().await;
     for queue in ["q", "other"] {
@@ -172,53 +184,56 @@ async fn a_receipt_that_settles_nothing_says_why() {
         let taken = client.receive(queue, 1, Duration::from_secs(30), lease).await.unwrap();
         taken[0].receipt().to_owned()
     };
-    let why =
+    let reasons =
         |failed: Vec<bbq_client::FailedReceipt>| failed.into_iter().map(|one| one.reason).collect::<Vec<_>>();
     let foreign = take("other", None).await;
     let garbage =
         ["", "x", "1.1.1", "1.1.1.1.1", "01.1.1.1", "1.ffff.1.1", "999.1.1.1", "-1.1.1.1", &"f".repeat(5000)];
     for bad in garbage.iter().copied().chain([foreign.as_str()]) {
-        assert_eq!(why(client.ack("q", &[bad]).await.unwrap()), [ReceiptFailure::Invalid], "{bad:.20}");
-        assert_eq!(why(client.nack("q", &[bad], &Nack::new()).await.unwrap()), [ReceiptFailure::Invalid]);
-        assert_eq!(why(client.extend("q", &[bad], None).await.unwrap()), [ReceiptFailure::Invalid]);
+        assert_eq!(reasons(client.ack("q", &[bad]).await.unwrap()), [ReceiptFailure::Invalid], "{bad:.20}");
+        assert_eq!(reasons(client.nack("q", &[bad], &Nack::new()).await.unwrap()), [ReceiptFailure::Invalid]);
+        assert_eq!(reasons(client.extend("q", &[bad], None).await.unwrap()), [ReceiptFailure::Invalid]);
     }
 
     let first = take("q", None).await;
     assert_eq!(client.nack("q", &[&first], &Nack::new()).await.unwrap(), []);
     let second = take("q", None).await;
-    assert_eq!(why(client.ack("q", &[&first]).await.unwrap()), [ReceiptFailure::Superseded]);
-    assert_eq!(why(client.nack("q", &[&first], &Nack::new()).await.unwrap()), [ReceiptFailure::Superseded]);
-    assert_eq!(why(client.extend("q", &[&first], None).await.unwrap()), [ReceiptFailure::Superseded]);
+    assert_eq!(reasons(client.ack("q", &[&first]).await.unwrap()), [ReceiptFailure::Superseded]);
+    assert_eq!(
+        reasons(client.nack("q", &[&first], &Nack::new()).await.unwrap()),
+        [ReceiptFailure::Superseded]
+    );
+    assert_eq!(reasons(client.extend("q", &[&first], None).await.unwrap()), [ReceiptFailure::Superseded]);
 
-    // A nack gives the lease up; what it left behind is ready, and nobody's.
+    // A nack ends the lease, and the message is ready again.
     assert_eq!(client.nack("q", &[&second], &Nack::new()).await.unwrap(), []);
-    assert_eq!(why(client.extend("q", &[&second], None).await.unwrap()), [ReceiptFailure::Expired]);
-    assert_eq!(why(client.nack("q", &[&second], &Nack::new()).await.unwrap()), [ReceiptFailure::Expired]);
+    assert_eq!(reasons(client.extend("q", &[&second], None).await.unwrap()), [ReceiptFailure::Expired]);
+    assert_eq!(reasons(client.nack("q", &[&second], &Nack::new()).await.unwrap()), [ReceiptFailure::Expired]);
 
     let third = take("q", Some(Duration::from_secs(1))).await;
-    eventually("the lease ran out", async || {
+    eventually("the lease expired", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
         (stats.ready == 1).then_some(())
     })
     .await;
-    assert_eq!(why(client.extend("q", &[&third], None).await.unwrap()), [ReceiptFailure::Expired]);
-    // Late, but before anyone else: an ack counts, and repeating it is harmless.
+    assert_eq!(reasons(client.extend("q", &[&third], None).await.unwrap()), [ReceiptFailure::Expired]);
+    // A late ack counts if the message was not redelivered, and repeating it is harmless.
     assert_eq!(client.ack("q", &[&third]).await.unwrap(), []);
     assert_eq!(client.ack("q", &[&third]).await.unwrap(), []);
-    assert_eq!(why(client.nack("q", &[&third], &Nack::new()).await.unwrap()), [ReceiptFailure::Gone]);
-    assert_eq!(why(client.extend("q", &[&third], None).await.unwrap()), [ReceiptFailure::Gone]);
+    assert_eq!(reasons(client.nack("q", &[&third], &Nack::new()).await.unwrap()), [ReceiptFailure::Gone]);
+    assert_eq!(reasons(client.extend("q", &[&third], None).await.unwrap()), [ReceiptFailure::Gone]);
     assert_eq!(client.get_queue("other").await.unwrap().stats.unwrap().leased, 1);
 
-    // One that is wrong does not keep the others from being settled.
+    // An invalid receipt does not prevent the others from being settled.
     let output = server.run(&["ack", "other", "x", &foreign, "--json"]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
     assert!(output.stdout.contains(&format!("\"receipt\":\"{foreign}\"")) && output.stdout.contains("acked"));
-    says(&output.stderr, &["error: ", "receipt x", "not a receipt of this queue"]);
+    assert_mentions(&output.stderr, &["error: ", "receipt x", "not a receipt of this queue"]);
     assert_eq!(client.get_queue("other").await.unwrap().stats.unwrap().leased, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receipt_of_a_queue_that_was_deleted_is_unknown_to_its_namesake() {
+async fn a_receipt_is_invalid_in_a_recreated_queue() {
     let server = server_with_message().await;
     let client = server.client().await;
     let taken = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
@@ -229,11 +244,11 @@ async fn a_receipt_of_a_queue_that_was_deleted_is_unknown_to_its_namesake() {
     client.receive("q", 1, Duration::ZERO, None).await.unwrap();
     let failed = client.ack("q", &[&old]).await.unwrap();
     assert_eq!(failed.iter().map(|one| one.reason).collect::<Vec<_>>(), [ReceiptFailure::Invalid]);
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_line_that_makes_no_sense_exits_with_2() {
+async fn a_usage_error_exits_with_2() {
     for words in [
         &[][..],
         &["nonsense"],
@@ -265,14 +280,14 @@ async fn a_command_line_that_makes_no_sense_exits_with_2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_profile_that_can_not_be_used_is_named() {
+async fn an_unusable_profile_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("client.toml");
     let text = path.to_str().unwrap();
-    let list = || Cli::new(&["queue", "list"]).within(directory.path());
-    says(&list().run().await.refused(), &["bbq-data/client.toml", "bbq serve", "BBQ_PROFILE"]);
-    says(&list().profile(&path).run().await.refused(), &[text, "bbq serve"]);
-    says(&list().env("BBQ_PROFILE", text).run().await.refused(), &[text, "bbq serve"]);
+    let list = || Cli::new(&["queue", "list"]).current_dir(directory.path());
+    assert_mentions(&list().run().await.error_line(), &["bbq-data/client.toml", "bbq serve", "BBQ_PROFILE"]);
+    assert_mentions(&list().profile(&path).run().await.error_line(), &[text, "bbq serve"]);
+    assert_mentions(&list().env("BBQ_PROFILE", text).run().await.error_line(), &[text, "bbq serve"]);
     for (content, words) in [
         ("url = ", &["line 1"][..]),
         ("", &["url"]),
@@ -282,26 +297,26 @@ async fn a_profile_that_can_not_be_used_is_named() {
         ("url = 'http://192.0.2.1:1'\n", &["192.0.2.1"]),
     ] {
         std::fs::write(&path, content).unwrap();
-        says(&list().profile(&path).run().await.refused(), words);
+        assert_mentions(&list().profile(&path).run().await.error_line(), words);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_does_not_run_is_named_with_the_way_out() {
+async fn an_unreachable_server_is_reported_with_the_remedy() {
     let mut server = server_with_message().await;
     server.stop().await;
     let address = server.address.to_string();
     for transport in [&[][..], &["--http2"]] {
         for command in [&["queue", "list"][..], &["publish", "q", "x"], &["subscribe", "q"]] {
-            let why = server.run(&[command, transport].concat()).await.refused();
-            says(&why, &["cannot reach", &address, "bbq serve"]);
+            let error = server.run(&[command, transport].concat()).await.error_line();
+            assert_mentions(&error, &["cannot reach", &address, "bbq serve"]);
         }
     }
-    unharmed(&server.restart().await).await;
+    assert_unchanged(&server.restart().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_where_there_is_none_and_none_where_it_is_needed_are_named() {
+async fn a_tls_mismatch_is_reported() {
     let server = server_with_message().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let right = server.profile_of(server.profile().token.as_deref(), Transport::Http2);
@@ -311,8 +326,8 @@ async fn tls_where_there_is_none_and_none_where_it_is_needed_are_named() {
     ] {
         Profile { url, ..right.clone() }.save(file.path()).unwrap();
         for command in [&["queue", "list"][..], &["publish", "q", "x"], &["subscribe", "q"]] {
-            says(&Cli::new(command).profile(file.path()).run().await.refused(), words);
+            assert_mentions(&Cli::new(command).profile(file.path()).run().await.error_line(), words);
         }
     }
-    unharmed(&server).await;
+    assert_unchanged(&server).await;
 }

@@ -1,10 +1,10 @@
-//! What is out of bounds is refused by name: no field is taken and ignored.
+//! Request validation: an invalid field is rejected by name, and no field is silently ignored.
 
 use bbq_client::proto::{self, publish_request::Target};
 use prost_types::Duration;
 use tonic::Code;
 
-use crate::support::raw::{Raw, refusal, refuses_field};
+use crate::support::raw::{Raw, assert_invalid_field, expect_status};
 use crate::support::{Server, within};
 
 async fn server_with_queue() -> (Server, Raw) {
@@ -15,16 +15,15 @@ async fn server_with_queue() -> (Server, Raw) {
     (server, raw)
 }
 
-/// What stands in the queue, and that is what was there before.
+/// Returns the number of ready messages.
 async fn ready(raw: &mut Raw) -> u64 {
     let request = proto::GetQueueRequest { name: "q".to_owned() };
     let queue = raw.admin.get_queue(request).await.unwrap().into_inner().queue.unwrap();
     queue.stats.unwrap().ready
 }
 
-/// A queue whose settings were half ignored would be a queue that breaks its promises.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_that_can_not_be_had_is_refused_by_name() {
+async fn an_invalid_setting_is_rejected_by_name() {
     use proto::QueueSettings as Settings;
     let (_server, mut raw) = server_with_queue().await;
     let negative = Some(Duration { seconds: -1, nanos: 0 });
@@ -49,15 +48,15 @@ async fn a_setting_that_can_not_be_had_is_refused_by_name() {
             settings: Some(settings),
             ..Default::default()
         };
-        refuses_field(raw.admin.create_queue(request).await, &format!("settings.{field}"));
+        assert_invalid_field(raw.admin.create_queue(request).await, &format!("settings.{field}"));
     }
     let missing = raw.admin.get_queue(proto::GetQueueRequest { name: "new".to_owned() }).await;
-    assert_eq!(refusal(missing).0, Code::NotFound);
+    assert_eq!(expect_status(missing).0, Code::NotFound);
 }
 
-/// One bad message refuses the whole call: all or none.
+/// One invalid message fails the whole call.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_with_a_field_out_of_bounds_is_refused_by_place() {
+async fn an_invalid_message_field_is_rejected_with_its_index() {
     use proto::Message;
     let (_server, mut raw) = server_with_queue().await;
     let second = Some(Duration { seconds: 1, nanos: 0 });
@@ -87,7 +86,7 @@ async fn a_message_with_a_field_out_of_bounds_is_refused_by_place() {
             messages,
             ..Default::default()
         };
-        refuses_field(raw.queues.publish(request).await, &format!("messages[1].{field}"));
+        assert_invalid_field(raw.queues.publish(request).await, &format!("messages[1].{field}"));
     }
     assert_eq!(ready(&mut raw).await, 0);
 }
@@ -98,19 +97,19 @@ async fn a_publish_without_queue_or_messages_is_refused() {
     let target = Some(Target::Queue("q".to_owned()));
     let messages = vec![proto::Message::default()];
     let none = proto::PublishRequest { target: None, messages: messages.clone(), ..Default::default() };
-    refuses_field(raw.queues.publish(none).await, "queue");
+    assert_invalid_field(raw.queues.publish(none).await, "queue");
     let empty = proto::PublishRequest { target: target.clone(), ..Default::default() };
-    refuses_field(raw.queues.publish(empty).await, "messages");
+    assert_invalid_field(raw.queues.publish(empty).await, "messages");
     let routed = proto::PublishRequest {
         target: target.clone(),
         routing_key: "a.b".to_owned(),
         messages,
         ..Default::default()
     };
-    refuses_field(raw.queues.publish(routed).await, "routing_key");
+    assert_invalid_field(raw.queues.publish(routed).await, "routing_key");
     let messages = vec![proto::Message::default(); 10_001];
     let outcome = raw.queues.publish(proto::PublishRequest { target, messages, ..Default::default() }).await;
-    let (code, reason, field, message) = refusal(outcome);
+    let (code, reason, field, message) = expect_status(outcome);
     assert_eq!(
         (code, reason.as_str(), field.as_str()),
         (Code::ResourceExhausted, "LIMIT_EXCEEDED", "messages")
@@ -120,7 +119,7 @@ async fn a_publish_without_queue_or_messages_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_field_of_a_consumer_out_of_bounds_is_refused_by_name() {
+async fn an_invalid_consumer_field_is_rejected_by_name() {
     let (_server, mut raw) = server_with_queue().await;
     let half_second = Some(Duration { seconds: 0, nanos: 500_000_000 });
     let day = Some(Duration { seconds: 86_400, nanos: 0 });
@@ -136,7 +135,7 @@ async fn a_field_of_a_consumer_out_of_bounds_is_refused_by_name() {
         ("consumer_name", proto::SubscribeRequest { consumer_name: long.clone(), ..Default::default() }),
     ] {
         let request = proto::SubscribeRequest { queue: queue(), ..request };
-        refuses_field(within(field, raw.queues.subscribe(request)).await, field);
+        assert_invalid_field(within(field, raw.queues.subscribe(request)).await, field);
     }
     for (field, request) in [
         ("max_messages", proto::ReceiveRequest { max_messages: 1001, ..Default::default() }),
@@ -145,15 +144,15 @@ async fn a_field_of_a_consumer_out_of_bounds_is_refused_by_name() {
         ("consumer_name", proto::ReceiveRequest { consumer_name: long.clone(), ..Default::default() }),
     ] {
         let request = proto::ReceiveRequest { queue: queue(), ..request };
-        refuses_field(within(field, raw.queues.receive(request)).await, field);
+        assert_invalid_field(within(field, raw.queues.receive(request)).await, field);
     }
     let negative = Some(Duration { seconds: -1, nanos: 0 });
     let request = proto::ReceiveRequest { queue: queue(), wait: negative, ..Default::default() };
-    refuses_field(raw.queues.receive(request).await, "wait");
+    assert_invalid_field(raw.queues.receive(request).await, "wait");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_field_of_a_settlement_out_of_bounds_is_refused_by_name() {
+async fn an_invalid_settlement_field_is_rejected_by_name() {
     let (_server, mut raw) = server_with_queue().await;
     let day = Some(Duration { seconds: 86_400, nanos: 0 });
     let (queue, receipts) = (|| "q".to_owned(), || vec!["1.1.1.1".to_owned()]);
@@ -166,31 +165,31 @@ async fn a_field_of_a_settlement_out_of_bounds_is_refused_by_name() {
         ("reason", proto::NackRequest { reason: "y".repeat(1025), ..Default::default() }),
     ] {
         let request = proto::NackRequest { queue: queue(), receipts: receipts(), ..request };
-        refuses_field(raw.queues.nack(request).await, field);
+        assert_invalid_field(raw.queues.nack(request).await, field);
     }
     let request = proto::ExtendRequest { queue: queue(), receipts: receipts(), lease_duration: day };
-    refuses_field(raw.queues.extend(request).await, "lease_duration");
+    assert_invalid_field(raw.queues.extend(request).await, "lease_duration");
     let request = proto::AckRequest { queue: queue(), receipts: Vec::new() };
-    refuses_field(raw.queues.ack(request).await, "receipts");
+    assert_invalid_field(raw.queues.ack(request).await, "receipts");
     let request = proto::AckRequest { queue: queue(), receipts: vec![String::new(); 10_001] };
-    assert_eq!(refusal(raw.queues.ack(request).await).0, Code::ResourceExhausted);
+    assert_eq!(expect_status(raw.queues.ack(request).await).0, Code::ResourceExhausted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_field_of_the_control_plane_out_of_bounds_is_refused_by_name() {
+async fn an_invalid_admin_field_is_rejected_by_name() {
     let (_server, mut raw) = server_with_queue().await;
     let admin = &mut raw.admin;
     let request = proto::ListQueuesRequest { page_size: 1001, ..Default::default() };
-    refuses_field(admin.list_queues(request).await, "page_size");
+    assert_invalid_field(admin.list_queues(request).await, "page_size");
     let request = proto::ListQueuesRequest { page_token: "no name!".to_owned(), ..Default::default() };
-    refuses_field(admin.list_queues(request).await, "page_token");
+    assert_invalid_field(admin.list_queues(request).await, "page_token");
     let queue = || "q".to_owned();
     for (field, request) in [
         ("state", proto::PeekMessagesRequest { state: 99, ..Default::default() }),
         ("page_size", proto::PeekMessagesRequest { page_size: 1001, ..Default::default() }),
         ("page_token", proto::PeekMessagesRequest { page_token: "x".to_owned(), ..Default::default() }),
     ] {
-        refuses_field(
+        assert_invalid_field(
             admin.peek_messages(proto::PeekMessagesRequest { queue: queue(), ..request }).await,
             field,
         );
@@ -201,7 +200,7 @@ async fn a_field_of_the_control_plane_out_of_bounds_is_refused_by_name() {
         let update_mask = Some(prost_types::FieldMask { paths });
         let request =
             proto::UpdateQueueRequest { name: queue(), settings: None, update_mask, ..Default::default() };
-        refuses_field(admin.update_queue(request).await, "update_mask");
+        assert_invalid_field(admin.update_queue(request).await, "update_mask");
     }
     for (field, request) in [
         (
@@ -215,10 +214,10 @@ async fn a_field_of_the_control_plane_out_of_bounds_is_refused_by_name() {
         ),
     ] {
         let request = proto::RedriveMessagesRequest { queue: queue(), ..request };
-        refuses_field(admin.redrive_messages(request).await, field);
+        assert_invalid_field(admin.redrive_messages(request).await, field);
     }
     let request = proto::ListLeasesRequest { queue: queue(), page_size: 1001, ..Default::default() };
-    refuses_field(admin.list_leases(request).await, "page_size");
+    assert_invalid_field(admin.list_leases(request).await, "page_size");
     let grants =
         || vec![proto::Grant { permission: proto::Permission::Publish.into(), queue_pattern: String::new() }];
     let unspecified = vec![proto::Grant::default()];
@@ -229,16 +228,15 @@ async fn a_field_of_the_control_plane_out_of_bounds_is_refused_by_name() {
         ("grants[0].permission", "n".to_owned(), unspecified),
     ] {
         let request = proto::CreateTokenRequest { name, grants, ..Default::default() };
-        refuses_field(admin.create_token(request).await, field);
+        assert_invalid_field(admin.create_token(request).await, field);
     }
     let pattern = vec![proto::Grant { queue_pattern: "a b".to_owned(), ..grants().remove(0) }];
     let request = proto::CreateTokenRequest { name: "n".to_owned(), grants: pattern, ..Default::default() };
-    refuses_field(admin.create_token(request).await, "grants[0].queue_pattern");
+    assert_invalid_field(admin.create_token(request).await, "grants[0].queue_pattern");
 }
 
-/// Every call that names a queue refuses a name that is none.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_name_is_refused_by_every_call() {
+async fn every_call_rejects_an_invalid_name() {
     let (_server, mut raw) = server_with_queue().await;
     let long = "x".repeat(129);
     for bad in ["", " ", "a b", "a/b/c", "/a", "a/", "ä", "a\nb", "a*", long.as_str()] {
@@ -247,19 +245,19 @@ async fn a_bad_name_is_refused_by_every_call() {
         let target = Some(Target::Queue(name()));
         let messages = vec![proto::Message::default()];
         let publish = proto::PublishRequest { target, messages, ..Default::default() };
-        refuses_field(queues.publish(publish).await, "queue");
+        assert_invalid_field(queues.publish(publish).await, "queue");
         let subscribe = proto::SubscribeRequest { queue: name(), ..Default::default() };
-        refuses_field(within("subscribing", queues.subscribe(subscribe)).await, "queue");
+        assert_invalid_field(within("subscribing", queues.subscribe(subscribe)).await, "queue");
         let receive = proto::ReceiveRequest { queue: name(), ..Default::default() };
-        refuses_field(queues.receive(receive).await, "queue");
+        assert_invalid_field(queues.receive(receive).await, "queue");
         let receipts = || vec!["1.1.1.1".to_owned()];
         let ack = proto::AckRequest { queue: name(), receipts: receipts() };
-        refuses_field(queues.ack(ack).await, "queue");
+        assert_invalid_field(queues.ack(ack).await, "queue");
         let nack = proto::NackRequest { queue: name(), receipts: receipts(), ..Default::default() };
-        refuses_field(queues.nack(nack).await, "queue");
+        assert_invalid_field(queues.nack(nack).await, "queue");
         let extend = proto::ExtendRequest { queue: name(), receipts: receipts(), ..Default::default() };
-        refuses_field(queues.extend(extend).await, "queue");
-        refuses_field(
+        assert_invalid_field(queues.extend(extend).await, "queue");
+        assert_invalid_field(
             admin
                 .create_queue(proto::CreateQueueRequest {
                     name: name(),
@@ -269,27 +267,27 @@ async fn a_bad_name_is_refused_by_every_call() {
                 .await,
             "name",
         );
-        refuses_field(admin.get_queue(proto::GetQueueRequest { name: name() }).await, "name");
-        refuses_field(admin.delete_queue(proto::DeleteQueueRequest { name: name() }).await, "name");
-        refuses_field(admin.purge_queue(proto::PurgeQueueRequest { name: name() }).await, "name");
+        assert_invalid_field(admin.get_queue(proto::GetQueueRequest { name: name() }).await, "name");
+        assert_invalid_field(admin.delete_queue(proto::DeleteQueueRequest { name: name() }).await, "name");
+        assert_invalid_field(admin.purge_queue(proto::PurgeQueueRequest { name: name() }).await, "name");
         let update = proto::UpdateQueueRequest { name: name(), ..Default::default() };
-        refuses_field(admin.update_queue(update).await, "name");
+        assert_invalid_field(admin.update_queue(update).await, "name");
         let redrive = proto::RedriveMessagesRequest { queue: name(), ..Default::default() };
-        refuses_field(admin.redrive_messages(redrive).await, "queue");
+        assert_invalid_field(admin.redrive_messages(redrive).await, "queue");
         let peek = proto::PeekMessagesRequest { queue: name(), ..Default::default() };
-        refuses_field(admin.peek_messages(peek).await, "queue");
+        assert_invalid_field(admin.peek_messages(peek).await, "queue");
         let leases = proto::ListLeasesRequest { queue: name(), ..Default::default() };
-        refuses_field(admin.list_leases(leases).await, "queue");
-        refuses_field(admin.create_topic(proto::CreateTopicRequest { name: name() }).await, "name");
-        refuses_field(admin.delete_topic(proto::DeleteTopicRequest { name: name() }).await, "name");
+        assert_invalid_field(admin.list_leases(leases).await, "queue");
+        assert_invalid_field(admin.create_topic(proto::CreateTopicRequest { name: name() }).await, "name");
+        assert_invalid_field(admin.delete_topic(proto::DeleteTopicRequest { name: name() }).await, "name");
         let bind = proto::CreateBindingRequest { topic: name(), binding: None };
-        refuses_field(admin.create_binding(bind).await, "topic");
+        assert_invalid_field(admin.create_binding(bind).await, "topic");
         let unbind = proto::DeleteBindingRequest { topic: name(), binding: None };
-        refuses_field(admin.delete_binding(unbind).await, "topic");
+        assert_invalid_field(admin.delete_binding(unbind).await, "topic");
     }
 }
 
-/// A client of a newer server learns that this one is older.
+/// This is how a newer client detects an older server.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_path_is_unimplemented() {
     let (server, _raw) = server_with_queue().await;
@@ -302,5 +300,5 @@ async fn an_unknown_path_is_unimplemented() {
     let token = server.profile().token.unwrap();
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
     let outcome = grpc.unary(request, path, codec).await;
-    assert_eq!(refusal(outcome).0, Code::Unimplemented);
+    assert_eq!(expect_status(outcome).0, Code::Unimplemented);
 }

@@ -1,4 +1,4 @@
-//! An upload that was cut is never a message, wherever it was cut and whatever cut it.
+//! A truncated request never publishes anything, wherever and however it is cut off.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::support::{Server, within};
 
 const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
 
-/// Two messages, so that a cut may fall between them: where one is whole and the other has not begun.
+/// A Publish with two messages, so that a cut can fall between them.
 fn grpc_frame() -> Vec<u8> {
     let message = |byte: u8| Message { body: vec![byte; 300].into(), ..Default::default() };
     let request = PublishRequest {
@@ -28,21 +28,21 @@ fn grpc_frame() -> Vec<u8> {
     [&[0][..], &length.to_be_bytes(), &encoded].concat()
 }
 
-/// Places to cut: in the frame's head, after it, in the first message, between the two, and before the last byte.
-fn cuts(whole: &[u8]) -> Vec<usize> {
-    let between = whole.iter().position(|&byte| byte == b'b').unwrap();
-    vec![0, 3, 5, 100, between - 4, between, whole.len() - 1]
+/// Offsets to cut at: in the frame header, after it, in the first message, between the messages, and before
+/// the last byte.
+fn cuts(complete: &[u8]) -> Vec<usize> {
+    let between = complete.iter().position(|&byte| byte == b'b').unwrap();
+    vec![0, 3, 5, 100, between - 4, between, complete.len() - 1]
 }
 
-/// Both calls are over, and nothing came of those that were cut.
-async fn nothing_was_published(client: &Client, what: &str) {
+async fn assert_nothing_published(client: &Client, label: &str) {
     let stats = client.get_queue("q").await.unwrap().stats.unwrap();
-    assert_eq!(stats.ready + stats.leased, 0, "{what}");
+    assert_eq!(stats.ready + stats.leased, 0, "{label}");
 }
 
-/// Waits until the server has no call under way, so that nothing can still come of any.
-async fn no_calls(server: &Server) {
-    crate::support::eventually("no call is under way", async || {
+/// Waits until the server has no open call, so that none can still publish.
+async fn until_no_calls(server: &Server) {
+    crate::support::eventually("no call is open", async || {
         let (_, metrics) = server.get("/metrics").await;
         let counts = metrics.lines().filter(|line| line.starts_with("bbq_streams{"));
         let mut counts = counts.map(|line| line.rsplit(' ').next());
@@ -70,7 +70,7 @@ fn tls(server: &Server, alpn: &[u8]) -> rustls::ClientConfig {
     config
 }
 
-/// A QUIC connection that speaks HTTP/3 as far as a test does. The control stream must stay open.
+/// Opens a minimal HTTP/3 connection. The caller must keep the control stream open.
 async fn http3(server: &Server) -> (quinn::Endpoint, quinn::Connection, quinn::SendStream) {
     let crypto = QuicClientConfig::try_from(tls(server, b"h3")).unwrap();
     let mut endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -85,66 +85,66 @@ async fn http3(server: &Server) -> (quinn::Endpoint, quinn::Connection, quinn::S
     (endpoint, connection, control)
 }
 
-/// How a call over HTTP/3 ends: its `grpc-status`, if the answer has one in plain text, and whether it was reset.
-async fn answer(recv: &mut quinn::RecvStream) -> Result<Vec<u8>, quinn::ReadToEndError> {
+/// Reads the raw response to its end. Fails if the stream is reset.
+async fn read_response(recv: &mut quinn::RecvStream) -> Result<Vec<u8>, quinn::ReadToEndError> {
     within("the end of the call", recv.read_to_end(1 << 20)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_cut_on_http_3_is_never_committed() {
+async fn a_truncated_http3_request_is_never_committed() {
     let (server, client, token) = server_with_queue().await;
-    let whole = grpc_frame();
+    let complete = grpc_frame();
     let head = crate::frames::call_with(PUBLISH, &[("authorization", &token)]);
     let (_endpoint, connection, _control) = http3(&server).await;
-    for cut in cuts(&whole) {
-        // The stream ends within a DATA frame that promised more.
+    for cut in cuts(&complete) {
+        // The stream ends inside a DATA frame.
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let partial =
-            [&head[..], &crate::frames::head(crate::frames::DATA, whole.len() as u64), &whole[..cut]]
+            [&head[..], &crate::frames::head(crate::frames::DATA, complete.len() as u64), &complete[..cut]]
                 .concat();
         send.write_all(&partial).await.unwrap();
         send.finish().unwrap();
-        let _ = answer(&mut recv).await;
-        nothing_was_published(&client, &format!("FIN within DATA after {cut}")).await;
+        let _ = read_response(&mut recv).await;
+        assert_nothing_published(&client, &format!("FIN within DATA after {cut}")).await;
 
-        // The DATA frame is whole, but the gRPC message in it is not.
+        // The DATA frame is complete, but its gRPC message is not.
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&[&head[..], &crate::frames::data(&whole[..cut])].concat()).await.unwrap();
+        send.write_all(&[&head[..], &crate::frames::data(&complete[..cut])].concat()).await.unwrap();
         send.finish().unwrap();
-        let _ = answer(&mut recv).await;
-        nothing_was_published(&client, &format!("FIN within the message after {cut}")).await;
+        let _ = read_response(&mut recv).await;
+        assert_nothing_published(&client, &format!("FIN within the message after {cut}")).await;
 
-        // The client resets it.
+        // The client resets the stream.
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         send.write_all(&partial).await.unwrap();
         send.reset(0x10c_u32.into()).unwrap();
-        let _ = answer(&mut recv).await;
-        nothing_was_published(&client, &format!("reset after {cut}")).await;
+        let _ = read_response(&mut recv).await;
+        assert_nothing_published(&client, &format!("reset after {cut}")).await;
     }
-    // The connection goes: none of the streams on it is whole.
-    for cut in cuts(&whole) {
+    // The connection closes in the middle of the request.
+    for cut in cuts(&complete) {
         let (endpoint, connection, _control) = http3(&server).await;
         let (mut send, _recv) = connection.open_bi().await.unwrap();
         let partial =
-            [&head[..], &crate::frames::head(crate::frames::DATA, whole.len() as u64), &whole[..cut]]
+            [&head[..], &crate::frames::head(crate::frames::DATA, complete.len() as u64), &complete[..cut]]
                 .concat();
         send.write_all(&partial).await.unwrap();
         connection.close(0x100_u32.into(), b"");
-        within("the close to leave", endpoint.wait_idle()).await;
-        nothing_was_published(&client, &format!("close after {cut}")).await;
+        within("the close to be sent", endpoint.wait_idle()).await;
+        assert_nothing_published(&client, &format!("close after {cut}")).await;
     }
-    no_calls(&server).await;
-    nothing_was_published(&client, "after all").await;
-    // The same bytes uncut are a publish: what was refused above was refused for the cut.
+    until_no_calls(&server).await;
+    assert_nothing_published(&client, "at the end").await;
+    // Control: the complete request succeeds, so the failures above were due to the cut.
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    send.write_all(&[&head[..], &crate::frames::data(&whole)].concat()).await.unwrap();
+    send.write_all(&[&head[..], &crate::frames::data(&complete)].concat()).await.unwrap();
     send.finish().unwrap();
-    answer(&mut recv).await.unwrap();
+    read_response(&mut recv).await.unwrap();
     let stats = client.get_queue("q").await.unwrap().stats.unwrap();
     assert_eq!(stats.ready, 2);
 }
 
-/// HTTP/2 by the byte, as far as one call goes.
+/// Just enough HTTP/2 framing for one call.
 mod http2 {
     pub const DATA: u8 = 0;
     pub const HEADERS: u8 = 1;
@@ -154,7 +154,7 @@ mod http2 {
     pub const END_HEADERS: u8 = 4;
     pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-    /// A frame's head that promises `length` bytes.
+    /// A frame header that announces `length` bytes.
     pub fn head(kind: u8, flags: u8, stream: u32, length: usize) -> Vec<u8> {
         let length = u32::try_from(length).unwrap().to_be_bytes();
         [&length[1..], &[kind, flags], &stream.to_be_bytes()].concat()
@@ -164,13 +164,13 @@ mod http2 {
         [head(kind, flags, stream, payload.len()), payload.to_vec()].concat()
     }
 
-    /// A header block of literals that no table remembers.
+    /// An HPACK block of literals without indexing.
     pub fn block(fields: &[(&str, &str)]) -> Vec<u8> {
         let mut out = Vec::new();
         for (name, value) in fields {
             out.push(0);
             for text in [name, value] {
-                // Longer texts would need a longer prefix.
+                // Longer strings would need a multi-byte length.
                 assert!(text.len() < 127, "{text}");
                 out.push(u8::try_from(text.len()).unwrap());
                 out.extend_from_slice(text.as_bytes());
@@ -191,9 +191,9 @@ async fn http2_connection(server: &Server) -> tokio_rustls::client::TlsStream<to
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_cut_on_http_2_is_never_committed() {
+async fn a_truncated_http2_request_is_never_committed() {
     let (server, client, token) = server_with_queue().await;
-    let whole = grpc_frame();
+    let complete = grpc_frame();
     let fields = [
         (":method", "POST"),
         (":scheme", "https"),
@@ -204,37 +204,37 @@ async fn an_upload_cut_on_http_2_is_never_committed() {
         ("authorization", &token),
     ];
     let call = http2::frame(http2::HEADERS, http2::END_HEADERS, 1, &http2::block(&fields));
-    let whole_call = http2::frame(http2::DATA, http2::END_STREAM, 1, &whole);
-    let mut stories = Vec::new();
-    for cut in cuts(&whole) {
-        // The connection goes within a DATA frame that promised more, and would have ended the stream.
-        let promised = http2::head(http2::DATA, http2::END_STREAM, 1, whole.len());
-        stories.push((format!("lost within DATA after {cut}"), [promised, whole[..cut].to_vec()].concat()));
-        // Whole DATA frames, then no more.
-        let data = http2::frame(http2::DATA, 0, 1, &whole[..cut]);
-        stories.push((format!("lost after DATA of {cut}"), data.clone()));
-        // The client resets it.
+    let complete_data = http2::frame(http2::DATA, http2::END_STREAM, 1, &complete);
+    let mut cases = Vec::new();
+    for cut in cuts(&complete) {
+        // The connection closes inside a DATA frame that has END_STREAM.
+        let header = http2::head(http2::DATA, http2::END_STREAM, 1, complete.len());
+        cases.push((format!("lost within DATA after {cut}"), [header, complete[..cut].to_vec()].concat()));
+        // The connection closes after a complete DATA frame.
+        let data = http2::frame(http2::DATA, 0, 1, &complete[..cut]);
+        cases.push((format!("lost after DATA of {cut}"), data.clone()));
+        // The client resets the stream.
         let reset = http2::frame(http2::RST_STREAM, 0, 1, &8_u32.to_be_bytes());
-        stories.push((format!("reset after {cut}"), [data, reset].concat()));
-        // The stream ends, but the gRPC message in it is not whole.
-        let ended = http2::frame(http2::DATA, http2::END_STREAM, 1, &whole[..cut]);
-        stories.push((format!("ended within the message after {cut}"), ended));
+        cases.push((format!("reset after {cut}"), [data, reset].concat()));
+        // The stream ends inside the gRPC message.
+        let ended = http2::frame(http2::DATA, http2::END_STREAM, 1, &complete[..cut]);
+        cases.push((format!("ended within the message after {cut}"), ended));
     }
-    for (what, sent) in stories {
+    for (label, sent) in cases {
         let mut stream = http2_connection(&server).await;
         stream.write_all(&[&call[..], &sent].concat()).await.unwrap();
-        // The end of our side, then all that the server has to say: it has seen everything when it closes, too.
+        // Half-close and read to EOF. Once the server closes too, it has processed everything.
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        let _ = within(&what, stream.read_to_end(&mut rest)).await;
-        nothing_was_published(&client, &what).await;
+        let _ = within(&label, stream.read_to_end(&mut rest)).await;
+        assert_nothing_published(&client, &label).await;
     }
-    no_calls(&server).await;
-    nothing_was_published(&client, "after all").await;
-    // The same bytes uncut are a publish: what was refused above was refused for the cut.
+    until_no_calls(&server).await;
+    assert_nothing_published(&client, "at the end").await;
+    // Control: the complete request succeeds, so the failures above were due to the cut.
     let mut stream = http2_connection(&server).await;
-    stream.write_all(&[&call[..], &whole_call].concat()).await.unwrap();
-    let published = crate::support::eventually("a whole upload is committed", async || {
+    stream.write_all(&[&call[..], &complete_data].concat()).await.unwrap();
+    let published = crate::support::eventually("the complete request is committed", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
         (stats.ready > 0).then_some(stats.ready)
     });

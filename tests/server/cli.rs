@@ -1,4 +1,4 @@
-//! The command line, end to end: what each command does, and the shape of what it prints with `--json`.
+//! The CLI: what each command does, and the shape of its `--json` output.
 
 use bbq_client::Transport;
 use rustix::process::Signal;
@@ -15,24 +15,23 @@ async fn server_with_queue() -> Server {
     server
 }
 
-/// A queue's `--json`.
-async fn shown(server: &Server) -> Value {
+async fn show_queue(server: &Server) -> Value {
     server.run(&["queue", "show", "q", "--json"]).await.json().remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_tells_what_it_allows_and_a_queue_what_it_is_for() {
+async fn server_limits_and_queue_descriptions_are_shown() {
     let server = Server::start().await;
-    let told = server.run(&["server", "--json"]).await.json().remove(0);
-    assert_eq!((&told["version"], &told["grants"]), (&json!(env!("CARGO_PKG_VERSION")), &json!(["admin"])));
-    assert_eq!((&told["batch_items"], &told["message_bytes"]), (&json!(10_000), &json!(4 << 20)));
+    let info = server.run(&["server", "--json"]).await.json().remove(0);
+    assert_eq!((&info["version"], &info["grants"]), (&json!(env!("CARGO_PKG_VERSION")), &json!(["admin"])));
+    assert_eq!((&info["batch_items"], &info["message_bytes"]), (&json!(10_000), &json!(4 << 20)));
     let text = server.run(&["server"]).await.ok();
     assert!(text.contains("message_bytes           4.00 MiB"), "{text}");
 
     server.run(&["queue", "create", "q", "--description", "resized images"]).await.ok();
-    assert_eq!(shown(&server).await["settings"]["description"], "resized images");
+    assert_eq!(show_queue(&server).await["settings"]["description"], "resized images");
     server.run(&["queue", "update", "q", "--description", ""]).await.ok();
-    assert_eq!(shown(&server).await["settings"]["description"], Value::Null);
+    assert_eq!(show_queue(&server).await["settings"]["description"], Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,21 +39,21 @@ async fn a_queue_is_created_shown_listed_purged_and_deleted() {
     let server = Server::start().await;
     let settings = ["--delivery", "at-most-once", "--durability", "buffered", "--lease-duration", "90s"];
     let create = [&["queue", "create", "team/q", "--json"], settings.as_slice()].concat();
-    let made = server.run(&create).await.json().remove(0);
-    assert_eq!(made["name"], "team/q");
+    let created = server.run(&create).await.json().remove(0);
+    assert_eq!(created["name"], "team/q");
     let expected = json!({
         "ordering": "unordered", "delivery": "at-most-once", "durability": "buffered",
         "lease_duration": "1m 30s", "overflow": "reject",
     });
-    for (key, value) in made["settings"].as_object().unwrap() {
+    for (key, value) in created["settings"].as_object().unwrap() {
         assert_eq!(Some(value), expected.get(key), "{key}");
     }
-    assert_eq!(made["settings"]["delivery"], "at-most-once");
-    assert!(made["created_at"].as_str().unwrap().ends_with('Z'), "{made}");
+    assert_eq!(created["settings"]["delivery"], "at-most-once");
+    assert!(created["created_at"].as_str().unwrap().ends_with('Z'), "{created}");
 
     server.run(&create).await.ok();
-    let refused = server.run(&["queue", "create", "team/q"]).await.refused();
-    assert!(refused.contains("team/q") && refused.contains("other settings"), "{refused}");
+    let error = server.run(&["queue", "create", "team/q"]).await.error_line();
+    assert!(error.contains("team/q") && error.contains("other settings"), "{error}");
 
     server.run(&["queue", "create", "other"]).await.ok();
     server.run(&["publish", "other", "a", "b"]).await.ok();
@@ -77,15 +76,15 @@ async fn a_queue_is_created_shown_listed_purged_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_leaves_what_is_held() {
+async fn a_purge_keeps_leased_messages() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "a", "b", "c"]).await.ok();
     let held = server.run(&["receive", "q", "--json"]).await.json().remove(0);
     assert_eq!(server.run(&["queue", "purge", "q", "--json"]).await.json()[0]["purged"], 2);
-    let queue = shown(&server).await;
+    let queue = show_queue(&server).await;
     assert_eq!((&queue["ready"], &queue["leased"]), (&json!(0), &json!(1)));
     server.run(&["ack", "q", held["receipt"].as_str().unwrap()]).await.ok();
-    assert_eq!(shown(&server).await["leased"], 0);
+    assert_eq!(show_queue(&server).await["leased"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,28 +112,30 @@ async fn messages_come_from_arguments_lines_files_and_standard_input() {
         lines
     };
     assert_eq!(sorted(&bodies), sorted(expected));
-    assert_eq!(shown(&server).await["leased"], 0);
+    assert_eq!(show_queue(&server).await["leased"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delivery_shows_all_of_the_message() {
+async fn a_delivery_shows_every_field() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "grün", "--attr", "kind=a=b"]).await.ok();
     server.cli(&["publish", "q"]).stdin(vec![0xff, 0x00]).run().await.ok();
-    let shown = server.run(&["receive", "q", "--max", "2", "--ack", "--json"]).await.json();
-    for (place, delivery) in shown.iter().enumerate() {
+    let deliveries = server.run(&["receive", "q", "--max", "2", "--ack", "--json"]).await.json();
+    for (index, delivery) in deliveries.iter().enumerate() {
         assert_eq!((&delivery["queue"], &delivery["attempt"]), (&json!("q"), &json!(1)));
-        assert_eq!(delivery["sequence"], place + 1);
+        assert_eq!(delivery["sequence"], index + 1);
         for key in ["receipt", "published_at", "lease_expires_at"] {
             assert!(delivery[key].is_string(), "{key} of {delivery}");
         }
     }
-    assert_eq!((&shown[0]["body"], &shown[0]["attributes"]), (&json!("grün"), &json!({"kind": "a=b"})));
-    assert_eq!((&shown[1]["body_base64"], shown[1].get("body")), (&json!("/wA="), None));
+    assert_eq!(
+        (&deliveries[0]["body"], &deliveries[0]["attributes"]),
+        (&json!("grün"), &json!({"kind": "a=b"}))
+    );
+    assert_eq!((&deliveries[1]["body_base64"], deliveries[1].get("body")), (&json!("/wA="), None));
     server.until_counts("q", 0, 0).await;
 }
 
-/// A message is done when the command for it succeeded, and comes back when it failed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_fails_gets_the_message_again() {
     let server = server_with_queue().await;
@@ -142,18 +143,23 @@ async fn a_command_that_fails_gets_the_message_again() {
     let directory = tempfile::tempdir().unwrap();
     let seen = directory.path().join("seen");
     let command = format!(
-        "echo \"$BBQ_QUEUE $BBQ_SEQUENCE $BBQ_ATTEMPT $BBQ_ATTR_CONTENT_TYPE $(cat)\" >> {}; test \"$BBQ_ATTEMPT\" = 2",
+        "echo \"$BBQ_QUEUE $BBQ_SEQUENCE $BBQ_ATTEMPT $BBQ_ATTR_CONTENT_TYPE $(cat)\" >> {}; \
+         test \"$BBQ_ATTEMPT\" = 2",
         seen.display()
     );
     let output = server.run(&["subscribe", "q", "--exec", &command, "--count", "2", "--json"]).await;
     assert!(output.stderr.contains("message 1") && output.stderr.contains("nacked"), "{output:?}");
-    let outcome = |attempt: u32, outcome: &str, code: i32| json!({"queue": "q", "sequence": 1, "attempt": attempt, "outcome": outcome, "exit_code": code});
+    let outcome = |attempt: u32, outcome: &str, code: i32| {
+        json!({
+            "queue": "q", "sequence": 1, "attempt": attempt, "outcome": outcome, "exit_code": code,
+        })
+    };
     assert_eq!(output.json(), [outcome(1, "nacked", 1), outcome(2, "acked", 0)]);
     assert_eq!(std::fs::read_to_string(seen).unwrap(), "q 1 1 text hello\nq 1 2 text hello\n");
     server.until_counts("q", 0, 0).await;
 }
 
-/// Several workers share a queue; what fails comes back to any of them, what succeeds is done once.
+/// Several workers share a queue. A failed message is redelivered to any of them, and each succeeds once.
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_in_parallel_repeat_only_what_failed() {
     let server = server_with_queue().await;
@@ -161,7 +167,8 @@ async fn workers_in_parallel_repeat_only_what_failed() {
     let done = directory.path().join("done");
     // Every odd message fails at its first attempt.
     let command = format!(
-        "test $((BBQ_SEQUENCE % 2)) = 0 || test \"$BBQ_ATTEMPT\" -gt 1 || exit 1; echo \"$BBQ_SEQUENCE\" >> {}",
+        "test $((BBQ_SEQUENCE % 2)) = 0 || test \"$BBQ_ATTEMPT\" -gt 1 || exit 1; \
+         echo \"$BBQ_SEQUENCE\" >> {}",
         done.display()
     );
     let workers = [(); 3].map(|()| server.cli(&["subscribe", "q", "--exec", &command]).spawn());
@@ -177,26 +184,25 @@ async fn workers_in_parallel_repeat_only_what_failed() {
     assert_eq!(sequences, (1..=12).collect::<Vec<_>>());
     for mut worker in workers {
         worker.signal(Signal::TERM);
-        assert_eq!(worker.ended().await.code(), Some(0));
+        assert_eq!(worker.wait().await.code(), Some(0));
     }
 }
 
-async fn holding(server: &Server, args: &[&str]) -> Process {
-    let words = [&["subscribe", "q", "--no-ack", "--name", "holder", "--json"], args].concat();
-    let process = server.cli(&words).spawn();
+async fn spawn_holder(server: &Server, args: &[&str]) -> Process {
+    let argv = [&["subscribe", "q", "--no-ack", "--name", "holder", "--json"], args].concat();
+    let process = server.cli(&argv).spawn();
     process.stdout.lines(2).await;
     process
 }
 
-/// What a subscriber holds is leased to it while it lives, and ready at once when it ends, however it ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_acked_comes_back_when_the_subscriber_ends() {
+async fn unacked_messages_are_requeued_when_the_subscriber_exits() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "a", "b"]).await.ok();
     for (args, transport, signal) in
         [(&[][..], "h3", Signal::TERM), (&["--http2"], "h2", Signal::INT), (&["--http2"], "h2", Signal::KILL)]
     {
-        let mut holder = holding(&server, args).await;
+        let mut holder = spawn_holder(&server, args).await;
         let leases = server.run(&["leases", "q", "--json"]).await.json();
         assert_eq!(leases.len(), 2);
         for lease in leases {
@@ -208,12 +214,13 @@ async fn what_is_not_acked_comes_back_when_the_subscriber_ends() {
         let table = server.run(&["leases", "q"]).await.ok();
         assert!(table.contains("holder") && table.contains("TRANSPORT"), "{table}");
         holder.signal(signal);
-        let ended = holder.ended().await;
+        let ended = holder.wait().await;
         assert_eq!(ended.code(), (signal != Signal::KILL).then_some(0));
         server.until_counts("q", 2, 0).await;
     }
     let again = server.run(&["receive", "q", "--json", "--ack"]).await.json();
-    // One that is asked to end gives back what it only showed. An attempt counts for the one that was killed.
+    // A subscriber that stops gracefully returns its messages unstarted. Only the killed one's attempt
+    // counts.
     assert_eq!((&again[0]["sequence"], &again[0]["attempt"]), (&json!(1), &json!(2)));
 }
 
@@ -222,7 +229,7 @@ async fn receipts_settle_from_another_process() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "a", "b", "c"]).await.ok();
     let taken = server.run(&["receive", "q", "--max", "3", "--json"]).await.json();
-    let receipt = |place: usize| taken[place]["receipt"].as_str().unwrap();
+    let receipt = |index: usize| taken[index]["receipt"].as_str().unwrap();
     let outcome = |receipt: &str, outcome: &str| json!({"receipt": receipt, "outcome": outcome});
     let acked = server.run(&["ack", "q", receipt(0), "--json"]).await.json();
     assert_eq!(acked, [outcome(receipt(0), "acked")]);
@@ -271,9 +278,12 @@ async fn a_deleted_queue_ends_its_subscribers() {
         let mut subscriber = server.cli(&[&["subscribe", "q"], transport].concat()).spawn();
         subscriber.stdout.lines(1).await;
         server.run(&["queue", "delete", "q"]).await.ok();
-        assert_eq!(subscriber.ended().await.code(), Some(1));
-        let why = subscriber.stderr.now();
-        assert!(why.lines().last().unwrap().starts_with("error: ") && why.contains("queue q"), "{why}");
+        assert_eq!(subscriber.wait().await.code(), Some(1));
+        let stderr = subscriber.stderr.text();
+        assert!(
+            stderr.lines().last().unwrap().starts_with("error: ") && stderr.contains("queue q"),
+            "{stderr}"
+        );
     }
 }
 
@@ -282,10 +292,13 @@ async fn a_token_is_created_listed_and_revoked() {
     let server = server_with_queue().await;
     let grants = ["--grant", "publish:q", "--grant", "consume:team/*", "--ttl", "1h"];
     let create = [&["token", "create", "worker", "--json"], grants.as_slice()].concat();
-    let made = server.run(&create).await.json().remove(0);
-    let (id, secret) = (made["id"].as_str().unwrap(), made["secret"].as_str().unwrap());
-    assert_eq!((&made["name"], &made["grants"]), (&json!("worker"), &json!(["publish:q", "consume:team/*"])));
-    assert!(made["expires_at"].as_str() > made["created_at"].as_str(), "{made}");
+    let created = server.run(&create).await.json().remove(0);
+    let (id, secret) = (created["id"].as_str().unwrap(), created["secret"].as_str().unwrap());
+    assert_eq!(
+        (&created["name"], &created["grants"]),
+        (&json!("worker"), &json!(["publish:q", "consume:team/*"]))
+    );
+    assert!(created["expires_at"].as_str() > created["created_at"].as_str(), "{created}");
     let list = server.run(&["token", "list", "--json"]).await.json();
     let mut names = list.iter().map(|token| token["name"].as_str().unwrap()).collect::<Vec<_>>();
     names.sort_unstable();
@@ -298,18 +311,18 @@ async fn a_token_is_created_listed_and_revoked() {
     worker.save(&path).unwrap();
     Cli::new(&["publish", "q", "x"]).profile(&path).run().await.ok();
     assert_eq!(server.run(&["token", "revoke", id, "--json"]).await.json(), [json!({"revoked": id})]);
-    let refused = Cli::new(&["publish", "q", "x"]).profile(&path).run().await.refused();
-    assert!(refused.contains("unknown, expired or revoked"), "{refused}");
+    let error = Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
+    assert!(error.contains("unknown, expired or revoked"), "{error}");
     let admin = list.iter().find(|token| token["name"] == "admin").unwrap()["id"].as_str().unwrap();
-    let refused = server.run(&["token", "revoke", admin]).await.refused();
-    assert!(refused.contains("last with admin permission"), "{refused}");
-    let refused = server.run(&["token", "revoke", "nobody"]).await.refused();
-    assert!(refused.contains("nobody") && refused.contains("token list"), "{refused}");
+    let error = server.run(&["token", "revoke", admin]).await.error_line();
+    assert!(error.contains("last with admin permission"), "{error}");
+    let error = server.run(&["token", "revoke", "nobody"]).await.error_line();
+    assert!(error.contains("nobody") && error.contains("token list"), "{error}");
 }
 
-/// `bbq subscribe | head -1` is a habit, not a failure.
+/// `bbq subscribe | head -1` must not be an error.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_has_enough_ends_a_command_quietly() {
+async fn a_closed_stdout_ends_a_command_quietly() {
     let server = server_with_queue().await;
     server.run(&["publish", "q", "x", "--count", "100"]).await.ok();
     let mut command = crate::support::bbq();
@@ -322,13 +335,13 @@ async fn a_reader_that_has_enough_ends_a_command_quietly() {
     assert_eq!(&first, b"x\n");
     drop(stdout);
     server.run(&["publish", "q", "y"]).await.ok();
-    let ended = within("its end", child.wait_with_output()).await.unwrap();
+    let ended = within("the exit", child.wait_with_output()).await.unwrap();
     assert_eq!((ended.status.code(), String::from_utf8(ended.stderr).unwrap().as_str()), (Some(0), ""));
-    // What it had been sent and could not print is there for others.
-    until_counts_sum(&server).await;
+    // Messages that it received but could not print are requeued.
+    until_requeued(&server).await;
 }
 
-async fn until_counts_sum(server: &Server) {
+async fn until_requeued(server: &Server) {
     let client = server.client().await;
     eventually("nothing is leased", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
@@ -338,7 +351,7 @@ async fn until_counts_sum(server: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eleven_hundred_queues_come_page_by_page() {
+async fn a_long_queue_list_is_paginated() {
     let server = Server::start().await;
     let client = server.client().await;
     let names = (0..1100).map(|n| format!("many/q{n:04}")).collect::<Vec<_>>();
@@ -349,7 +362,7 @@ async fn eleven_hundred_queues_come_page_by_page() {
             client.create_queue(&name, bbq_client::proto::QueueSettings::default()).await
         });
     }
-    within("1,100 queues", creating.join_all()).await.into_iter().for_each(|made| drop(made.unwrap()));
+    within("1,100 queues", creating.join_all()).await.into_iter().for_each(|created| drop(created.unwrap()));
     let listed = server.run(&["queue", "list", "--json"]).await.json();
     assert_eq!(listed.iter().map(|queue| queue["name"].as_str().unwrap()).collect::<Vec<_>>(), names);
     let (mut token, mut pages) = (String::new(), Vec::new());
@@ -364,44 +377,44 @@ async fn eleven_hundred_queues_come_page_by_page() {
     assert_eq!(pages, [400, 400, 200]);
 }
 
-/// Of several messages under one id all but the first would be dropped, and said to be published.
+/// Otherwise all but the first message would be dropped as duplicates and still reported as published.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_deduplication_id_is_for_one_message() {
+async fn a_deduplication_id_is_rejected_for_several_messages() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q", "--deduplication-window", "1h"]).await.ok();
     server.run(&["topic", "create", "t"]).await.ok();
-    for words in [
+    for argv in [
         &["publish", "q", "a", "b"][..],
         &["publish", "q", "a", "--count", "2"],
         &["publish", "--topic", "t", "a", "b"],
         &["publish", "--topic", "t", "a", "--count", "2"],
     ] {
-        let output = server.run(&[words, &["--dedup-id", "x"]].concat()).await;
-        assert_eq!(output.code, Some(2), "{words:?}: {output:?}");
+        let output = server.run(&[argv, &["--dedup-id", "x"]].concat()).await;
+        assert_eq!(output.code, Some(2), "{argv:?}: {output:?}");
         assert!(output.stderr.contains("publish each with its own id"), "{output:?}");
     }
-    assert_eq!(shown(&server).await["ready"], 0);
+    assert_eq!(show_queue(&server).await["ready"], 0);
     server.run(&["publish", "--topic", "t", "a", "--dedup-id", "x"]).await.ok();
     assert_eq!(server.run(&["publish", "q", "a", "--dedup-id", "x"]).await.ok(), "1\n");
     assert_eq!(server.run(&["publish", "q", "a", "--dedup-id", "x"]).await.ok(), "1 (a duplicate)\n");
 }
 
-/// To the server a backoff is one setting; whoever types a part of it means that part.
+/// The server replaces the backoff as a whole, so the CLI fills in the fields that were not given.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_of_a_backoff_is_changed_and_the_rest_stays() {
+async fn a_partial_backoff_update_keeps_the_other_fields() {
     let server = Server::start().await;
     let backoff = ["--retry-initial", "1s", "--retry-multiplier", "3", "--retry-max", "10s"];
     server.run(&[&["queue", "create", "q"][..], &backoff].concat()).await.ok();
-    for (words, expected) in [
+    for (argv, expected) in [
         (&["--retry-initial", "2s"][..], json!({"initial": "2s", "multiplier": 3.0, "max": "10s"})),
         (&["--retry-multiplier", "4"], json!({"initial": "2s", "multiplier": 4.0, "max": "10s"})),
         (&["--retry-max", "1m"], json!({"initial": "2s", "multiplier": 4.0, "max": "1m"})),
         (&["--max-attempts", "7"], json!({"initial": "2s", "multiplier": 4.0, "max": "1m"})),
         (&["--retry-initial", "0s"], Value::Null),
     ] {
-        server.run(&[&["queue", "update", "q"], words].concat()).await.ok();
-        assert_eq!(shown(&server).await["settings"]["retry_backoff"], expected, "{words:?}");
+        server.run(&[&["queue", "update", "q"], argv].concat()).await.ok();
+        assert_eq!(show_queue(&server).await["settings"]["retry_backoff"], expected, "{argv:?}");
     }
-    let refused = server.run(&["queue", "update", "q", "--retry-multiplier", "3"]).await.refused();
-    assert!(refused.contains("queue q") && refused.contains("--retry-initial"), "{refused}");
+    let error = server.run(&["queue", "update", "q", "--retry-multiplier", "3"]).await.error_line();
+    assert!(error.contains("queue q") && error.contains("--retry-initial"), "{error}");
 }

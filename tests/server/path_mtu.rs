@@ -1,4 +1,4 @@
-//! The size of QUIC's packets: large where the path takes them, and small again when it no longer does.
+//! QUIC path MTU: packets are large where the path allows it, and shrink when it no longer does.
 
 use bbq_client::{Client, Profile, Transport};
 
@@ -8,8 +8,8 @@ use crate::support::{Server, within};
 const QUEUE: &str = "q";
 const BODY: usize = 64 * 1024;
 
-/// What Ethernet carries. Only loopback and jumbo frames take more.
-const ETHERNET: usize = 1500;
+/// The Ethernet MTU. Only loopback and jumbo frames exceed it.
+const ETHERNET_MTU: usize = 1500;
 
 async fn connect(server: &Server, relay: &Relay) -> Client {
     let url = format!("https://{}", relay.address);
@@ -17,8 +17,8 @@ async fn connect(server: &Server, relay: &Relay) -> Client {
     within("connecting", Client::connect(profile)).await.unwrap()
 }
 
-/// Publishes bodies and takes them out again.
-async fn carry(client: &Client, bodies: usize) {
+/// Publishes and consumes `bodies` messages.
+async fn round_trip(client: &Client, bodies: usize) {
     let mut subscription =
         within("subscribing", client.subscribe(QUEUE).max_in_flight(16).start()).await.unwrap();
     let published = client.publish_all(QUEUE, vec![vec![7; BODY].into(); bodies]);
@@ -33,30 +33,30 @@ async fn carry(client: &Client, bodies: usize) {
     published.unwrap();
 }
 
-/// The kernel drops sends that are too large, and QUIC takes that for a path that has become narrow: then the last packets are small.
+/// If the kernel dropped oversized sends, QUIC would infer a smaller MTU and the last packets would be small.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_bodies_cross_loopback_in_large_packets_to_the_end() {
+async fn packets_stay_large_on_loopback() {
     let server = Server::start().await;
     server.run(&["queue", "create", QUEUE]).await.ok();
     let relay = Relay::to(server.address).await;
     let client = connect(&server, &relay).await;
-    carry(&client, 200).await;
+    round_trip(&client, 200).await;
     relay.take_largest();
-    carry(&client, 1).await;
+    round_trip(&client, 1).await;
     let (up, down) = relay.take_largest();
-    assert!(up > ETHERNET && down > ETHERNET, "{up} and {down} bytes");
+    assert!(up > ETHERNET_MTU && down > ETHERNET_MTU, "{up} and {down} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_outlives_a_path_that_becomes_narrow() {
+async fn a_connection_survives_a_smaller_path_mtu() {
     let server = Server::start().await;
     server.run(&["queue", "create", QUEUE]).await.ok();
     let relay = Relay::to(server.address).await;
     let client = connect(&server, &relay).await;
-    carry(&client, 20).await;
+    round_trip(&client, 20).await;
     let (up, down) = relay.take_largest();
-    assert!(up > ETHERNET && down > ETHERNET, "{up} and {down} bytes");
+    assert!(up > ETHERNET_MTU && down > ETHERNET_MTU, "{up} and {down} bytes");
     relay.narrow(1_280);
-    carry(&client, 20).await;
-    assert_eq!(relay.clients(), 1, "it connected again");
+    round_trip(&client, 20).await;
+    assert_eq!(relay.clients(), 1, "the client reconnected");
 }

@@ -28,16 +28,16 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// What a row with RetryInfo asks to wait: longer than the deadline of the calls, so that none is tried again.
+/// The RetryInfo delay. It exceeds the calls' deadline, so that no client retries.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// The server. Dropping it ends it.
-pub struct Refusing {
+/// Dropping it stops the server.
+pub struct ErrorServer {
     directory: TempDir,
     _serving: JoinSet<()>,
 }
 
-/// One row.
+/// A row of the error table.
 #[derive(Clone)]
 struct Row {
     code: Code,
@@ -46,14 +46,14 @@ struct Row {
     retry: Option<Duration>,
 }
 
-impl Refusing {
-    /// Starts it on a free port, over both transports.
+impl ErrorServer {
+    /// Listens on a free port with both transports.
     pub fn start() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let files = generate_if_absent(directory.path(), &[]).expect("certificates").server_files();
-        let identity = ServerIdentity::load(&files).expect("they are good");
+        let identity = ServerIdentity::load(&files).expect("valid certificates");
         let pair = bind_pair("127.0.0.1:0".parse().expect("an address")).expect("a free port");
-        let address = pair.address().expect("it is bound");
+        let address = pair.address().expect("the socket is bound");
         let endpoint = quic::endpoint(pair.udp, &identity, &QuicSettings::default()).expect("an endpoint");
         let routes = Routes::new(QueueServiceServer::new(Rows(by_queue()))).prepare();
         let drain = Drain::new();
@@ -66,7 +66,7 @@ impl Refusing {
             drain.clone(),
             Arc::new(NoopObserver),
         )
-        .expect("it serves");
+        .expect("the HTTP/2 listener starts");
         let mut serving = JoinSet::new();
         serving.spawn(h3::serve(
             endpoint,
@@ -79,23 +79,23 @@ impl Refusing {
         serving.spawn(over_h2);
         let mut profile = Profile::new(format!("https://{address}"));
         profile.ca = Some(directory.path().join("ca.pem").into());
-        let refusing = Self { directory, _serving: serving };
-        profile.save(refusing.profile_path()).expect("the directory can be written");
-        refusing
+        let server = Self { directory, _serving: serving };
+        profile.save(server.profile_path()).expect("the directory can be written");
+        server
     }
 
     pub fn profile_path(&self) -> PathBuf {
         self.directory.path().join("client.toml")
     }
 
-    /// What a runner is to try.
+    /// The cases for a runner to try.
     pub fn cases(&self) -> Value {
         let case = |row: Row| {
             json!({
                 "queue": row.queue(),
                 "code": row.code_name,
                 "reason": row.reason,
-                "retry_ms": row.retry.map(|retry| u64::try_from(retry.as_millis()).expect("it fits")),
+                "retry_ms": row.retry.map(|retry| u64::try_from(retry.as_millis()).expect("the value fits")),
             })
         };
         rows().into_iter().map(case).collect()

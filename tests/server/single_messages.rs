@@ -1,4 +1,4 @@
-//! Single messages: why they are not delivered, how they are deleted, and how they come sooner.
+//! Operations on single messages: explain, delete, promote and redrive.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use serde_json::{Value, json};
 
 use crate::support::{Server, within};
 
-/// What a queue holds, by number.
-async fn numbers(server: &Server, queue: &str) -> Vec<Value> {
+/// Returns the sequences in the queue.
+async fn sequences(server: &Server, queue: &str) -> Vec<Value> {
     let peeked = server.run(&["peek", queue, "--count", "100", "--json"]).await.json();
     peeked.into_iter().map(|message| message["sequence"].clone()).collect()
 }
 
-async fn explained(server: &Server, about: &[&str]) -> (String, String) {
-    let answer = server.run(&[&["explain"], about, &["--json"]].concat()).await.json().remove(0);
-    let text = |key: &str| answer[key].as_str().unwrap_or_default().to_owned();
+async fn explain(server: &Server, args: &[&str]) -> (String, String) {
+    let response = server.run(&[&["explain"], args, &["--json"]].concat()).await.json().remove(0);
+    let text = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
     (text("blocked_reason"), format!("{} {}", text("explanation"), text("advice")))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_is_deleted_wherever_it_is() {
+async fn a_message_is_deleted_in_any_state() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.run(&["publish", "jobs", "a", "b", "c", "d"]).await.ok();
@@ -29,28 +29,28 @@ async fn a_message_is_deleted_wherever_it_is() {
     let held = client.receive("jobs", 1, Duration::ZERO, None).await.unwrap();
     let deleted = server.run(&["message", "delete", "jobs", "1", "3", "99", "--json"]).await.json();
     assert_eq!(deleted, [json!({"queue": "jobs", "deleted": 2})]);
-    let refused = client.nack("jobs", &[held[0].receipt().to_owned()], &Nack::new()).await.unwrap();
-    assert_eq!(refused.len(), 1, "whoever had it can't give it back");
+    let rejected = client.nack("jobs", &[held[0].receipt().to_owned()], &Nack::new()).await.unwrap();
+    assert_eq!(rejected.len(), 1, "the consumer cannot nack a deleted message");
     let deleted = server.run(&["message", "delete", "jobs", "--attr", "kind=old", "--json"]).await.json();
     assert_eq!(deleted[0]["deleted"], 2);
-    assert_eq!(numbers(&server, "jobs").await, [2, 4]);
+    assert_eq!(sequences(&server, "jobs").await, [2, 4]);
     drop(client);
 
     assert!(server.stop().await.success());
     let server = server.restart().await;
-    assert_eq!(numbers(&server, "jobs").await, [2, 4], "what was deleted is gone for good");
+    assert_eq!(sequences(&server, "jobs").await, [2, 4], "deletions survive a restart");
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "2"]).await.ok(), "b\nd\n");
-    let refused = server.run(&["message", "delete", "jobs"]).await.refused();
-    assert!(refused.contains("PurgeQueue"), "it takes numbers or a filter: {refused}");
+    let rejected = server.run(&["message", "delete", "jobs"]).await.error_line();
+    assert!(rejected.contains("PurgeQueue"), "sequences or a filter are required: {rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_message_comes_sooner_and_one_dead_letter_goes_back() {
+async fn a_delayed_message_is_promoted_and_a_dead_letter_is_redriven() {
     let server = Server::start().await;
     server.run(&["queue", "create", "dead"]).await.ok();
     server.run(&["queue", "create", "jobs", "--dead-letter-queue", "dead"]).await.ok();
     server.run(&["publish", "jobs", "--delay", "1h", "later"]).await.ok();
-    let (blocked_reason, text) = explained(&server, &["jobs", "1"]).await;
+    let (blocked_reason, text) = explain(&server, &["jobs", "1"]).await;
     assert_eq!(blocked_reason, "delayed");
     assert!(text.contains("bbq message promote jobs 1"), "{text}");
     server.run(&["message", "promote", "jobs", "1"]).await.ok();
@@ -64,31 +64,31 @@ async fn a_delayed_message_comes_sooner_and_one_dead_letter_goes_back() {
     }
     let moved = server.run(&["redrive", "dead", "2", "--json"]).await.json().remove(0);
     assert_eq!(moved["moved"], 1);
-    assert_eq!(numbers(&server, "dead").await, [1, 3]);
+    assert_eq!(sequences(&server, "dead").await, [1, 3]);
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "b\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_explanation_names_what_is_in_the_way() {
+async fn explain_names_the_blocked_reason() {
     let server = Server::start().await;
     server.run(&["queue", "create", "jobs", "--ordering", "by-key"]).await.ok();
-    assert_eq!(explained(&server, &["jobs"]).await.0, "empty");
+    assert_eq!(explain(&server, &["jobs"]).await.0, "empty");
     server.run(&["publish", "jobs", "--key", "ann", "a1", "a2"]).await.ok();
     server.run(&["publish", "jobs", "--key", "bob", "b1"]).await.ok();
-    assert_eq!(explained(&server, &["jobs"]).await.0, "no_consumer");
-    assert_eq!(explained(&server, &["jobs", "9"]).await.0, "gone");
+    assert_eq!(explain(&server, &["jobs"]).await.0, "no_consumer");
+    assert_eq!(explain(&server, &["jobs", "9"]).await.0, "gone");
 
     let client = server.client().await.with_consumer_name("worker-7");
     assert_eq!(client.receive("jobs", 1, Duration::ZERO, None).await.unwrap().len(), 1);
-    let (blocked_reason, text) = explained(&server, &["jobs", "1"]).await;
+    let (blocked_reason, text) = explain(&server, &["jobs", "1"]).await;
     assert_eq!(blocked_reason, "leased");
     assert!(text.contains("worker-7"), "{text}");
-    let (blocked_reason, text) = explained(&server, &["jobs", "2"]).await;
+    let (blocked_reason, text) = explain(&server, &["jobs", "2"]).await;
     assert_eq!(blocked_reason, "order");
     assert!(text.contains("Message 1 is leased to worker-7"), "{text}");
 
     server.run(&["queue", "pause", "jobs"]).await.ok();
-    let (blocked_reason, text) = explained(&server, &["jobs", "3"]).await;
+    let (blocked_reason, text) = explain(&server, &["jobs", "3"]).await;
     assert_eq!(blocked_reason, "paused");
     assert!(text.contains("bbq queue resume jobs"), "{text}");
     let filter = proto::MessageFilter::default();
@@ -99,7 +99,7 @@ async fn an_explanation_names_what_is_in_the_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_message_gets_old_once_it_is_ready() {
+async fn a_delayed_message_ages_only_once_it_is_ready() {
     let server = Server::start().await;
     let client = server.client().await;
     let oldest = async || client.get_queue("jobs").await.unwrap().stats.unwrap().oldest_published_at;
@@ -107,10 +107,10 @@ async fn a_delayed_message_gets_old_once_it_is_ready() {
     server.run(&["publish", "jobs", "--delay=1h", "later"]).await.ok();
     assert_eq!(oldest().await, None);
     server.run(&["publish", "jobs", "--delay=1s", "soon"]).await.ok();
-    let since = crate::support::eventually("it waits", oldest).await;
+    let since = crate::support::eventually("the message is ready", oldest).await;
     let ready = client.peek("jobs", proto::MessageState::Ready, Default::default()).await.unwrap();
-    assert!(since.seconds > ready.items[0].published_at.unwrap().seconds, "its delay is no waiting");
-    crate::support::eventually("the metric has it", async || {
+    assert!(since.seconds > ready.items[0].published_at.unwrap().seconds, "the delay does not count as age");
+    crate::support::eventually("the metric shows the age", async || {
         let metrics = server.get("/metrics").await.1;
         let age = metrics.lines().find(|line| line.starts_with("bbq_queue_oldest_message_age_seconds{"))?;
         (!age.ends_with(" 0")).then_some(())

@@ -1,4 +1,4 @@
-//! Times to live, end to end: of a queue's messages all, and of a message its own.
+//! Time to live, per queue and per message.
 
 use std::time::Duration;
 
@@ -7,29 +7,28 @@ use serde_json::{Value, json};
 use crate::support::Server;
 use crate::support::waiting::eventually;
 
-async fn shown(server: &Server, queue: &str) -> Value {
+async fn show_queue(server: &Server, queue: &str) -> Value {
     server.run(&["queue", "show", queue, "--json"]).await.json().remove(0)
 }
 
-/// Waits until nothing is left in a queue.
 async fn until_empty(server: &Server, queue: &str) {
-    let what = format!("{queue} to be empty");
-    eventually(&what, async || (shown(server, queue).await["ready"] == 0).then_some(())).await;
+    let label = format!("{queue} to be empty");
+    eventually(&label, async || (show_queue(server, queue).await["ready"] == 0).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_nobody_gets_in_time_is_dead_lettered_with_the_reason() {
+async fn an_expired_message_is_dead_lettered_with_the_reason() {
     let server = Server::start().await;
     server.run(&["queue", "create", "dead"]).await.ok();
     let create = ["queue", "create", "jobs", "--time-to-live", "1h", "--dead-letter-queue", "dead", "--json"];
-    let made = server.run(&create).await.json().remove(0);
-    assert_eq!(made["settings"]["time_to_live"], "1h");
+    let created = server.run(&create).await.json().remove(0);
+    assert_eq!(created["settings"]["time_to_live"], "1h");
     server.run(&["publish", "jobs", "short", "--ttl", "50ms", "--attr", "kind=a"]).await.ok();
     server.run(&["publish", "jobs", "long"]).await.ok();
-    let letter = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json().remove(0);
-    assert_eq!(letter["body"], "short");
+    let dead_letter = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json().remove(0);
+    assert_eq!(dead_letter["body"], "short");
     assert_eq!(
-        letter["attributes"],
+        dead_letter["attributes"],
         json!({
             "kind": "a", "bbq-dead-letter-queue": "jobs", "bbq-dead-letter-reason": "time_to_live",
             "bbq-dead-letter-attempts": "0", "bbq-dead-letter-sequence": "1",
@@ -40,23 +39,23 @@ async fn what_nobody_gets_in_time_is_dead_lettered_with_the_reason() {
     assert!(metrics.lines().any(|line| line == "bbq_messages_expired_total 1"), "{metrics}");
 }
 
-/// A queue in use gets a time to live, which counts for what is there, and loses it again.
+/// A new time to live also applies to messages that are already in the queue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_to_live_may_come_and_go_while_a_queue_is_in_use() {
+async fn a_time_to_live_can_be_set_and_unset_on_a_queue_in_use() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["publish", "q", "a", "b"]).await.ok();
     server.run(&["queue", "update", "q", "--time-to-live", "10ms"]).await.ok();
     until_empty(&server, "q").await;
     server.run(&["queue", "update", "q", "--time-to-live", "0s"]).await.ok();
-    assert_eq!(shown(&server, "q").await["settings"]["time_to_live"], Value::Null);
+    assert_eq!(show_queue(&server, "q").await["settings"]["time_to_live"], Value::Null);
     server.run(&["publish", "q", "c"]).await.ok();
     assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "c\n");
 }
 
-/// Time goes on while the server is down, whether it was stopped, and bodies are on disk only, or killed.
+/// Covers both a kill and a graceful stop, after which the bodies are only on disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn time_goes_on_while_the_server_is_down() {
+async fn messages_expire_while_the_server_is_down() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["queue", "create", "line", "--ordering", "fifo"]).await.ok();
