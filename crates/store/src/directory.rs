@@ -1,8 +1,8 @@
 //! The data directory: its lock, its `FORMAT` file, and crash-safe replacement of its subdirectories.
 //!
-//! Invariant: after a power loss at any point, the directory either counts as empty or opens. Every file and
-//! directory is fsynced before the next is created. Existing directories are fsynced too, because the process
-//! that created them may have crashed before doing so.
+//! Invariant: after a power loss at any point, the directory either counts as empty or can be opened. Every
+//! file and directory is fsynced before the next is created. Existing directories are fsynced too, because
+//! the process that created them may have crashed before doing so.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -112,8 +112,8 @@ pub(crate) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    let found = directory.is_dir();
-    if !found {
+    let already_exists = directory.is_dir();
+    if !already_exists {
         create(disk, parent)?;
         // Only the owner may read the directory: it holds messages, keys and tokens.
         let mut builder = fs::DirBuilder::new();
@@ -122,8 +122,10 @@ pub(crate) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
     sync(disk, directory)?;
     match sync(disk, parent) {
         // The directory was provisioned for us inside a parent that we may not read.
-        Err(OpenError::Io { error, .. }) if found && error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        synced => synced,
+        Err(OpenError::Io { error, .. }) if already_exists && error.kind() == ErrorKind::PermissionDenied => {
+            Ok(())
+        }
+        result => result,
     }
 }
 
@@ -136,9 +138,9 @@ pub(crate) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenEr
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut pid = String::new();
-            let read = file.take(32).read_to_string(&mut pid);
-            let known = read.is_ok() && !pid.trim().is_empty();
-            let pid = if known { pid.trim().to_owned() } else { "unknown".to_owned() };
+            let read_result = file.take(32).read_to_string(&mut pid);
+            let has_pid = read_result.is_ok() && !pid.trim().is_empty();
+            let pid = if has_pid { pid.trim().to_owned() } else { "unknown".to_owned() };
             return Err(OpenError::Locked { directory: root.to_owned(), pid });
         }
         Err(error) => return Err(error).context("lock", &path),
@@ -198,11 +200,12 @@ fn ensure_empty(root: &Path) -> Result<(), OpenError> {
 
 /// Atomically writes `FORMAT`, a single line: `bbq format 3 sled-segment-bytes <size>`.
 fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
-    let new = root.join("FORMAT.new");
-    let mut file = File::create(&new).context("create", &new)?;
-    writeln!(file, "bbq format {FORMAT} sled-segment-bytes {sled_segment_bytes}").context("write", &new)?;
-    file.sync_all().context("fsync", &new)?;
-    fs::rename(&new, root.join("FORMAT")).context("rename", &new)?;
+    let temporary = root.join("FORMAT.new");
+    let mut file = File::create(&temporary).context("create", &temporary)?;
+    writeln!(file, "bbq format {FORMAT} sled-segment-bytes {sled_segment_bytes}")
+        .context("write", &temporary)?;
+    file.sync_all().context("fsync", &temporary)?;
+    fs::rename(&temporary, root.join("FORMAT")).context("rename", &temporary)?;
     sync(disk, root)
 }
 
@@ -218,18 +221,18 @@ pub(crate) fn is_mid_swap(root: &Path) -> bool {
 }
 
 /// A marker file: the staged snapshot is complete and must replace the live directories.
-const INSTALL: &str = "install";
+const INSTALL_MARKER: &str = "install";
 const STAGED_DIRECTORIES: [&str; 3] = ["journal", "state", "bodies"];
 
 /// The directories in which a snapshot is staged.
 pub(crate) fn staging_paths(root: &Path) -> [PathBuf; 3] {
-    STAGED_DIRECTORIES.map(|name| root.join(format!("{name}.{INSTALL}")))
+    STAGED_DIRECTORIES.map(|name| root.join(format!("{name}.{INSTALL_MARKER}")))
 }
 
-/// Replaces the live directories with the staged ones. Once the marker file is durable, the next startup
-/// finishes the job after a crash.
+/// Replaces the live directories with the staged ones. If the process crashes after the marker file is
+/// durable, the next startup completes the replacement.
 pub(crate) fn install_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
-    let marker = root.join(INSTALL);
+    let marker = root.join(INSTALL_MARKER);
     fs::File::create(&marker).and_then(|file| file.sync_all()).context("create", &marker)?;
     disk.sync_directory(root).context("fsync directory", root)?;
     finish_install(disk, root)
@@ -245,15 +248,17 @@ pub(crate) fn clear_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenError
 
 /// Moves the staged directories into place if the marker file exists, and deletes them otherwise.
 fn finish_install(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
-    let marker = root.join(INSTALL);
+    let marker = root.join(INSTALL_MARKER);
     let is_complete = marker.exists();
-    for (name, new) in STAGED_DIRECTORIES.iter().zip(staging_paths(root)).filter(|(_, new)| new.is_dir()) {
-        let old = if is_complete { root.join(name) } else { new.clone() };
-        if old.is_dir() {
-            fs::remove_dir_all(&old).context("remove", &old)?;
+    for (name, staged) in
+        STAGED_DIRECTORIES.iter().zip(staging_paths(root)).filter(|(_, staged)| staged.is_dir())
+    {
+        let target = if is_complete { root.join(name) } else { staged.clone() };
+        if target.is_dir() {
+            fs::remove_dir_all(&target).context("remove", &target)?;
         }
         if is_complete {
-            rename(disk, root, &new, &old)?;
+            rename(disk, root, &staged, &target)?;
         }
     }
     if is_complete {

@@ -58,7 +58,7 @@ pub enum OpenError {
     },
     #[error(
         "could not {action} {}: {error}{}",
-        .path.display(), advice(&.error.to_string()).unwrap_or_default()
+        .path.display(), disk_full_advice(&.error.to_string()).unwrap_or_default()
     )]
     Io {
         /// The operation that failed.
@@ -100,25 +100,26 @@ impl From<sled::Error> for ReadError {
     }
 }
 
-const DISK_FULL: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
+const DISK_FULL_ADVICE: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
     Free some disk space, or move the data directory to a larger disk, and restart";
-const STATE_DAMAGED: &str = ". Restore a backup, or a copy of the directory from before the damage";
+const RESTORE_ADVICE: &str = ". Restore a backup, or a copy of the directory from before the damage";
 
-/// Returns advice if the error text says that the disk is full.
-/// sled reports that only as text, also in its panics.
-fn advice(message: &str) -> Option<&'static str> {
+/// Returns advice if the error text says that the disk is full. It has to match text, because sled reports a
+/// full disk only in the messages of its errors and panics.
+fn disk_full_advice(message: &str) -> Option<&'static str> {
     // Covers both the `Display` and the `Debug` form of an `io::Error`.
-    let full = ["No space left on device", "os error 28)", "code: 28,", "Disk quota exceeded", "StorageFull"];
-    full.iter().any(|pattern| message.contains(pattern)).then_some(DISK_FULL)
+    let patterns =
+        ["No space left on device", "os error 28)", "code: 28,", "Disk quota exceeded", "StorageFull"];
+    patterns.iter().any(|pattern| message.contains(pattern)).then_some(DISK_FULL_ADVICE)
 }
 
 fn state_advice(reason: &str) -> &'static str {
-    if reason.contains(DISK_FULL) { "" } else { advice(reason).unwrap_or(STATE_DAMAGED) }
+    if reason.contains(DISK_FULL_ADVICE) { "" } else { disk_full_advice(reason).unwrap_or(RESTORE_ADVICE) }
 }
 
 /// Appends advice to an error text, if there is any for it.
 pub(crate) fn with_advice(message: String) -> String {
-    match advice(&message) {
+    match disk_full_advice(&message) {
         Some(advice) if !message.contains(advice) => message + advice,
         Some(_) | None => message,
     }
@@ -136,28 +137,28 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 }
 
 thread_local! {
-    static CATCHING: Cell<bool> = const { Cell::new(false) };
+    static IS_CATCHING_PANICS: Cell<bool> = const { Cell::new(false) };
     static PANIC_MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-static HOOK: Once = Once::new();
+static INSTALL_PANIC_HOOK: Once = Once::new();
 
 /// Runs `work` and converts a panic into an error without printing it, because sled panics on some kinds of
 /// corruption. The state database must not be used after such an error.
 pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-    HOOK.call_once(|| {
+    INSTALL_PANIC_HOOK.call_once(|| {
         let previous_hook = take_hook();
         set_hook(Box::new(move |panic| {
-            if CATCHING.get() {
+            if IS_CATCHING_PANICS.get() {
                 PANIC_MESSAGE.set(panic.to_string());
             } else {
                 previous_hook(panic);
             }
         }));
     });
-    let before = CATCHING.replace(true);
+    let was_catching = IS_CATCHING_PANICS.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
-    CATCHING.set(before);
+    IS_CATCHING_PANICS.set(was_catching);
     outcome.unwrap_or_else(|_| {
         let message = PANIC_MESSAGE.take();
         let message = message.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -1,4 +1,4 @@
-//! Events that the store's background threads send to its owner.
+//! Events that the store's background threads send to its owner, the task that holds the `Store`.
 //!
 //! The journal, checkpoint and disk monitor threads share one channel, `Opened::events`. Events from the same
 //! thread arrive in order.
@@ -57,7 +57,7 @@ pub enum StoreEvent {
         messages: u64,
         /// The number of chunks that it wrote.
         chunks: u64,
-        /// The number of chunks that became dead.
+        /// The number of chunks whose last live message is gone, so that they are removed.
         removed: u64,
         /// The number of files in `state/blobs`. Should be 0, because sled does not fsync them.
         sled_blobs: u64,

@@ -16,9 +16,9 @@ use crate::{backup, journal};
 /// Any journal entry that decodes must round-trip.
 pub fn entries(bytes: &[u8]) {
     let Ok((now, commands)) = entry::decode(&Bytes::copy_from_slice(bytes)) else { return };
-    let mut again = entry::EntryBuilder::new(now);
-    commands.iter().for_each(|command| again.push(command));
-    let record = Bytes::from(again.into_record()).slice(entry::RECORD_HEADER_BYTES..);
+    let mut reencoded = entry::EntryBuilder::new(now);
+    commands.iter().for_each(|command| reencoded.push(command));
+    let record = Bytes::from(reencoded.into_record()).slice(entry::RECORD_HEADER_BYTES..);
     assert_eq!(entry::decode(&record), Ok((now, commands)));
 }
 
@@ -34,9 +34,9 @@ pub fn keys(bytes: &[u8]) {
 
 /// Decodes a row. The input is a tree selector byte, a key length byte, the key and the value.
 pub fn records(bytes: &[u8]) {
-    let [kind, length, rest @ ..] = bytes else { return };
-    let (key, value) = rest.split_at(usize::from(*length).min(rest.len()));
-    match kind % 8 {
+    let [tree_selector, key_length, rest @ ..] = bytes else { return };
+    let (key, value) = rest.split_at(usize::from(*key_length).min(rest.len()));
+    match tree_selector % 8 {
         0 => {
             if let Ok(key) = ChunkKey::decode(key) {
                 let _ =
@@ -45,29 +45,35 @@ pub fn records(bytes: &[u8]) {
         }
         1 => {
             if let Ok((applied, engine)) = rows::decode_state(value) {
-                let again = rows::encode_state(applied, engine);
-                assert_eq!(rows::decode_state(&again), Ok((applied, engine)));
+                let reencoded = rows::encode_state(applied, engine);
+                assert_eq!(rows::decode_state(&reencoded), Ok((applied, engine)));
             }
         }
         2 => {
             if let Ok(record) = rows::decode_queue(key, value) {
-                let again = rows::encode_queue(&record);
-                assert_eq!(rows::decode_queue(key, &again), Ok(record));
+                let reencoded = rows::encode_queue(&record);
+                assert_eq!(rows::decode_queue(key, &reencoded), Ok(record));
             }
         }
         3 => _ = deduplication::decode(key, value),
         4 => _ = topic::decode_topic(key, value),
         5 => {
-            if let Ok((name, binding)) = topic::decode_binding(key, value) {
-                let again = topic::encode_binding(&binding);
-                assert_eq!(topic::decode_binding(&topic::binding_key(&name), &again), Ok((name, binding)));
+            if let Ok((binding_key, binding)) = topic::decode_binding(key, value) {
+                let reencoded = topic::encode_binding(&binding);
+                assert_eq!(
+                    topic::decode_binding(&topic::binding_key(&binding_key), &reencoded),
+                    Ok((binding_key, binding))
+                );
             }
         }
         6 => _ = producer::decode_page(key, value).and_then(|page| producer::join_pages(vec![page])),
         _ => {
-            if let Ok((position, row)) = transaction::decode(key, value) {
-                let again = transaction::encode(&row);
-                assert_eq!(transaction::decode(&transaction::key(position), &again), Ok((position, row)));
+            if let Ok((serial_number, row)) = transaction::decode(key, value) {
+                let reencoded = transaction::encode(&row);
+                assert_eq!(
+                    transaction::decode(&transaction::key(serial_number), &reencoded),
+                    Ok((serial_number, row))
+                );
             }
         }
     }
@@ -79,11 +85,11 @@ pub fn chunks(bytes: &[u8]) {
     let _ = (chunk::extent(bytes), chunk::decode(bytes, first));
     let value = chunk::with_checksum(bytes, first);
     if let Ok(decoded) = chunk::decode(&value, first) {
-        let text = decoded.data(&value).len();
+        let data_length = decoded.data(&value).len();
         for slot in &decoded.slots {
             match &slot.location {
                 chunk::ContentLocation::Inline(range) => {
-                    assert!(range.start <= range.end && range.end <= text)
+                    assert!(range.start <= range.end && range.end <= data_length)
                 }
                 chunk::ContentLocation::Parts { .. } => {}
             }
@@ -104,8 +110,8 @@ pub fn journal(bytes: &[u8]) {
 /// Restores a backup file as it is, and again at each `RepairLevel`.
 pub fn backup(bytes: &[u8]) {
     backup::fuzzing::restore(bytes);
-    for right in [RepairLevel::File, RepairLevel::Rows] {
-        let file = backup::fuzzing::repair_checksums(bytes, right);
+    for level in [RepairLevel::File, RepairLevel::Rows] {
+        let file = backup::fuzzing::repair_checksums(bytes, level);
         backup::fuzzing::restore(&file);
     }
 }

@@ -58,12 +58,12 @@ pub fn inspect(path: &Path) -> Result<Inspection, OpenError> {
     let directory = Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes)?;
     let journal_path = directory.journal();
     let state = StateDb::open(directory, &options)?;
-    let unreadable = |error: ReadError| state.open_error(&error);
-    let snapshot = recovery::snapshot(&state).map_err(unreadable)?;
+    let open_error = |error: ReadError| state.open_error(&error);
+    let snapshot = recovery::snapshot(&state).map_err(open_error)?;
     let (journal, replay) = journal::summarize(&journal_path, snapshot.applied)?;
     Ok(Inspection {
-        queues: count(&state).map_err(unreadable)?,
-        sweeps: load_sweeps(&state).map_err(unreadable)?.len(),
+        queues: count_chunks(&state).map_err(open_error)?,
+        sweeps: load_sweeps(&state).map_err(open_error)?.len(),
         parts: to_u64(state.parts.len()),
         snapshot,
         journal,
@@ -94,7 +94,7 @@ pub fn unpack(value: &[u8], first: Sequence) -> Result<usize, String> {
     chunk::decode(value, first).map(|decoded| decoded.slots.len()).map_err(|malformed| malformed.to_string())
 }
 
-fn count(state: &StateDb) -> Result<Vec<QueueChunks>, ReadError> {
+fn count_chunks(state: &StateDb) -> Result<Vec<QueueChunks>, ReadError> {
     let mut queues: Vec<QueueChunks> = Vec::new();
     for row in &state.chunks {
         let (key, value) = row?;

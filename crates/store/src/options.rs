@@ -25,15 +25,16 @@ pub struct StoreOptions {
     /// costs about 200 bytes and enlarges the transaction, which blocks readers. 1 to 1,000,000; default
     /// 200,000.
     pub memtable_tracked_max: u64,
-    /// Memtable size above which publishes wait. Above half of it, callers wait that account for more than
-    /// the remaining space. 1 MiB to 1 TiB; default 512 MiB.
+    /// Memtable size above which publishes wait. Above half of this size, a caller already waits if its own
+    /// messages take more than the space that remains. 1 MiB to 1 TiB; default 512 MiB.
     pub memtable_publish_bytes_max: u64,
     /// Memtable size above which new leases wait too. At least the limit for publishes; default 640 MiB.
     pub memtable_lease_bytes_max: u64,
     /// Size of sled's cache, which sled can exceed several times over. 1 MiB to 1 TiB; default 64 MiB.
     pub sled_cache_bytes: u64,
-    /// The state database is compacted once it exceeds this size and is four times larger than its live data
-    /// (at most 256 MiB at startup, 64 MiB at runtime). 1 MiB to 1 TiB; default 128 MiB.
+    /// The state database is compacted once it exceeds this size and is four times larger than its live data,
+    /// provided that the live data is at most 256 MiB at startup or 64 MiB at runtime. 1 MiB to 1 TiB;
+    /// default 128 MiB.
     pub compaction_bytes: u64,
     /// Time between checks for compaction while anything changes. 10 ms to 1 day; default 1 minute.
     pub compaction_interval_ms: u64,
@@ -44,7 +45,8 @@ pub struct StoreOptions {
     /// default 8 MiB.
     pub sled_segment_bytes: u64,
     /// How much checkpointed journal a cluster node retains, so that lagging followers need no snapshot.
-    /// Rounded down to whole segments; 0 retains none, as does a standalone server. Default 1 GiB.
+    /// Rounded down to whole segments. 0 retains none, and a standalone server never retains any. Default
+    /// 1 GiB.
     pub journal_keep_bytes: u64,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]

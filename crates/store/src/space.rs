@@ -1,10 +1,11 @@
 //! Disk space accounting: decides whether there is enough free space to accept more messages.
 //!
-//! Publishes are rejected below a reserve, so that acks, purges and checkpoints can still write. A
-//! preallocated spare file of the same size is deleted as a last resort if another process fills the disk.
+//! Publishes are rejected when the free space falls below a reserve, so that acks, purges and checkpoints can
+//! still write. A preallocated spare file as large as the reserve is deleted as a last resort if another
+//! process fills the disk.
 //!
-//! The owner never calls `statvfs` itself. `DiskMonitor` does so on its own thread, and the bytes written
-//! since its last check are assumed to be used.
+//! The task that owns the store never calls `statvfs` itself. `DiskMonitor` does so on its own thread.
+//! Between two checks, the bytes written since the last check are subtracted from the free space.
 
 use std::fs::{self, File};
 use std::io;
@@ -41,14 +42,14 @@ pub enum DiskSpace {
 pub(crate) struct SpaceTracker {
     monitor: DiskMonitor,
     reserve: u64,
-    last: DiskCheck,
-    /// Whether the last check found too little space. Clearing it takes an extra margin (hysteresis), so that
-    /// it does not flap as journal segments come and go.
+    last_check: DiskCheck,
+    /// Whether the last check found too little space. Clearing this flag takes an extra margin (hysteresis),
+    /// so that it does not flap as journal segments are created and deleted.
     is_low: bool,
     /// Bytes written since the store was opened, roughly.
     written: u64,
     /// The value of `written` at the last check request.
-    requested_at: u64,
+    written_at_request: u64,
 }
 
 impl SpaceTracker {
@@ -60,9 +61,10 @@ impl SpaceTracker {
         events: UnboundedSender<StoreEvent>,
     ) -> std::io::Result<Self> {
         let reserve = options.reserve_bytes;
-        let (monitor, last) = DiskMonitor::start((disk, threads), (root, spare), reserve, events)?;
-        let mut space = Self { monitor, reserve, last, is_low: false, written: 0, requested_at: 0 };
-        space.record_check(last);
+        let (monitor, last_check) = DiskMonitor::start((disk, threads), (root, spare), reserve, events)?;
+        let mut space =
+            Self { monitor, reserve, last_check, is_low: false, written: 0, written_at_request: 0 };
+        space.record_check(last_check);
         Ok(space)
     }
 
@@ -71,17 +73,17 @@ impl SpaceTracker {
     }
 
     pub(crate) fn record_check(&mut self, check: DiskCheck) {
-        self.last = check;
+        self.last_check = check;
         self.is_low = check.free < self.required_free();
     }
 
     /// The disk's status, given `pending` bytes of messages that a checkpoint still has to write.
     pub(crate) fn status(&self, pending: u64) -> DiskSpace {
-        let (free, needed) = (self.last.free, self.required_free());
+        let (free, needed) = (self.last_check.free, self.required_free());
         if self.is_low {
             return DiskSpace::Low { free, needed };
         }
-        let written = self.written - self.last.written;
+        let written = self.written - self.last_check.written;
         if self.needs_checkpoint(pending) || free.saturating_sub(written) < needed {
             DiskSpace::Unknown
         } else {
@@ -90,42 +92,42 @@ impl SpaceTracker {
     }
 
     /// Whether a checkpoint should flush `pending` bytes before more is accepted. sled needs up to twice
-    /// their size, and only half of the reserve may be used for that.
+    /// that many bytes of disk space, and may take at most half of the reserve.
     pub(crate) fn needs_checkpoint(&self, pending: u64) -> bool {
         let needed = self.required_free();
         let extra = pending.saturating_mul(2).saturating_sub(self.reserve / 2);
-        self.last.free < needed.saturating_add(extra)
+        self.last_check.free < needed.saturating_add(extra)
     }
 
     /// Requests a check if the writes since the last one may have reached the reserve.
     pub(crate) fn check_if_due(&mut self) {
-        let grown = self.written - self.requested_at;
-        let is_pending = self.last.written < self.requested_at;
+        let written_since_request = self.written - self.written_at_request;
+        let is_pending = self.last_check.written < self.written_at_request;
         let needed = self.required_free();
-        let estimate = self.last.free.saturating_sub(self.written - self.last.written);
-        // Keep checking while low, because operations that free space write to the journal first.
-        let due = estimate < needed && (!self.is_low || grown > self.reserve / 16);
-        if due && !is_pending && grown > 0 {
-            self.requested_at = self.written;
-            self.monitor.check(self.written);
+        let estimated_free = self.last_check.free.saturating_sub(self.written - self.last_check.written);
+        // Keep checking while space is low, because operations that free space write to the journal first.
+        let is_due = estimated_free < needed && (!self.is_low || written_since_request > self.reserve / 16);
+        if is_due && !is_pending && written_since_request > 0 {
+            self.written_at_request = self.written;
+            self.monitor.request_check(self.written);
         }
     }
 
     /// The journal size that forces a checkpoint. Unlimited unless space is low.
     pub(crate) fn journal_max(&self) -> u64 {
-        if self.last.free < self.reserve.saturating_mul(2) { self.reserve / 8 } else { u64::MAX }
+        if self.last_check.free < self.reserve.saturating_mul(2) { self.reserve / 8 } else { u64::MAX }
     }
 
     /// The free bytes needed to accept more data.
     fn required_free(&self) -> u64 {
-        let spare = if self.last.spare_is_missing { self.reserve } else { 0 };
+        let spare = if self.last_check.spare_is_missing { self.reserve } else { 0 };
         let margin = if self.is_low { self.reserve / 4 } else { 0 };
         self.reserve.saturating_add(spare).saturating_add(margin)
     }
 
     /// The free bytes at the last check.
     pub(crate) fn free(&self) -> u64 {
-        self.last.free
+        self.last_check.free
     }
 }
 
@@ -167,12 +169,12 @@ impl DiskMonitor {
             reserve,
             written: 0,
         };
-        let first = worker.check();
+        let first_check = worker.check();
         let thread = threads.spawn("bbq-space", Box::pin(worker.run(receiver, events)))?;
-        Ok((Self { requests: Some(requests), thread }, first))
+        Ok((Self { requests: Some(requests), thread }, first_check))
     }
 
-    fn check(&self, written: u64) {
+    fn request_check(&self, written: u64) {
         if let Some(requests) = &self.requests {
             _ = requests.send(written);
         }
@@ -220,11 +222,11 @@ impl MonitorWorker {
     }
 
     fn check(&mut self) -> DiskCheck {
-        let mut free = self.free();
+        let mut free = self.free_bytes();
         let mut spare_is_missing = false;
         if let Some(spare) = &self.spare {
             let mut is_present = has_spare(spare, self.reserve);
-            let change = if spare.exists() && free < self.reserve / 4 {
+            let result = if spare.exists() && free < self.reserve / 4 {
                 remove_spare(spare).map(|()| is_present = false)
             } else if !is_present && free >= self.reserve.saturating_mul(2) {
                 create_spare(spare, self.reserve).map(|()| is_present = true)
@@ -232,16 +234,16 @@ impl MonitorWorker {
                 Ok(())
             };
             // On failure the next check retries, and `required_free` keeps the space free until then.
-            if change.is_ok() {
-                free = self.free();
+            if result.is_ok() {
+                free = self.free_bytes();
             }
             spare_is_missing = !is_present;
         }
         DiskCheck { free, spare_is_missing, written: self.written }
     }
 
-    /// If the query fails, assume unlimited space.
-    fn free(&self) -> u64 {
+    /// The free bytes on the disk. If the query fails, the space counts as unlimited.
+    fn free_bytes(&self) -> u64 {
         self.disk.free_bytes(&self.root).unwrap_or(u64::MAX)
     }
 }

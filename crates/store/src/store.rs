@@ -1,4 +1,4 @@
-//! `Store`, the owner's handle to the message state, and the functions that open a data directory.
+//! `Store`, the handle to the message state, and the functions that open a data directory.
 //!
 //! `Store` holds the memtables and decides when a checkpoint is due and when clients must wait. It never
 //! applies entries itself: the caller applies them to the engine and passes the changes to `Store::apply`.
@@ -114,8 +114,8 @@ impl Store {
             .frozen_memtable()
             .into_iter()
             .flat_map(move |memtable| memtable.messages_from(sub_queue, from));
-        // No filtering is needed: the active memtable only removes frozen messages before the cursor, and
-        // callers start at or after it.
+        // No filtering is needed. If the active memtable has removed a message of the frozen one, that
+        // message lies before the sub-queue's cursor, and callers start at or after the cursor.
         frozen.chain(self.active.messages_from(sub_queue, from))
     }
 
@@ -130,11 +130,11 @@ impl Store {
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
-        let disk = (self.space.free(), self.space.journal_max());
+        let disk_limits = (self.space.free(), self.space.journal_max());
         !self.checkpoint_running()
             && (self.backup_request.is_some()
                 || !self.active.is_empty() && self.space.needs_checkpoint(self.memtable_bytes())
-                || self.growth.is_due(&self.options, self.active.bytes(), disk)
+                || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
                 || self.active.tracked() >= memtable_tracked_max
                 || self.active.bytes() >= memtable_publish_bytes_max / 4)
     }
@@ -190,9 +190,9 @@ impl Store {
         self.frozen.as_ref().map(|(memtable, _)| &**memtable)
     }
 
-    /// Freezes the memtable and starts a checkpoint of the state after entry `applied`. `dirty` holds
-    /// everything except messages that changed since the previous checkpoint; deleted queues come from
-    /// `Change::Deleted`.
+    /// Freezes the memtable and starts a checkpoint of the state after entry `applied`. `dirty` holds the
+    /// records that changed since the previous checkpoint, such as queues and topics. Changes to messages and
+    /// deletions of queues are already in the memtable.
     ///
     /// # Panics
     /// If a checkpoint is already running.
@@ -329,7 +329,7 @@ impl Store {
     }
 }
 
-/// The mean message size from which messages count as large.
+/// Messages count as large if their mean size is at least this.
 const LARGE_BYTES: u64 = 16 << 10;
 /// With large, mostly acked messages, the journal may grow this many times larger before a checkpoint.
 /// Otherwise checkpoints would be so frequent that every message is flushed before it can be acked.
@@ -373,7 +373,8 @@ impl JournalGrowth {
         let is_large = self.bytes / self.messages.max(1) >= LARGE_BYTES;
         let large_threshold =
             threshold.saturating_mul(LARGE_MESSAGE_FACTOR).min(free / FREE_SPACE_DIVISOR).max(threshold);
-        // Wait only if the checkpoint stays small, because another process may fill the disk meanwhile.
+        // Use the larger threshold only while the checkpoint would stay small, because another process may
+        // fill the disk before it runs.
         let use_large_threshold = is_large && live_bytes < threshold;
         self.bytes >= if use_large_threshold { large_threshold } else { threshold }.min(max_bytes)
     }
@@ -456,8 +457,8 @@ fn open_state(
     let (sender, events) = unbounded_channel();
     let env = (&disk, &shared.threads);
     let opened = journal::open(env, &journal, options, snapshot.applied, sender.clone())?;
-    let journal::OpenedJournal { journal: log, replay, bytes } = opened;
-    let progress = log.progress.clone();
+    let journal::OpenedJournal { journal: journal_handle, replay, bytes } = opened;
+    let progress = journal_handle.progress.clone();
     let path = state.path().to_owned();
     let root = state.directory().map(|directory| directory.root().to_owned());
     // A custom environment has no spare file.
@@ -466,7 +467,7 @@ fn open_state(
     let space =
         space::SpaceTracker::open((Arc::clone(&disk), &shared.threads), paths, options, sender.clone())
             .context("start the disk monitor thread for", &path)?;
-    let recycler = SegmentRecycler::new(disk, journal, &log);
+    let recycler = SegmentRecycler::new(disk, journal, &journal_handle);
     let checkpointer =
         Checkpointer::start(state, &shared, recycler, (sweeps, options), progress.clone(), sender)
             .context("start the checkpoint thread for", &path)?;
@@ -484,7 +485,7 @@ fn open_state(
         backup_request: None,
         growth: JournalGrowth::new(bytes),
     };
-    Ok(Opened { journal: log, store, snapshot, replay, events })
+    Ok(Opened { journal: journal_handle, store, snapshot, replay, events })
 }
 
 #[cfg(test)]
@@ -507,9 +508,9 @@ mod tests {
         assert_eq!(due_after(64 << 10, 64 << 20, u64::MAX), 64 << 20, "the messages are still live");
         assert_eq!(due_after(64 << 10, 0, 1 << 30), 128 << 20);
         assert_eq!(due_after(64 << 10, 0, 100 << 20), 64 << 20, "no extra delay on a small disk");
-        let mut full = JournalGrowth::new(1 << 20);
-        assert!(full.is_due(&options, 0, (0, 1 << 20)));
-        full.freeze();
-        assert_eq!(full.bytes, 0);
+        let mut at_limit = JournalGrowth::new(1 << 20);
+        assert!(at_limit.is_due(&options, 0, (0, 1 << 20)));
+        at_limit.freeze();
+        assert_eq!(at_limit.bytes, 0);
     }
 }

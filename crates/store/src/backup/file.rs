@@ -1,6 +1,7 @@
 //! The backup file format. Numbers are big-endian.
 //!
 //! ```text
+//! item      layout
 //! header  | magic "BBQBACK\0" | version u32 = 2 | created at u64 (ms) | term u64 | index u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
@@ -9,8 +10,8 @@
 //!
 //! `term` and `index` identify the last entry applied to the state. `length` counts the bytes after `crc`.
 //! Each CRC-32 covers the rest of its header or block. Blocks are numbered from 0. The trailer is the last
-//! block and holds the row count, size and XXH3-64 of everything before it, so truncation is detected even at
-//! a block boundary.
+//! block. It holds the row count, the size and the XXH3-64 hash of everything before it, so truncation is
+//! detected even at a block boundary.
 
 use std::io::{self, Read};
 
@@ -24,7 +25,7 @@ const MAGIC: [u8; 8] = *b"BBQBACK\0";
 pub(super) const VERSION: u32 = 2;
 pub(super) const HEADER_BYTES: usize = 40;
 /// The size of a block without its payload.
-pub(super) const BLOCK_BYTES: usize = 13;
+pub(super) const BLOCK_HEADER_BYTES: usize = 13;
 /// The part of a block header that `length` includes: block number and kind.
 const HEADER_IN_LENGTH: usize = 5;
 /// A block is closed once its payload reaches this size.
@@ -32,8 +33,8 @@ pub(super) const PAYLOAD_BYTES: usize = 256 << 10;
 /// Upper bound on a payload: `PAYLOAD_BYTES` plus one more row (a key and at most 32 KiB of value).
 const PAYLOAD_MAX: usize = PAYLOAD_BYTES + (64 << 10);
 
-const ROWS: u8 = 1;
-const TRAILER: u8 = 2;
+const ROWS_KIND: u8 = 1;
+const TRAILER_KIND: u8 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BackupHeader {
@@ -44,7 +45,7 @@ pub(super) struct BackupHeader {
 /// Encodes a backup file incrementally: the header, any number of blocks, then the trailer.
 #[derive(Default)]
 pub(super) struct Encoder {
-    number: u32,
+    next_block_number: u32,
     rows: u64,
     bytes: u64,
     hash: Xxh3,
@@ -74,10 +75,10 @@ pub(super) enum DecodeError {
 /// Decodes a backup file block by block. The blocks must not be trusted until `next` has returned `None`,
 /// which means that the trailer matched.
 pub(super) struct Decoder<R> {
-    from: R,
+    reader: R,
     pub(super) header: BackupHeader,
     offset: u64,
-    number: u32,
+    next_block_number: u32,
     pub(super) rows: u64,
     hash: Xxh3,
     ended: bool,
@@ -93,36 +94,37 @@ pub(super) struct Block {
 impl Encoder {
     pub(super) fn header(&mut self, header: BackupHeader) -> Vec<u8> {
         let bytes = encode_header(header).to_vec();
-        self.count(&bytes);
+        self.add_to_totals(&bytes);
         bytes
     }
 
     pub(super) fn block(&mut self, rows: &BlockRows) -> Vec<u8> {
         self.rows += rows.count;
-        self.seal(ROWS, &rows.payload)
+        self.frame_block(ROWS_KIND, &rows.payload)
     }
 
     pub(super) fn trailer(&mut self) -> Vec<u8> {
-        let numbers = [self.rows, self.bytes, self.hash.digest()];
-        self.seal(TRAILER, &numbers.map(u64::to_be_bytes).concat())
+        let totals = [self.rows, self.bytes, self.hash.digest()];
+        self.frame_block(TRAILER_KIND, &totals.map(u64::to_be_bytes).concat())
     }
 
-    fn seal(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
+    fn frame_block(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
         let length_field = u32::try_from(payload.len() + HEADER_IN_LENGTH).expect("blocks are small");
-        let mut block = Vec::with_capacity(BLOCK_BYTES + payload.len());
+        let mut block = Vec::with_capacity(BLOCK_HEADER_BYTES + payload.len());
         block.extend_from_slice(&length_field.to_be_bytes());
         block.extend_from_slice(&[0; 4]);
-        block.extend_from_slice(&self.number.to_be_bytes());
+        block.extend_from_slice(&self.next_block_number.to_be_bytes());
         block.push(kind);
         block.extend_from_slice(payload);
         let crc = checksum(&block);
         block[4..8].copy_from_slice(&crc.to_be_bytes());
-        self.number = self.number.checked_add(1).expect("fewer than 2^32 blocks: a petabyte");
-        self.count(&block);
+        self.next_block_number =
+            self.next_block_number.checked_add(1).expect("fewer than 2^32 blocks: a petabyte");
+        self.add_to_totals(&block);
         block
     }
 
-    fn count(&mut self, bytes: &[u8]) {
+    fn add_to_totals(&mut self, bytes: &[u8]) {
         self.bytes += to_u64(bytes.len());
         self.hash.update(bytes);
     }
@@ -171,9 +173,9 @@ impl Block {
 }
 
 impl<R: Read> Decoder<R> {
-    pub(super) fn new(mut from: R) -> Result<Self, DecodeError> {
+    pub(super) fn new(mut reader: R) -> Result<Self, DecodeError> {
         let mut bytes = Vec::new();
-        from.by_ref().take(to_u64(HEADER_BYTES)).read_to_end(&mut bytes).map_err(DecodeError::Io)?;
+        reader.by_ref().take(to_u64(HEADER_BYTES)).read_to_end(&mut bytes).map_err(DecodeError::Io)?;
         if !bytes.starts_with(&MAGIC) {
             return Err(DecodeError::NotABackup);
         }
@@ -187,7 +189,7 @@ impl<R: Read> Decoder<R> {
         let mut hash = Xxh3::new();
         hash.update(&bytes);
         let offset = to_u64(HEADER_BYTES);
-        Ok(Self { from, header, offset, number: 0, rows: 0, hash, ended: false })
+        Ok(Self { reader, header, offset, next_block_number: 0, rows: 0, hash, ended: false })
     }
 
     /// The file offset of the next block.
@@ -202,17 +204,17 @@ impl<R: Read> Decoder<R> {
         }
         let damaged = |offset, reason| DecodeError::Damaged { offset, reason };
         let offset = self.offset;
-        let block = self.read(offset)?;
+        let block = self.read_block(offset)?;
         let mut input = Input::new(&block[8..]);
         let too_short = |_| damaged(offset, "a block is truncated");
-        let (number, kind) = (input.u32().map_err(too_short)?, input.u8().map_err(too_short)?);
-        if number != self.number {
+        let (block_number, kind) = (input.u32().map_err(too_short)?, input.u8().map_err(too_short)?);
+        if block_number != self.next_block_number {
             return Err(damaged(offset, "a block is missing or out of order"));
         }
-        self.number += 1;
-        let payload = &block[BLOCK_BYTES..];
+        self.next_block_number += 1;
+        let payload = &block[BLOCK_HEADER_BYTES..];
         match kind {
-            ROWS => {
+            ROWS_KIND => {
                 let block_of_rows = Block::decode(payload)
                     .map_err(|_| damaged(offset, "cannot decode the rows of a block"))?;
                 self.rows += to_u64(block_of_rows.rows.len());
@@ -220,14 +222,14 @@ impl<R: Read> Decoder<R> {
                 self.hash.update(&block);
                 Ok(Some(block_of_rows))
             }
-            TRAILER => {
+            TRAILER_KIND => {
                 let expected = [self.rows, offset, self.hash.digest()].map(u64::to_be_bytes).concat();
                 if payload != expected {
                     return Err(damaged(offset, "the trailer does not match the preceding blocks"));
                 }
                 self.offset += to_u64(block.len());
                 let mut trailing = [0];
-                if self.from.read(&mut trailing).map_err(DecodeError::Io)? > 0 {
+                if self.reader.read(&mut trailing).map_err(DecodeError::Io)? > 0 {
                     return Err(damaged(self.offset, "unexpected data after the trailer"));
                 }
                 self.ended = true;
@@ -238,18 +240,18 @@ impl<R: Read> Decoder<R> {
     }
 
     /// Reads one block and verifies its checksum.
-    fn read(&mut self, offset: u64) -> Result<Vec<u8>, DecodeError> {
-        let short = DecodeError::Damaged { offset, reason: "the file ends without a trailer" };
+    fn read_block(&mut self, offset: u64) -> Result<Vec<u8>, DecodeError> {
+        let truncated = DecodeError::Damaged { offset, reason: "the file ends without a trailer" };
         let mut block = Vec::new();
-        self.from.by_ref().take(8).read_to_end(&mut block).map_err(DecodeError::Io)?;
-        let Some(&[a, b, c, d]) = block.first_chunk() else { return Err(short) };
+        self.reader.by_ref().take(8).read_to_end(&mut block).map_err(DecodeError::Io)?;
+        let Some(&[a, b, c, d]) = block.first_chunk() else { return Err(truncated) };
         let length_field = to_usize(u32::from_be_bytes([a, b, c, d]).into());
         if !(HEADER_IN_LENGTH..=PAYLOAD_MAX + HEADER_IN_LENGTH).contains(&length_field) {
             return Err(DecodeError::Damaged { offset, reason: "invalid block length" });
         }
-        self.from.by_ref().take(to_u64(length_field)).read_to_end(&mut block).map_err(DecodeError::Io)?;
+        self.reader.by_ref().take(to_u64(length_field)).read_to_end(&mut block).map_err(DecodeError::Io)?;
         if block.len() < 8 + length_field {
-            return Err(short);
+            return Err(truncated);
         }
         if block[4..8] != checksum(&block).to_be_bytes() {
             return Err(DecodeError::Damaged { offset, reason: "block checksum mismatch" });
@@ -281,9 +283,9 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError
     let mut input = Input::new(&bytes[8..]);
     let damaged = |_| DecodeError::Damaged { offset: 0, reason: "the header is truncated" };
     let version = input.u32().map_err(damaged)?;
-    let mut number = || input.u64().map_err(damaged);
-    let created_at = WallTime(number()?);
-    let header = BackupHeader { created_at, applied: LogId { term: number()?, index: number()? } };
+    let mut read_u64 = || input.u64().map_err(damaged);
+    let created_at = WallTime(read_u64()?);
+    let header = BackupHeader { created_at, applied: LogId { term: read_u64()?, index: read_u64()? } };
     if bytes[36..] != crc32fast::hash(&bytes[..36]).to_be_bytes() {
         return Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" });
     }
@@ -381,9 +383,9 @@ mod tests {
     #[test]
     fn missing_block_or_block_of_another_file_is_rejected() {
         let (file, boundaries) = sample();
-        let without = [&file[..boundaries[1]], &file[boundaries[2]..]].concat();
+        let gapped = [&file[..boundaries[1]], &file[boundaries[2]..]].concat();
         assert!(
-            matches!(read(&without), Err(DecodeError::Damaged { reason, .. }) if reason.contains("missing"))
+            matches!(read(&gapped), Err(DecodeError::Damaged { reason, .. }) if reason.contains("missing"))
         );
         let mut other = Encoder::default();
         let mut foreign = other.header(HEADER);

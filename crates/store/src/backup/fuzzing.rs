@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
-use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
+use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{advance_epoch, insert_block};
 use crate::encoding::chunk;
 use crate::encoding::rows::ChunkKey;
@@ -25,15 +25,16 @@ use crate::{ReadError, Snapshot, check};
 /// Which checksums `repair_checksums` recomputes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairLevel {
-    /// Those of the header, the blocks and the trailer.
+    /// The checksums of the header, the blocks and the trailer.
     File,
-    /// Also those inside row values. The per-tree checksum rows are dropped, so that recovery rebuilds them.
+    /// Also the checksums inside row values. The per-tree checksum rows are dropped, so that recovery
+    /// rebuilds them.
     Rows,
 }
 
 /// An in-memory `KvStore`.
 #[derive(Debug, Default)]
-struct Memory(Mutex<Trees>);
+struct MemoryKvStore(Mutex<Trees>);
 
 /// Rows by tree name and key.
 type Trees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -43,14 +44,14 @@ type Trees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 /// Panics if recovery or a read fails although `check` reports no damage.
 pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     let mut decoder = Decoder::new(file).ok()?;
-    let rows = Arc::new(Memory::default());
-    let machine = Arc::new(OsEnv);
+    let kv_store = Arc::new(MemoryKvStore::default());
+    let os_env = Arc::new(OsEnv);
     let env = Env {
-        disk: machine.clone(),
+        disk: os_env.clone(),
         journal: PathBuf::new(),
         blobs: PathBuf::new(),
-        kv: rows,
-        threads: machine,
+        kv: kv_store,
+        threads: os_env,
     };
     let state = StateDb::with_env(&env).ok()?;
     // With this file size, all values stay inline and no blob file is written.
@@ -60,18 +61,18 @@ pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     }
     writer.flush().ok()?;
     advance_epoch(&state, 1).ok()?;
-    let checked = check::rows(&state);
-    let read = read(Arc::new(state));
-    if let Err(error) = &read {
+    let check_result = check::rows(&state);
+    let read_result = count_messages(Arc::new(state));
+    if let Err(error) = &read_result {
         assert!(!error.to_string().contains("panic in the state database"), "{error}");
-        let is_reported = checked.map_or(true, |report| report.damage.count > 0);
+        let is_reported = check_result.map_or(true, |report| report.damage.count > 0);
         assert!(is_reported, "check reports no damage, but reading failed: {error}");
     }
-    read.ok()
+    read_result.ok()
 }
 
 /// Recovers the state as at startup, then reads all messages and returns their count.
-fn read(state: Arc<StateDb>) -> Result<usize, ReadError> {
+fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
     let Snapshot { queues, tracked, .. } = recovery::recover(&state)?.0.snapshot;
     let reader = Reader::new(Arc::new(SharedStateDb::new(state)));
     let mut messages = 0;
@@ -95,7 +96,7 @@ pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
     let mut rest = bytes.get(HEADER_BYTES..).unwrap_or_default();
     while let Some(length) = rest.first_chunk().map(|length| u32::from_be_bytes(*length)) {
         let end = usize::try_from(length).unwrap_or(usize::MAX).saturating_add(8);
-        let Some(payload) = rest.get(BLOCK_BYTES..end.min(rest.len())) else { break };
+        let Some(payload) = rest.get(BLOCK_HEADER_BYTES..end.min(rest.len())) else { break };
         rest = &rest[end.min(rest.len())..];
         // Skips the trailer and undecodable blocks.
         let Ok(Block { tree, rows }) = Block::decode(payload) else { continue };
@@ -121,37 +122,38 @@ fn repair_value(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
     }
 }
 
-impl Memory {
+impl MemoryKvStore {
     fn rows(&self) -> MutexGuard<'_, Trees> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The first or last row within the bounds. Unlike `BTreeMap::range`, accepts an inverted range.
-    fn within(&self, tree: &str, (from, to): (Bound<&[u8]>, Bound<&[u8]>), last: bool) -> Option<Row> {
+    fn edge_row(&self, tree: &str, (from, to): (Bound<&[u8]>, Bound<&[u8]>), take_last: bool) -> Option<Row> {
         let rows = self.rows();
         let rows = rows.get(tree)?;
-        let fits = |key: &Vec<u8>| match to {
+        let is_before_end = |key: &Vec<u8>| match to {
             Bound::Included(to) => key.as_slice() <= to,
             Bound::Excluded(to) => key.as_slice() < to,
             Bound::Unbounded => true,
         };
-        let mut in_range = rows.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| fits(key));
-        let row = if last { in_range.last() } else { in_range.next() };
+        let mut in_range =
+            rows.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| is_before_end(key));
+        let row = if take_last { in_range.last() } else { in_range.next() };
         row.map(|(key, value)| (key.clone(), value.clone()))
     }
 }
 
-impl KvStore for Memory {
+impl KvStore for MemoryKvStore {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
         self.rows().get(tree)?.get(key).cloned()
     }
 
     fn first(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row> {
-        self.within(tree, bounds, false)
+        self.edge_row(tree, bounds, false)
     }
 
     fn last(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row> {
-        self.within(tree, bounds, true)
+        self.edge_row(tree, bounds, true)
     }
 
     fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()> {

@@ -1,9 +1,10 @@
 //! Online backups: a consistent copy of the state at one journal entry, taken while the server runs.
 //!
 //! sled has no snapshots, so a backup starts on the checkpoint thread, between two checkpoints. The trees
-//! that are updated in place are copied to a spool file right away. `chunks` and `parts` are streamed
-//! afterwards: the backup pins them against removal and skips rows added since it started. A slow reader
-//! therefore blocks neither checkpoints nor publishers.
+//! that are updated in place are copied to a temporary file (the spool) right away. The trees that hold the
+//! messages, `chunks` and `parts`, are streamed afterwards. Meanwhile the backup pins them, which means that
+//! none of their rows is removed, and it skips the rows added since it started. A slow reader therefore
+//! blocks neither checkpoints nor publishers.
 
 mod file;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -37,7 +38,7 @@ pub type PinGuard = Arc<()>;
 pub struct BackupRequest {
     /// Pins `chunks` and `parts`. Moves into the `Backup`.
     pub data_pin: PinGuard,
-    /// Pins the journal from the backup's entry onwards, for a follower that catches up from there.
+    /// Pins the journal after the last entry in the backup, for a follower that catches up from there.
     pub journal_pin: Option<PinGuard>,
     /// The creation time to record in the file header.
     pub created_at: WallTime,
@@ -51,10 +52,10 @@ pub struct Backup {
     state: Arc<StateDb>,
     /// The file header and the blocks of all trees that are updated in place, copied when the backup started.
     spool: Box<dyn Spool>,
-    spooled: u64,
+    spooled_bytes: u64,
     encoder: Encoder,
     /// Each queue's next sequence when the backup started. Chunks at or after it are newer and are skipped.
-    next: BTreeMap<QueueId, Sequence>,
+    next_sequences: BTreeMap<QueueId, Sequence>,
     stage: BackupStage,
     total_bytes: u64,
     _pin: PinGuard,
@@ -64,17 +65,20 @@ pub struct Backup {
 #[derive(Clone, Debug)]
 enum BackupStage {
     Spool,
-    /// Holds the key to resume at, as does `Parts`.
+    /// The `chunks` tree, from this key on.
     Chunks(Vec<u8>),
+    /// The `parts` tree, from this key on.
     Parts(Vec<u8>),
     Trailer,
     Done,
 }
 
-/// An encoded block (`None` if there were no rows), and the key to resume at (`None` at the end of the tree).
+/// The result of `Backup::next_block`.
 struct NextBlock {
+    /// The encoded block, or `None` if there were no rows.
     block: Option<Vec<u8>>,
-    next: Option<Vec<u8>>,
+    /// The key at which the next block starts, or `None` at the end of the tree.
+    resume_key: Option<Vec<u8>>,
 }
 
 impl Backup {
@@ -86,11 +90,11 @@ impl Backup {
         messages_bytes: u64,
         pin: PinGuard,
     ) -> Result<Self, ReadError> {
-        let failed =
+        let spool_error =
             |error: io::Error| ReadError::State(format!("cannot write the backup's spool file: {error}"));
-        let mut spool = state.spool().map_err(failed)?;
+        let mut spool = state.spool().map_err(spool_error)?;
         let mut encoder = Encoder::default();
-        spool.write_all(&encoder.header(BackupHeader { created_at, applied })).map_err(failed)?;
+        spool.write_all(&encoder.header(BackupHeader { created_at, applied })).map_err(spool_error)?;
         for (name, tree) in state.trees()? {
             if name == "chunks" || name == "parts" {
                 continue;
@@ -104,20 +108,29 @@ impl Backup {
                 }
                 rows.push(&key, &value);
                 if rows.is_full() {
-                    spool.write_all(&encoder.block(&rows)).map_err(failed)?;
+                    spool.write_all(&encoder.block(&rows)).map_err(spool_error)?;
                     rows.clear();
                 }
             }
             if !rows.is_empty() {
-                spool.write_all(&encoder.block(&rows)).map_err(failed)?;
+                spool.write_all(&encoder.block(&rows)).map_err(spool_error)?;
             }
         }
-        let spooled = spool.stream_position().map_err(failed)?;
-        spool.seek(SeekFrom::Start(0)).map_err(failed)?;
-        let next =
+        let spooled_bytes = spool.stream_position().map_err(spool_error)?;
+        spool.seek(SeekFrom::Start(0)).map_err(spool_error)?;
+        let next_sequences =
             state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
-        let total_bytes = spooled + messages_bytes;
-        Ok(Self { state, spool, spooled, encoder, next, stage: BackupStage::Spool, total_bytes, _pin: pin })
+        let total_bytes = spooled_bytes + messages_bytes;
+        Ok(Self {
+            state,
+            spool,
+            spooled_bytes,
+            encoder,
+            next_sequences,
+            stage: BackupStage::Spool,
+            total_bytes,
+            _pin: pin,
+        })
     }
 
     /// An estimate of the file size, for progress reporting.
@@ -139,15 +152,15 @@ impl Backup {
             let bytes = match self.stage.clone() {
                 BackupStage::Spool => self.read_spool()?,
                 BackupStage::Chunks(from) => {
-                    let NextBlock { block, next } =
+                    let NextBlock { block, resume_key } =
                         self.next_block("chunks", &self.state.chunks.clone(), from)?;
-                    self.stage = next.map_or(BackupStage::Parts(Vec::new()), BackupStage::Chunks);
+                    self.stage = resume_key.map_or(BackupStage::Parts(Vec::new()), BackupStage::Chunks);
                     block
                 }
                 BackupStage::Parts(from) => {
-                    let NextBlock { block, next } =
+                    let NextBlock { block, resume_key } =
                         self.next_block("parts", &self.state.parts.clone(), from)?;
-                    self.stage = next.map_or(BackupStage::Trailer, BackupStage::Parts);
+                    self.stage = resume_key.map_or(BackupStage::Trailer, BackupStage::Parts);
                     block
                 }
                 BackupStage::Trailer => {
@@ -164,8 +177,8 @@ impl Backup {
 
     fn read_spool(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
         let mut bytes = Vec::new();
-        let read = (&mut self.spool).take(to_u64(PAYLOAD_BYTES)).read_to_end(&mut bytes);
-        read.map_err(|error| ReadError::State(format!("cannot read the backup's spool file: {error}")))?;
+        let result = (&mut self.spool).take(to_u64(PAYLOAD_BYTES)).read_to_end(&mut bytes);
+        result.map_err(|error| ReadError::State(format!("cannot read the backup's spool file: {error}")))?;
         if bytes.is_empty() {
             self.stage = BackupStage::Chunks(Vec::new());
             return Ok(None);
@@ -181,7 +194,7 @@ impl Backup {
             for row in tree.range(begin..) {
                 let (key, value) = row?;
                 let chunk = chunk_key(&key)?;
-                if self.next.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
+                if self.next_sequences.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
                     // The rest of this sub-queue is newer than the backup, or its queue was deleted.
                     from = next_prefix(&key);
                     break;
@@ -189,7 +202,7 @@ impl Backup {
                 if rows.is_full() {
                     return Ok(NextBlock {
                         block: Some(self.encoder.block(&rows)),
-                        next: Some(key.to_vec()),
+                        resume_key: Some(key.to_vec()),
                     });
                 }
                 if let Some(value) = self.state.value(&key, value)? {
@@ -197,17 +210,17 @@ impl Backup {
                 }
             }
         }
-        Ok(NextBlock { block: (!rows.is_empty()).then(|| self.encoder.block(&rows)), next: None })
+        Ok(NextBlock { block: (!rows.is_empty()).then(|| self.encoder.block(&rows)), resume_key: None })
     }
 }
 
 /// The smallest key after all keys of the same sub-queue, or `None` if there is none.
 fn next_prefix(key: &[u8]) -> Option<Vec<u8>> {
-    let mut sub_queue = key.get(..5)?.to_vec();
-    while let Some(last) = sub_queue.pop() {
-        if let Some(more) = last.checked_add(1) {
-            sub_queue.push(more);
-            return Some(sub_queue);
+    let mut prefix = key.get(..5)?.to_vec();
+    while let Some(last_byte) = prefix.pop() {
+        if let Some(incremented) = last_byte.checked_add(1) {
+            prefix.push(incremented);
+            return Some(prefix);
         }
     }
     None
@@ -215,7 +228,7 @@ fn next_prefix(key: &[u8]) -> Option<Vec<u8>> {
 
 impl std::fmt::Debug for Backup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backup").field("spooled", &self.spooled).finish_non_exhaustive()
+        f.debug_struct("Backup").field("spooled_bytes", &self.spooled_bytes).finish_non_exhaustive()
     }
 }
 

@@ -19,8 +19,8 @@ use crate::state::blob_writer::BlobWriter;
 use crate::state::{DRAIN_BYTES, StateDb};
 use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 
-/// A restore advances the epoch by this much, so that receipts which the original server issued after the
-/// backup are not valid on the restored one.
+/// A restore advances the epoch by this much. Lease receipts contain the epoch, so the receipts that the
+/// original server issued after the backup are not valid on the restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
 
 /// A summary of a backup's contents.
@@ -99,22 +99,22 @@ pub fn restore(
         // Left over from an interrupted restore.
         fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
-    let built = build(file, &temporary, options, &mut progress);
-    let renamed = built.and_then(|restored| {
+    let build_result = build_directory(file, &temporary, options, &mut progress);
+    let result = build_result.and_then(|info| {
         fs::rename(&temporary, directory).context("rename", &temporary)?;
         directory::sync(&OsEnv, parent(directory))?;
-        Ok(restored)
+        Ok(info)
     });
-    if renamed.is_err() {
+    if result.is_err() {
         // Best effort: the next restore removes whatever is left.
         let _ = fs::remove_dir_all(&temporary);
     }
-    renamed
+    result
 }
 
 /// Builds a journal, state database and blob files from a Raft snapshot (a backup file) in the staging
-/// directories under `root`. The live store may stay open; nothing changes for it until [`install_snapshot`].
-/// Blocking.
+/// directories under `root`. The live store may stay open, because its files are not touched until
+/// [`install_snapshot`]. Blocking.
 pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let directory = Directory::without_lock(Arc::clone(&disk), root, options.sled_segment_bytes)?;
@@ -130,11 +130,11 @@ pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Resul
     for path in [&journal, &state, &blobs] {
         directory::create(&*disk, path)?;
     }
-    let built = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
-    let restored = load(&built, &state, file, (0, options), &mut |_, _| {})?;
-    drop(built);
-    journal::create_after(&*disk, &journal, restored.applied, options.segment_bytes)?;
-    Ok(restored)
+    let staged_db = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
+    let info = load_backup(&staged_db, &state, file, (0, options), &mut |_, _| {})?;
+    drop(staged_db);
+    journal::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
+    Ok(info)
 }
 
 /// Replaces the journal and state of a closed store with the snapshot staged by [`stage_snapshot`], and saves
@@ -153,11 +153,11 @@ pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenEr
 
 /// Verifies all checksums of a backup file and returns its summary. Blocking.
 pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupInfo, RestoreError> {
-    read(file, &mut progress, |_| Ok(()))
+    read_blocks(file, &mut progress, |_| Ok(()))
 }
 
 /// Passes each block to `on_block`. The blocks are only known to be valid if this returns `Ok`.
-fn read(
+fn read_blocks(
     path: &Path,
     progress: &mut dyn FnMut(u64, u64),
     mut on_block: impl FnMut(Block) -> Result<(), RestoreError>,
@@ -187,7 +187,7 @@ fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
     }
 }
 
-fn build(
+fn build_directory(
     file: &Path,
     temporary: &Path,
     options: &StoreOptions,
@@ -196,11 +196,11 @@ fn build(
     let directory = Directory::open(Arc::new(OsEnv), temporary, options.sled_segment_bytes)?;
     let journal = directory.journal();
     let state = StateDb::open(directory, options)?;
-    let restored = load(&state, temporary, file, (EPOCH_SKIP, options), progress)?;
-    journal::create_after(&OsEnv, &journal, restored.applied, options.segment_bytes)?;
+    let info = load_backup(&state, temporary, file, (EPOCH_SKIP, options), progress)?;
+    journal::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
     drop(state);
     directory::sync(&OsEnv, temporary)?;
-    Ok(restored)
+    Ok(info)
 }
 
 /// Restores a backup file into an empty custom [`Env`]. Blocking.
@@ -209,44 +209,41 @@ fn build(
 /// See [`RestoreError`]. The contents of `env` are unusable after an error.
 pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let state = StateDb::with_env(env)?;
-    let restored = load(&state, &env.journal, file, (EPOCH_SKIP, options), &mut |_, _| {})?;
-    journal::create_after(&*env.disk, &env.journal, restored.applied, options.segment_bytes)?;
-    Ok(restored)
+    let info = load_backup(&state, &env.journal, file, (EPOCH_SKIP, options), &mut |_, _| {})?;
+    journal::create_after(&*env.disk, &env.journal, info.applied, options.segment_bytes)?;
+    Ok(info)
 }
 
 /// Loads a backup file into an empty state database and advances its epoch by `epochs`.
-fn load(
+fn load_backup(
     state: &StateDb,
     path: &Path,
     file: &Path,
     (epochs, options): (u32, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    let failed = |error| RestoreError::Write { directory: path.to_owned(), error };
+    let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
     let mut writer = BlobWriter::new(state, options.blob_file_bytes());
-    let mut written = 0;
-    let restored = read(file, progress, |block| {
-        written += insert_block(state, &mut writer, block).map_err(failed)?;
-        if written >= DRAIN_BYTES {
-            written = 0;
-            state.drain().map_err(failed)?;
+    let mut undrained_bytes = 0;
+    let info = read_blocks(file, progress, |block| {
+        undrained_bytes += insert_block(state, &mut writer, block).map_err(write_error)?;
+        if undrained_bytes >= DRAIN_BYTES {
+            undrained_bytes = 0;
+            state.drain().map_err(write_error)?;
         }
         Ok(())
     })?;
-    writer.flush().map_err(failed)?;
-    let applied = advance_epoch(state, epochs).map_err(failed)?;
-    if applied != restored.applied {
+    writer.flush().map_err(write_error)?;
+    let applied = advance_epoch(state, epochs).map_err(write_error)?;
+    if applied != info.applied {
         return Err(RestoreError::Damaged {
             file: file.to_owned(),
             offset: 0,
-            reason: format!(
-                "the header names entry {}, but the state is at entry {applied}",
-                restored.applied
-            ),
+            reason: format!("the header names entry {}, but the state is at entry {applied}", info.applied),
         });
     }
-    state.persist().map_err(failed)?;
-    Ok(restored)
+    state.persist().map_err(write_error)?;
+    Ok(info)
 }
 
 /// Writes the rows of a block. Returns the bytes written directly to sled, bypassing `writer`.
@@ -255,25 +252,25 @@ pub(super) fn insert_block(
     writer: &mut BlobWriter<'_>,
     block: Block,
 ) -> Result<usize, ReadError> {
-    let known = state.trees()?.into_iter().find(|(name, _)| *name == block.tree);
-    let Some((_, tree)) = known else {
+    let named_tree = state.trees()?.into_iter().find(|(name, _)| *name == block.tree);
+    let Some((_, tree)) = named_tree else {
         return Err(ReadError::State(format!(
             "unknown tree {:?}; a newer version wrote this backup",
             block.tree
         )));
     };
-    let mut written = 0;
+    let mut written_bytes = 0;
     for (key, value) in block.rows {
         match (block.tree.as_str(), key.len()) {
             ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) => writer.put(&key, value)?,
             ("meta", _) if key.starts_with(blobs::LAST_FILE_KEY) => {}
             _ => {
-                written += key.len() + value.len();
+                written_bytes += key.len() + value.len();
                 tree.insert(key, value)?;
             }
         }
     }
-    Ok(written)
+    Ok(written_bytes)
 }
 
 /// Advances the stored epoch by `epochs` and returns the last applied entry.

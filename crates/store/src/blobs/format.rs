@@ -19,8 +19,8 @@ const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 14;
 /// | inverted checksum u64 | first 19 bytes of the value | file u64 | offset u32 | length u16 |
 /// ```
 ///
-/// Inline values start with the same checksum, not inverted, so no message content can be mistaken for a
-/// pointer.
+/// A value that is stored inline also starts with a checksum of its remaining bytes, but that checksum is not
+/// inverted. So no message content can be mistaken for a pointer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pointer {
     /// A copy of the chunk header, so that a checkpoint does not have to read the blob file.
@@ -69,10 +69,14 @@ impl Pointer {
 ///
 /// The checksum is the XXH3-64 of the rest of the index, seeded with the file number. Each value carries its
 /// own checksum.
-pub(crate) fn encode_index<'a>(file: u64, keys: impl Iterator<Item = &'a [u8]>, values: usize) -> Vec<u8> {
+pub(crate) fn encode_index<'a>(
+    file: u64,
+    keys: impl Iterator<Item = &'a [u8]>,
+    values_length: usize,
+) -> Vec<u8> {
     let mut index = vec![0; HEADER_BYTES];
     keys.for_each(|key| put_bytes(&mut index, key));
-    for (at, bytes) in [(8, index.len()), (12, values)] {
+    for (at, bytes) in [(8, index.len()), (12, values_length)] {
         let bytes = u32::try_from(bytes).expect("a blob file is a few megabytes at most");
         index[at..at + 4].copy_from_slice(&bytes.to_be_bytes());
     }
@@ -96,12 +100,12 @@ pub(super) fn decode_index(file: u64, index: &[u8]) -> Result<(Vec<Vec<u8>>, u64
     if input.u64()? != xxh3_64_with_seed(&index[8..], file) {
         return Err(Malformed("index checksum mismatch"));
     }
-    let (_, values) = (input.u32()?, input.u32()?);
+    let (_, values_length) = (input.u32()?, input.u32()?);
     let mut keys = Vec::new();
     while input.remaining() > 0 {
         keys.push(index[input.byte_string()?].to_vec());
     }
-    Ok((keys, values.into()))
+    Ok((keys, values_length.into()))
 }
 
 #[cfg(test)]

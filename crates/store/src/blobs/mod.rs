@@ -5,7 +5,8 @@
 //! Invariants:
 //! - A file is complete and fsynced before any row points into it, and is never modified.
 //! - A file is deleted only after the removal of all pointers into it is durable.
-//! - `meta` holds the highest file number in use, and a row per file so that startup detects missing files.
+//! - The `meta` tree holds the highest file number in use. It also has a row for each file, so that startup
+//!   detects missing files.
 
 mod format;
 
@@ -35,7 +36,7 @@ pub(crate) fn file_key(file: u64) -> Vec<u8> {
 pub(crate) struct BlobFiles {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// Per file, the bytes whose rows were removed since `take_released`. Only a hint for `BlobGc`.
+    /// For each file, the bytes that became garbage since the last `take_released`. Only a hint for `BlobGc`.
     released: Mutex<BTreeMap<u64, u64>>,
 }
 
@@ -54,8 +55,8 @@ impl BlobFiles {
             // `BlobGc` may have moved the value since the row was read.
             match tree.get(key)? {
                 None => return Ok(None),
-                Some(now) if now == row => return Err(error),
-                Some(now) => row = now,
+                Some(current_row) if current_row == row => return Err(error),
+                Some(current_row) => row = current_row,
             }
         }
         Ok(Some(row))
@@ -64,7 +65,7 @@ impl BlobFiles {
     /// Reads a value and verifies it.
     pub(crate) fn read(&self, key: &[u8], pointer: &Pointer) -> Result<Vec<u8>, ReadError> {
         let offset = u64::from(pointer.offset);
-        let value = self.bytes(pointer.file, offset, usize::from(pointer.bytes))?;
+        let value = self.read_at(pointer.file, offset, usize::from(pointer.bytes))?;
         pointer.verify(key, &value).map_err(|error| self.damaged(pointer.file, offset, error))?;
         Ok(value)
     }
@@ -72,20 +73,21 @@ impl BlobFiles {
     /// Reads a file's index: the keys that it was written for, and the total length of their values.
     pub(crate) fn keys(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
         let damaged = |error| self.damaged(file, 0, error);
-        let bytes = format::index_bytes(&self.bytes(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
-        format::decode_index(file, &self.bytes(file, 0, to_usize(bytes))?).map_err(damaged)
+        let index_length =
+            format::index_bytes(&self.read_at(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
+        format::decode_index(file, &self.read_at(file, 0, to_usize(index_length))?).map_err(damaged)
     }
 
-    fn bytes(&self, file: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, ReadError> {
-        let (path, mut read) = (self.path(file), vec![0; bytes]);
-        match self.disk.reader(&path, offset).and_then(|mut reader| reader.read_exact(&mut read)) {
-            Ok(()) => Ok(read),
+    fn read_at(&self, file: u64, offset: u64, length: usize) -> Result<Vec<u8>, ReadError> {
+        let (path, mut buffer) = (self.path(file), vec![0; length]);
+        match self.disk.reader(&path, offset).and_then(|mut reader| reader.read_exact(&mut buffer)) {
+            Ok(()) => Ok(buffer),
             Err(error) => Err(match error.kind() {
                 io::ErrorKind::NotFound => self.damaged(file, offset, Malformed("the file is missing")),
                 io::ErrorKind::UnexpectedEof => {
                     self.damaged(file, offset, Malformed("the file is truncated"))
                 }
-                _ => failed("read", &path, &error),
+                _ => io_error("read", &path, &error),
             }),
         }
     }
@@ -104,37 +106,37 @@ impl BlobFiles {
             file.sync_all()?;
             self.disk.sync_directory(&self.directory)
         };
-        write().map_err(|error| failed("write", &path, &error))
+        write().map_err(|error| io_error("write", &path, &error))
     }
 
     /// Does not fsync the directory: if a power loss resurrects the file, `BlobGc` deletes it again.
     pub(crate) fn remove(&self, file: u64) -> Result<(), ReadError> {
         let path = self.path(file);
-        self.disk.remove(&path).map_err(|error| failed("remove", &path, &error))
+        self.disk.remove(&path).map_err(|error| io_error("remove", &path, &error))
     }
 
     /// The numbers of all files, in any order.
     pub(crate) fn list(&self) -> Result<Vec<u64>, ReadError> {
         let paths =
-            self.disk.list(&self.directory).map_err(|error| failed("list", &self.directory, &error))?;
-        let number = |path: &PathBuf| {
+            self.disk.list(&self.directory).map_err(|error| io_error("list", &self.directory, &error))?;
+        let parse_file_number = |path: &PathBuf| {
             path.file_stem()?.to_str()?.parse().ok().filter(|&file| self.path(file) == *path)
         };
-        Ok(paths.iter().filter_map(number).collect())
+        Ok(paths.iter().filter_map(parse_file_number).collect())
     }
 
-    /// Fails if a file listed in `meta` is missing. The state database may then be older than the blob files,
-    /// so garbage collection would be unsafe.
+    /// Fails if a file listed in `meta` is missing. That can mean that the state database is older than the
+    /// blob files, in which case garbage collection could delete live values.
     pub(crate) fn verify_complete(&self, meta: &Tree) -> Result<(), ReadError> {
-        let mut needed = BTreeSet::new();
+        let mut missing = BTreeSet::new();
         for row in meta.range(file_key(0)..=file_key(u64::MAX)).keys() {
-            needed.extend(row?.last_chunk().copied().map(u64::from_be_bytes));
+            missing.extend(row?.last_chunk().copied().map(u64::from_be_bytes));
         }
-        if !needed.is_empty() {
-            self.list()?.iter().for_each(|file| _ = needed.remove(file));
+        if !missing.is_empty() {
+            self.list()?.iter().for_each(|file| _ = missing.remove(file));
         }
         let error = Malformed("the file is missing, or state/ is older than bodies/");
-        needed.first().map_or(Ok(()), |&file| Err(self.damaged(file, 0, error)))
+        missing.first().map_or(Ok(()), |&file| Err(self.damaged(file, 0, error)))
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
@@ -158,6 +160,6 @@ impl BlobFiles {
     }
 }
 
-fn failed(action: &str, path: &Path, error: &io::Error) -> ReadError {
+fn io_error(action: &str, path: &Path, error: &io::Error) -> ReadError {
     ReadError::State(format!("could not {action} {}: {error}", path.display()))
 }

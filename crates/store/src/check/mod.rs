@@ -121,16 +121,16 @@ impl Report {
 
 /// Counts the bytes read and reports them to a callback.
 struct CheckProgress<'a> {
-    read: u64,
-    total: u64,
+    read_bytes: u64,
+    total_bytes: u64,
     callback: &'a mut dyn FnMut(u64, u64),
 }
 
 impl CheckProgress<'_> {
     fn add(&mut self, bytes: u64) {
         // Only an estimate: files are preallocated, and some rows are read twice.
-        self.read = (self.read + bytes).min(self.total);
-        (self.callback)(self.read, self.total);
+        self.read_bytes = (self.read_bytes + bytes).min(self.total_bytes);
+        (self.callback)(self.read_bytes, self.total_bytes);
     }
 }
 
@@ -159,10 +159,11 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         return Err(OpenError::NotADataDirectory { path: path.to_owned(), problem });
     }
     let mut report = Report::default();
-    for part in ["journal", "state"] {
-        let exists = path.join(part).is_dir() || part == "state" && directory::is_mid_swap(path);
+    for subdirectory in ["journal", "state"] {
+        let exists =
+            path.join(subdirectory).is_dir() || subdirectory == "state" && directory::is_mid_swap(path);
         if !exists {
-            report.add_damage(&path.join(part), "the directory".to_owned(), "it is missing");
+            report.add_damage(&path.join(subdirectory), "the directory".to_owned(), "it is missing");
         }
     }
     if report.damage.count > 0 {
@@ -174,9 +175,9 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         Err(error) => return report.record_error(error).map(|()| report),
     };
     let journal = directory.journal();
-    let total =
+    let total_bytes =
         directory_size(&directory.state())? + directory_size(&directory.blobs())? + directory_size(&journal)?;
-    let mut progress = CheckProgress { read: 0, total, callback: &mut progress };
+    let mut progress = CheckProgress { read_bytes: 0, total_bytes, callback: &mut progress };
     // Keeps the directory locked until the journal has been checked too.
     let state = match StateDb::open(directory, &options) {
         Ok(state) => Some(state),
@@ -188,11 +189,11 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
     let mut applied = None;
     if let Some(state) = &state {
         let file = state.path().join("db");
-        let checked = catch_panic(|| {
+        let result = catch_panic(|| {
             rows::check(state, &file, &mut report, &mut progress)?;
             check_blob_files(state, &mut report)
         });
-        match checked {
+        match result {
             Ok(()) => applied = Some(report.applied),
             Err(ReadError::State(reason)) => report.add_damage(&file, "the trees".to_owned(), reason),
             Err(error @ (ReadError::Corrupt { .. } | ReadError::BlobFile { .. })) => {
@@ -214,7 +215,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
                 let advice = "its disk space cannot be reclaimed; back up and restore to free it";
                 report.add_leftover(&file, "the index".to_owned(), reason, advice);
             }
-            read => _ = read?,
+            result => _ = result?,
         }
     }
     // If there is damage already, the chunk check has reported any missing files.
@@ -224,7 +225,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
 /// Checks only the rows of an open state database.
 pub(crate) fn rows(state: &StateDb) -> Result<Report, ReadError> {
     let mut report = Report::default();
-    let mut progress = CheckProgress { read: 0, total: 0, callback: &mut |_, _| {} };
+    let mut progress = CheckProgress { read_bytes: 0, total_bytes: 0, callback: &mut |_, _| {} };
     rows::check(state, &state.path().join("db"), &mut report, &mut progress)?;
     Ok(report)
 }
@@ -251,11 +252,11 @@ fn check_journal(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
     check_other_files(directory, report)?;
-    let survey = match journal::verify(directory, applied.map(|applied| applied.index)) {
-        Ok(survey) => survey,
+    let scan = match journal::verify(directory, applied.map(|applied| applied.index)) {
+        Ok(scan) => scan,
         Err(error) => return report.record_error(error),
     };
-    let JournalScan { last, torn, obsolete, replay } = survey;
+    let JournalScan { last, torn, obsolete, replay } = scan;
     report.last = last;
     if let Some((file, from, until)) = torn {
         let problem = format!("torn write: {} bytes after the last complete entry", until - from);
@@ -298,7 +299,7 @@ fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenEr
                 "a torn tail saved by an earlier start",
                 ADVICE_REMOVE,
             );
-        } else if path.extension().is_none_or(|ending| ending != "seg")
+        } else if path.extension().is_none_or(|extension| extension != "seg")
             && !journal::is_free_segment(&path)
             && !journal::RAFT_STATE_FILES.contains(&name.as_str())
         {

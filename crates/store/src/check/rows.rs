@@ -32,12 +32,12 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut rows = RowCheck { state, file, report, progress, queues, sweeps: Vec::new() };
-    rows.check_metadata()?;
-    rows.check_chunks()?;
-    rows.check_records()?;
-    rows.check_parts()?;
-    rows.check_sled_blobs();
+    let mut checker = RowCheck { state, file, report, progress, queues, sweeps: Vec::new() };
+    checker.check_metadata()?;
+    checker.check_chunks()?;
+    checker.check_records()?;
+    checker.check_parts()?;
+    checker.check_sled_blobs();
     Ok(())
 }
 
@@ -65,7 +65,11 @@ impl RowCheck<'_, '_> {
     }
 
     /// Unwraps `decoded`, or reports the error as damage.
-    fn valid<T>(&mut self, location: impl FnOnce() -> String, decoded: Result<T, Malformed>) -> Option<T> {
+    fn ok_or_report<T>(
+        &mut self,
+        location: impl FnOnce() -> String,
+        decoded: Result<T, Malformed>,
+    ) -> Option<T> {
         decoded.map_err(|malformed| self.add_damage(location(), malformed.0)).ok()
     }
 
@@ -76,7 +80,7 @@ impl RowCheck<'_, '_> {
     }
 
     /// Resolves a row of `chunks` or `parts`. Reports damage and returns `None` if its blob file is corrupt.
-    fn value(
+    fn resolve_value(
         &mut self,
         key: &[u8],
         row: IVec,
@@ -88,7 +92,7 @@ impl RowCheck<'_, '_> {
                 self.report.add_damage(&file, format!("byte {offset}, {}", location()), reason);
                 Ok(None)
             }
-            read => read,
+            result => result,
         }
     }
 
@@ -116,10 +120,10 @@ impl RowCheck<'_, '_> {
         }
         let topics = self.decode_tree(&self.state.topics, "topics", topic::decode_topic)?;
         let topics: Vec<TopicName> = topics.into_iter().map(|(name, _)| name).collect();
-        for ((name, number), binding) in
+        for ((name, binding_id), binding) in
             self.decode_tree(&self.state.bindings, "bindings", topic::decode_binding)?
         {
-            let location = format!("binding {number} of topic {name}");
+            let location = format!("binding {binding_id} of topic {name}");
             if topics.binary_search(&name).is_err() {
                 self.add_damage(location, "there is no such topic");
             } else if !self.queues.contains_key(&binding.queue) {
@@ -128,7 +132,7 @@ impl RowCheck<'_, '_> {
         }
         self.decode_tree(&self.state.transactions, "transactions", transaction::decode)?;
         let producers = self.decode_tree(&self.state.producers, "producers", producer::decode_page)?;
-        self.valid(|| "tree producers".to_owned(), producer::join_pages(producers));
+        self.ok_or_report(|| "tree producers".to_owned(), producer::join_pages(producers));
         self.decode_tree(&self.state.ids, "ids", deduplication::decode)?;
         Ok(())
     }
@@ -139,23 +143,24 @@ impl RowCheck<'_, '_> {
         name: &str,
         decode: impl Fn(&[u8], &[u8]) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, ReadError> {
-        let mut found = Vec::new();
+        let mut decoded_rows = Vec::new();
         for row in tree {
             let (key, value) = self.count_row(row)?;
             let location = || format!("tree {name}, key {}", hex(&key));
-            found.extend(self.valid(location, decode(&key, &value)));
+            decoded_rows.extend(self.ok_or_report(location, decode(&key, &value)));
         }
-        Ok(found)
+        Ok(decoded_rows)
     }
 
     /// Checks each chunk against its delivery record, and each sub-queue against its totals.
     fn check_chunks(&mut self) -> Result<(), ReadError> {
         let mut tallies: BTreeMap<SubQueueId, (u64, u64)> = BTreeMap::new();
         let mut tally: Option<SubQueueTally> = None;
-        let (mut orphans, mut dead) = (0, 0);
+        let (mut orphans, mut dead_chunks) = (0, 0);
         for row in &self.state.chunks {
             let (key, value) = self.count_row(row)?;
-            let Some(key) = self.valid(|| format!("tree chunks, key {}", hex(&key)), ChunkKey::decode(&key))
+            let Some(key) =
+                self.ok_or_report(|| format!("tree chunks, key {}", hex(&key)), ChunkKey::decode(&key))
             else {
                 continue;
             };
@@ -169,8 +174,10 @@ impl RowCheck<'_, '_> {
             }
             self.report.chunks += 1;
             let location = || chunk_location(&queue, key);
-            let Some(value) = self.value(&key.encode(), value, location)? else { continue };
-            let Some(decoded) = self.valid(location, chunk::decode(&value, key.first)) else { continue };
+            let Some(value) = self.resolve_value(&key.encode(), value, location)? else { continue };
+            let Some(decoded) = self.ok_or_report(location, chunk::decode(&value, key.first)) else {
+                continue;
+            };
             if tally.as_ref().is_none_or(|tally| tally.sub_queue != key.sub_queue) {
                 finish_tally(tally.take(), &mut tallies);
                 tally =
@@ -182,13 +189,13 @@ impl RowCheck<'_, '_> {
             }
             tally.end = decoded.slots.last().map_or(key.first, |slot| slot.sequence).next();
             if !self.check_chunk(&queue, key, &decoded.slots, tally)? {
-                dead += 1;
+                dead_chunks += 1;
             }
         }
         finish_tally(tally, &mut tallies);
         self.check_sub_queues(&tallies);
         self.add_leftover(orphans, "chunks left by an interrupted checkpoint");
-        self.add_leftover(dead, "chunks without live messages, waiting for removal");
+        self.add_leftover(dead_chunks, "chunks without live messages, waiting for removal");
         Ok(())
     }
 
@@ -209,10 +216,10 @@ impl RowCheck<'_, '_> {
                     chunk_location(queue, key),
                     format!("its delivery record lists message {sequence}, which the chunk lacks"),
                 ),
-                Ok(at) if size(&slots[at]) != u64::from(delivery_state.size) => {
+                Ok(index) if content_size(&slots[index]) != u64::from(delivery_state.size) => {
                     let problem = format!(
                         "message {sequence} has {} bytes, but its delivery record says {}",
-                        size(&slots[at]),
+                        content_size(&slots[index]),
                         delivery_state.size
                     );
                     self.add_damage(chunk_location(queue, key), problem);
@@ -220,23 +227,23 @@ impl RowCheck<'_, '_> {
                 Ok(_) => {}
             }
         }
-        let untracked = |slot: &&Slot| !key.sub_queue.sub_queue.is_delayed() && slot.sequence >= cursor;
+        let is_untracked = |slot: &&Slot| !key.sub_queue.sub_queue.is_delayed() && slot.sequence >= cursor;
         let is_deleted = |delivery_state: &&DeliveryState| delivery_state.status == DeliveryStatus::Deleted;
-        let deleted = to_u64(states.values().filter(is_deleted).count());
-        let mut needed = to_u64(states.len()) - deleted;
-        for slot in slots.iter().filter(untracked) {
-            needed += 1;
+        let tombstones = to_u64(states.values().filter(is_deleted).count());
+        let mut needed_messages = to_u64(states.len()) - tombstones;
+        for slot in slots.iter().filter(is_untracked) {
+            needed_messages += 1;
             tally.messages += 1;
-            tally.bytes += size(slot);
+            tally.bytes += content_size(slot);
         }
         // A deleted message is stored until the cursor passes it, but is not live.
-        self.report.messages += needed.saturating_sub(deleted);
+        self.report.messages += needed_messages.saturating_sub(tombstones);
         for slot in slots {
             if let ContentLocation::Parts { length, checksum, count } = &slot.location {
                 self.check_large_message(queue, key, (*length, *checksum, *count))?;
             }
         }
-        Ok(needed > 0)
+        Ok(needed_messages > 0)
     }
 
     /// Verifies that the parts of a large message are all present and match its checksum.
@@ -249,7 +256,7 @@ impl RowCheck<'_, '_> {
         let mut parts = Vec::new();
         for part in 0..count {
             match self.state.parts.get(key.part(part))? {
-                Some(row) => match self.value(&key.part(part), row, || chunk_location(queue, key))? {
+                Some(row) => match self.resolve_value(&key.part(part), row, || chunk_location(queue, key))? {
                     Some(value) => parts.push(Bytes::from_owner(value)),
                     None => return Ok(()),
                 },
@@ -259,7 +266,10 @@ impl RowCheck<'_, '_> {
                 }
             }
         }
-        self.valid(|| chunk_location(queue, key), chunk::join_parts(&parts, length, checksum, key.first));
+        self.ok_or_report(
+            || chunk_location(queue, key),
+            chunk::join_parts(&parts, length, checksum, key.first),
+        );
         Ok(())
     }
 
@@ -268,12 +278,12 @@ impl RowCheck<'_, '_> {
         for queue in self.queues.clone().into_values() {
             for (priority, SubQueueRecord { messages, bytes, .. }) in queue.sub_queues.descending() {
                 let sub_queue = SubQueueId::new(queue.id, SubQueue::of(priority));
-                let found = tallies.get(&sub_queue).copied().unwrap_or_default();
-                if found != (messages, bytes) {
+                let actual = tallies.get(&sub_queue).copied().unwrap_or_default();
+                if actual != (messages, bytes) {
                     let location = format!("queue {}, priority {}", queue.name, priority.number());
                     let problem = format!(
                         "expected {messages} unleased messages ({bytes} bytes), found {} ({} bytes)",
-                        found.0, found.1
+                        actual.0, actual.1
                     );
                     self.add_damage(location, problem);
                 }
@@ -283,20 +293,22 @@ impl RowCheck<'_, '_> {
 
     fn check_records(&mut self) -> Result<(), ReadError> {
         for row in &self.state.records {
-            let (bytes, value) = self.count_row(row)?;
-            let at = || format!("tree records, key {}", hex(&bytes));
-            let Some(key) = self.valid(at, ChunkKey::decode(&bytes)) else { continue };
+            let (key_bytes, value) = self.count_row(row)?;
+            let location = || format!("tree records, key {}", hex(&key_bytes));
+            let Some(key) = self.ok_or_report(location, ChunkKey::decode(&key_bytes)) else { continue };
             let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else { continue };
-            let at = || format!("record of the {}", chunk_location(&queue, key));
-            let Some(pieces) = self.valid(at, record::decode(&value, key, &mut DeliveryStates::new())) else {
+            let location = || format!("record of the {}", chunk_location(&queue, key));
+            let Some(pieces) =
+                self.ok_or_report(location, record::decode(&value, key, &mut DeliveryStates::new()))
+            else {
                 continue;
             };
             if !self.state.chunks.contains_key(key.encode())? {
-                self.add_damage(at(), "there is no such chunk");
+                self.add_damage(location(), "there is no such chunk");
             }
             for piece in 1..pieces {
-                if bytes.len() == 13 && !self.state.records.contains_key(key.part(piece))? {
-                    self.add_damage(at(), format!("piece {piece} of {pieces} is missing"));
+                if key_bytes.len() == 13 && !self.state.records.contains_key(key.part(piece))? {
+                    self.add_damage(location(), format!("piece {piece} of {pieces} is missing"));
                 }
             }
         }
@@ -306,15 +318,15 @@ impl RowCheck<'_, '_> {
     fn check_parts(&mut self) -> Result<(), ReadError> {
         let mut orphans = 0;
         for row in &self.state.parts {
-            let (bytes, value) = self.count_row(row)?;
-            let at = || format!("tree parts, key {}", hex(&bytes));
-            let Some(key) = self.valid(at, ChunkKey::decode(&bytes)) else { continue };
+            let (key_bytes, value) = self.count_row(row)?;
+            let location = || format!("tree parts, key {}", hex(&key_bytes));
+            let Some(key) = self.ok_or_report(location, ChunkKey::decode(&key_bytes)) else { continue };
             // Values in blob files were verified along with their chunks.
-            if Pointer::decode(&bytes, &value).is_none() {
-                self.valid(at, chunk::verify_checksum(&value, key.first));
+            if Pointer::decode(&key_bytes, &value).is_none() {
+                self.ok_or_report(location, chunk::verify_checksum(&value, key.first));
             }
-            let swept = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue));
-            orphans += u64::from(!swept && !self.state.chunks.contains_key(key.encode())?);
+            let has_pending_sweep = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue));
+            orphans += u64::from(!has_pending_sweep && !self.state.chunks.contains_key(key.encode())?);
         }
         self.add_leftover(orphans, "message parts left by an interrupted checkpoint");
         Ok(())
@@ -352,7 +364,7 @@ fn chunk_location(queue: &QueueRecord, key: ChunkKey) -> String {
     format!("chunk of queue {name} (id {}, sub-queue {sub_queue}) at message {}", queue.id.0, key.first)
 }
 
-fn size(slot: &Slot) -> u64 {
+fn content_size(slot: &Slot) -> u64 {
     match &slot.location {
         ContentLocation::Inline(range) => to_u64(range.len()),
         ContentLocation::Parts { length, .. } => *length,

@@ -1,7 +1,8 @@
 //! Garbage collection of blob files, in small steps on the checkpoint thread.
 //!
 //! A file is deleted once at least half of it is garbage; its live values are first copied to a new file. The
-//! in-memory counters only select candidates. Liveness is decided by looking up every key of the file.
+//! in-memory garbage counters only decide which files are examined. Whether a value is live is decided by
+//! looking up its key in the state database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +12,10 @@ use crate::state::StateDb;
 use crate::state::blob_writer::BlobWriter;
 use crate::{ReadError, StoreOptions};
 
-/// Limits per step, which bound how long garbage collection can delay a checkpoint.
-const STEP_FILES: usize = 64;
-const STEP_ROWS: usize = 20_000;
+/// The most files that one step examines. This bounds how long garbage collection can delay a checkpoint.
+const FILES_PER_STEP: usize = 64;
+/// A step also ends once it has looked up this many rows.
+const ROWS_PER_STEP: usize = 20_000;
 
 #[derive(Debug)]
 pub(super) struct BlobGc {
@@ -32,8 +34,8 @@ struct LiveValues {
 }
 
 impl BlobGc {
-    /// Deletes files that a crash left unregistered. All others become candidates, because the garbage
-    /// counters are not persisted.
+    /// Deletes the files that were written just before a crash and never recorded in `meta`. All other files
+    /// become candidates, because the garbage counters are not persisted.
     pub(super) fn start(state: &StateDb) -> Result<Self, ReadError> {
         let last_file = state.last_blob_file()?;
         let (candidates, unfinished): (BTreeSet<_>, _) =
@@ -69,38 +71,38 @@ impl BlobGc {
     pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
         self.update_candidates(state);
         let mut writer = BlobWriter::new(state, options.blob_file_bytes());
-        let (mut emptied, mut rows, mut moved) = (Vec::new(), 0, 0);
-        for _ in 0..STEP_FILES {
+        let (mut emptied_files, mut rows_examined, mut moved_bytes) = (Vec::new(), 0, 0);
+        for _ in 0..FILES_PER_STEP {
             let Some(file) = self.candidates.pop_first() else { break };
             self.waiting_for_space.remove(&file);
-            let Some((keys, bytes)) = skip_if_corrupt(state.blobs.keys(file))? else { continue };
-            rows += keys.len();
+            let Some((keys, total_bytes)) = skip_if_corrupt(state.blobs.keys(file))? else { continue };
+            rows_examined += keys.len();
             let live = live_values(state, file, keys)?;
-            // Leave half of the reserve for acks and purges.
-            let needed = live.bytes + options.reserve_bytes / 2;
-            if live.bytes > bytes / 2 {
-                self.garbage_needed.insert(file, live.bytes - bytes / 2);
-            } else if live.bytes == 0 || state.blobs.free_bytes() >= moved + needed {
-                moved += live.bytes;
+            // Leave half of the disk space reserve free, so that acks and purges can still write.
+            let free_bytes_needed = live.bytes + options.reserve_bytes / 2;
+            if live.bytes > total_bytes / 2 {
+                self.garbage_needed.insert(file, live.bytes - total_bytes / 2);
+            } else if live.bytes == 0 || state.blobs.free_bytes() >= moved_bytes + free_bytes_needed {
+                moved_bytes += live.bytes;
                 let copy =
                     |(key, pointer): &(Vec<u8>, Pointer)| writer.put(key, state.blobs.read(key, pointer)?);
-                emptied.extend(skip_if_corrupt(live.rows.iter().try_for_each(copy))?.map(|()| file));
+                emptied_files.extend(skip_if_corrupt(live.rows.iter().try_for_each(copy))?.map(|()| file));
             } else {
-                self.waiting_for_space.insert(file, needed);
+                self.waiting_for_space.insert(file, free_bytes_needed);
             }
-            if rows >= STEP_ROWS || moved >= to_u64(options.blob_file_bytes()) {
+            if rows_examined >= ROWS_PER_STEP || moved_bytes >= to_u64(options.blob_file_bytes()) {
                 break;
             }
         }
         writer.flush()?;
-        for &file in &emptied {
+        for &file in &emptied_files {
             state.meta.remove(blobs::file_key(file))?;
         }
-        if !emptied.is_empty() {
+        if !emptied_files.is_empty() {
             // Persist first, or a power loss could resurrect pointers into the deleted files.
             state.persist()?;
         }
-        emptied.into_iter().try_for_each(|file| state.blobs.remove(file))
+        emptied_files.into_iter().try_for_each(|file| state.blobs.remove(file))
     }
 }
 
@@ -117,10 +119,10 @@ fn live_values(state: &StateDb, file: u64, keys: Vec<Vec<u8>>) -> Result<LiveVal
 }
 
 /// Logs blob file corruption and returns `None`. The file is kept, because its other values may be readable.
-fn skip_if_corrupt<T>(read: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
-    if let Err(error @ ReadError::BlobFile { .. }) = &read {
+fn skip_if_corrupt<T>(result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+    if let Err(error @ ReadError::BlobFile { .. }) = &result {
         tracing::warn!(%error, "skipping garbage collection of a corrupt blob file");
         return Ok(None);
     }
-    read.map(Some)
+    result.map(Some)
 }

@@ -1,10 +1,12 @@
-//! Rewrites chunks that are at least half settled, so that a few long-lived messages (such as delayed
-//! retries) do not keep their neighbours on disk. `BlobGc` then reclaims the old value.
+//! Rewrites a chunk (a run of messages stored as one value) once at least half of it is settled, that is,
+//! acked or otherwise removed. Otherwise a few long-lived messages, such as delayed retries, would keep their
+//! neighbours on disk. `BlobGc` then reclaims the old value.
 //!
 //! Invariants:
-//! - Only the last checkpoint is consulted: a message before the cursor is live iff its chunk's record lists
-//!   it.
-//! - No step runs while a backup is in progress, because the backup holds older records.
+//! - Only the last checkpoint is consulted. There, a message before the cursor (the position up to which
+//!   delivery has advanced) is live if and only if the delivery record of its chunk lists it.
+//! - No step runs during a backup, because the backup's older delivery records may list messages that the
+//!   step would remove.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ use crate::state::{StateDb, chunk_info, chunk_key, corrupt};
 use crate::{ReadError, StoreOptions};
 
 /// Limit per step, which bounds how long compaction can delay a checkpoint.
-const STEP_CHUNKS: usize = 2_000;
+const CHUNKS_PER_STEP: usize = 2_000;
 
 /// Tracks the chunks whose delivery record has changed since they were last examined.
 #[derive(Debug, Default)]
@@ -29,9 +31,9 @@ pub(super) struct ChunkCompactor {
 }
 
 impl ChunkCompactor {
-    /// Marks a chunk as a candidate. `record` is a key of the `records` tree.
-    pub(super) fn add_candidate(&mut self, record: &[u8]) -> Result<(), ReadError> {
-        self.candidates.insert(chunk_key(record)?);
+    /// Marks a chunk as a candidate. `record_key` is a key of the `records` tree.
+    pub(super) fn add_candidate(&mut self, record_key: &[u8]) -> Result<(), ReadError> {
+        self.candidates.insert(chunk_key(record_key)?);
         Ok(())
     }
 
@@ -47,14 +49,14 @@ impl ChunkCompactor {
 
     pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
         let mut writer = BlobWriter::new(state, options.blob_file_bytes());
-        let mut read = 0;
-        for _ in 0..STEP_CHUNKS {
+        let mut bytes_read = 0;
+        for _ in 0..CHUNKS_PER_STEP {
             let Some(key) = self.candidates.pop_first() else { break };
             let Some(SparseChunk { row, states }) = SparseChunk::find(state, key)? else { continue };
             let encoded_key = key.encode();
             let compacted = state.value(&encoded_key, row.clone()).and_then(|value| {
                 let Some(value) = value else { return Ok(None) };
-                read += value.len();
+                bytes_read += value.len();
                 chunk::retain(&value, key.first, |sequence| states.contains_key(&sequence))
                     .map_err(|malformed| corrupt("chunks", key, malformed))
             });
@@ -67,7 +69,7 @@ impl ChunkCompactor {
                 Err(error @ ReadError::State(_)) => return Err(error),
                 Err(error) => tracing::warn!(%error, "skipping compaction of a corrupt chunk"),
             }
-            if read >= options.blob_file_bytes() {
+            if bytes_read >= options.blob_file_bytes() {
                 break;
             }
         }
@@ -93,8 +95,8 @@ impl SparseChunk {
             None => (chunk::count(&row), to_u64(row.len())),
         };
         let (states, _) = state.record(key)?;
-        let alive_bytes: u64 = states.values().map(|delivery_state| u64::from(delivery_state.size)).sum();
-        let is_sparse = states.len() <= count / 2 || alive_bytes <= bytes / 2;
+        let live_bytes: u64 = states.values().map(|delivery_state| u64::from(delivery_state.size)).sum();
+        let is_sparse = states.len() <= count / 2 || live_bytes <= bytes / 2;
         Ok(((1..count).contains(&states.len()) && is_sparse).then_some(Self { row, states }))
     }
 }

@@ -1,8 +1,9 @@
 //! Turns a frozen memtable into the writes of one checkpoint, and commits them.
 //!
-//! `pack_new_messages` writes chunks for new messages right away. Everything else is collected in a `Plan`:
-//! `merge_changes` adds the updated delivery records and dead chunks, and `commit` applies the plan in one
-//! sled transaction.
+//! `pack_new_messages` writes chunks (runs of messages stored as one value) for new messages right away.
+//! Everything else is collected in a `Plan`. `merge_changes` adds the updated delivery records, which hold
+//! the delivery states of a chunk's messages, and the dead chunks, which have no live message left. `commit`
+//! applies the plan in one sled transaction.
 
 use std::collections::BTreeMap;
 
@@ -48,13 +49,13 @@ impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
         let DirtyRecords { queues, topics, bindings, transactions, producers } = dirty;
-        let queue =
+        let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
-            queues: queues.values().map(queue).collect(),
+            queues: queues.values().map(queue_row).collect(),
             topics: topics
                 .iter()
-                .map(|(name, at)| (topic::topic_key(name), at.map(topic::encode_topic)))
+                .map(|(name, created_at)| (topic::topic_key(name), created_at.map(topic::encode_topic)))
                 .collect(),
             bindings: bindings
                 .iter()
@@ -98,8 +99,10 @@ fn producer_writes(
             writes.push((producer::key(name, page), Some(bytes.to_vec())));
             page += 1;
         }
-        for old in state.producers.range(producer::key(name, page)..=producer::key(name, u16::MAX)).keys() {
-            writes.push((old?.to_vec(), None));
+        for stale_key in
+            state.producers.range(producer::key(name, page)..=producer::key(name, u16::MAX)).keys()
+        {
+            writes.push((stale_key?.to_vec(), None));
         }
     }
     Ok(writes)
@@ -117,7 +120,7 @@ pub(super) fn commit(
         state;
     let trees =
         [&state.meta, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers];
-    let done = tree::transaction(
+    let result = tree::transaction(
         trees,
         |[meta_tree, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers]| {
             meta_tree.insert(rows::STATE_KEY, meta.clone())?;
@@ -139,7 +142,7 @@ pub(super) fn commit(
             Ok(())
         },
     );
-    match done {
+    match result {
         Ok(()) => Ok(()),
         Err(TransactionError::Abort(())) => {
             Err(CheckpointError::Failed("the sled transaction was aborted".to_owned()))
@@ -165,7 +168,7 @@ fn write_all(
 
 /// Statistics for `StoreEvent::Checkpointed`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Packed {
+pub(super) struct PackStats {
     pub(super) messages: u64,
     pub(super) bytes: u64,
     pub(super) chunks: u64,
@@ -178,21 +181,21 @@ pub(super) struct Packed {
 /// readers.
 pub(super) struct Packer<'a> {
     writer: BlobWriter<'a>,
-    packed: Packed,
+    stats: PackStats,
 }
 
 impl<'a> Packer<'a> {
     pub(super) fn new(writer: BlobWriter<'a>) -> Self {
-        Self { writer, packed: Packed::default() }
+        Self { writer, stats: PackStats::default() }
     }
 
-    pub(super) fn finish(mut self) -> Result<Packed, CheckpointError> {
+    pub(super) fn finish(mut self) -> Result<PackStats, CheckpointError> {
         self.writer.flush()?;
-        Ok(self.packed)
+        Ok(self.stats)
     }
 
     fn write_chunk(&mut self, key: ChunkKey, value: Vec<u8>) -> Result<(), CheckpointError> {
-        self.packed.chunks += 1;
+        self.stats.chunks += 1;
         Ok(self.writer.put(&key.encode(), value)?)
     }
 
@@ -218,29 +221,29 @@ pub(super) fn pack_new_messages(
     changes: &SubQueueChanges,
     next: Sequence,
 ) -> Result<(), CheckpointError> {
-    let mut states = RecordSplitter { changes, id, from: next };
-    let mut open: Option<ChunkBuilder> = None;
+    let mut splitter = RecordSplitter { changes, id, from: next };
+    let mut open_chunk: Option<ChunkBuilder> = None;
     for message in changes.messages() {
-        packer.packed.messages += 1;
-        packer.packed.bytes += u64::from(message.content.size());
-        if let Some(chunk) = open.as_mut().filter(|chunk| chunk.has_capacity_for(&message)) {
+        packer.stats.messages += 1;
+        packer.stats.bytes += u64::from(message.content.size());
+        if let Some(chunk) = open_chunk.as_mut().filter(|chunk| chunk.has_capacity_for(&message)) {
             chunk.push(&message);
             continue;
         }
-        states.record_before(message.sequence, open.as_ref().map(ChunkBuilder::first), plan)?;
-        if let Some(full) = open.take() {
-            packer.write_chunk(ChunkKey::new(id, full.first()), full.finish())?;
+        splitter.plan_record_until(message.sequence, open_chunk.as_ref().map(ChunkBuilder::first), plan)?;
+        if let Some(full_chunk) = open_chunk.take() {
+            packer.write_chunk(ChunkKey::new(id, full_chunk.first()), full_chunk.finish())?;
         }
         if ChunkBuilder::is_small(&message) {
-            open = Some(ChunkBuilder::new(&message));
+            open_chunk = Some(ChunkBuilder::new(&message));
         } else {
-            states.record_before(message.sequence.next(), Some(message.sequence), plan)?;
+            splitter.plan_record_until(message.sequence.next(), Some(message.sequence), plan)?;
             packer.write_large_message(id, &message)?;
         }
     }
-    states.record_before(Sequence(u64::MAX), open.as_ref().map(ChunkBuilder::first), plan)?;
-    if let Some(last) = open {
-        packer.write_chunk(ChunkKey::new(id, last.first()), last.finish())?;
+    splitter.plan_record_until(Sequence(u64::MAX), open_chunk.as_ref().map(ChunkBuilder::first), plan)?;
+    if let Some(last_chunk) = open_chunk {
+        packer.write_chunk(ChunkKey::new(id, last_chunk.first()), last_chunk.finish())?;
     }
     Ok(())
 }
@@ -253,8 +256,9 @@ struct RecordSplitter<'a> {
 }
 
 impl RecordSplitter<'_> {
-    /// Plans the record of the chunk that covers `first..until`.
-    fn record_before(
+    /// Plans the delivery record of the chunk that covers `first..until`. `first` is `None` if there is no
+    /// such chunk, in which case no message in the range may have a delivery state.
+    fn plan_record_until(
         &mut self,
         until: Sequence,
         first: Option<Sequence>,
@@ -287,10 +291,11 @@ impl RecordSplitter<'_> {
 impl Plan {
     /// Plans to replace a record of `old_count` pieces with `pieces`. An empty `pieces` deletes the record.
     pub(super) fn put_record(&mut self, key: ChunkKey, pieces: Vec<Vec<u8>>, old_count: u16) {
-        let name = |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
+        let piece_key =
+            |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
         let count = u16::try_from(pieces.len()).expect("a chunk has few messages");
-        self.records.extend((0..).map(name).zip(pieces.into_iter().map(Some)));
-        self.records.extend((count..old_count).map(|piece| (name(piece), None)));
+        self.records.extend((0..).map(piece_key).zip(pieces.into_iter().map(Some)));
+        self.records.extend((count..old_count).map(|piece| (piece_key(piece), None)));
     }
 }
 
@@ -320,7 +325,8 @@ type ChunksBySequence = BTreeMap<Sequence, ChunkInfo>;
 /// `new`.
 ///
 /// A chunk is visited if one of its messages changed state, or if the cursor moved into or past it. Its
-/// delivery record is rewritten. If that is empty and the chunk lies before the cursor, the chunk is dead.
+/// delivery record is rewritten. If the record becomes empty and the chunk lies before the cursor, the chunk
+/// is dead.
 pub(super) fn merge_changes(
     state: &StateDb,
     plan: &mut Plan,
@@ -341,7 +347,8 @@ pub(super) fn merge_changes(
                 Delta::Settled => states.remove(&sequence),
             };
         }
-        // A tombstone is no longer needed once the cursor has passed it.
+        // A tombstone (the state of a message deleted ahead of the cursor) is no longer needed once the
+        // cursor has passed it.
         states.retain(|&sequence, delivery_state| {
             sequence >= new.cursor || delivery_state.status != DeliveryStatus::Deleted
         });
@@ -394,37 +401,38 @@ fn collect_passed(
     plan: &mut Plan,
     id: SubQueueId,
     changes: &SubQueueChanges,
-    moved: std::ops::Range<Sequence>,
+    cursor_range: std::ops::Range<Sequence>,
     chunks: &mut ChunksBySequence,
 ) -> Result<(), CheckpointError> {
-    if moved.is_empty() {
+    if cursor_range.is_empty() {
         return Ok(());
     }
-    let begin = chunk_at_or_before(state, id, moved.start)?.filter(|chunk| chunk.last >= moved.start);
-    let mut from = begin.map_or(moved.start, |chunk| chunk.key.first);
-    let large = |span: &&Span| span.until.0 - span.from.0 > SWEEP_THRESHOLD;
-    for span in changes.purged.iter().filter(large) {
-        let until = span.until.min(moved.end);
+    let first_chunk =
+        chunk_at_or_before(state, id, cursor_range.start)?.filter(|chunk| chunk.last >= cursor_range.start);
+    let mut from = first_chunk.map_or(cursor_range.start, |chunk| chunk.key.first);
+    let is_large = |span: &&Span| span.until.0 - span.from.0 > SWEEP_THRESHOLD;
+    for span in changes.purged.iter().filter(is_large) {
+        let until = span.until.min(cursor_range.end);
         if from >= until {
             continue;
         }
-        let stop = span.from.max(from);
-        collect(state, id, from..stop, chunks)?;
-        // A sweep skips chunks that have a record (here: tombstones from before the purge), so visit those
-        // now.
-        for chunk in state.recorded_between(id, stop, until) {
+        let sweep_start = span.from.max(from);
+        collect_range(state, id, from..sweep_start, chunks)?;
+        // A sweep skips chunks that have a delivery record, so visit those chunks now. Their records hold
+        // tombstones from before the purge.
+        for chunk in state.recorded_between(id, sweep_start, until) {
             let chunk = chunk?;
             chunks.insert(chunk.key.first, chunk);
         }
-        sweep::add(&mut plan.sweeps, Sweep::new(id, stop, until));
-        // A chunk that extends past the range was collected if its next message was leased. Otherwise it is
-        // still live.
+        sweep::add(&mut plan.sweeps, Sweep::new(id, sweep_start, until));
+        // A chunk that extends past the purged range needs no visit here. If its first message after the
+        // range was leased, `collect_changed` has found it. Otherwise the chunk is still live.
         from = until;
     }
-    collect(state, id, from..moved.end, chunks)
+    collect_range(state, id, from..cursor_range.end, chunks)
 }
 
-fn collect(
+fn collect_range(
     state: &StateDb,
     id: SubQueueId,
     range: std::ops::Range<Sequence>,

@@ -1,7 +1,8 @@
 //! The checkpoint thread, which is the only writer of the state database while the store is open.
 //!
 //! Requests (checkpoint, rollback, backup) take priority. Between them the thread does maintenance in bounded
-//! steps: sweeps, chunk compaction, blob garbage collection and compaction of the database itself.
+//! steps: sweeps (bulk removal of chunks that hold no live message), chunk compaction, blob garbage
+//! collection and compaction of the database itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -112,7 +113,7 @@ impl CheckpointWorker {
             match next {
                 Action::Request(CheckpointRequest::Checkpoint(job)) => {
                     self.checkpoint(*job, &mut requests).await?;
-                    // Run a step here too, or back-to-back checkpoints would starve it.
+                    // Reclaim space here too, or back-to-back checkpoints would leave no time for it.
                     self.reclaim_space(&mut blob_gc).await?;
                 }
                 Action::Request(CheckpointRequest::RollBack) => self.roll_back().await?,
@@ -140,8 +141,8 @@ impl CheckpointWorker {
             return Ok(self);
         }
         self.last_compaction_check = Instant::now();
-        let done = compaction::at_runtime(&self.shared, self.state, &self.options, &mut self.failed_copy);
-        let (state, compacted) = done.map_err(|error| CheckpointError::Failed(error.to_string()))?;
+        let result = compaction::at_runtime(&self.shared, self.state, &self.options, &mut self.failed_copy);
+        let (state, compacted) = result.map_err(|error| CheckpointError::Failed(error.to_string()))?;
         if let Some(compacted) = compacted {
             _ = self.events.send(StoreEvent::Compacted(compacted));
         }
@@ -192,7 +193,8 @@ impl CheckpointWorker {
         free.is_some_and(|free| compaction::is_disk_low(free, &self.options))
     }
 
-    /// Starts a backup of the last checkpoint. A failure to start it only goes to the requester.
+    /// Starts a backup of the last checkpoint. If that fails, the requester gets the error and the thread
+    /// continues.
     fn back_up(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
         let BackupRequest { data_pin, journal_pin, created_at, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
@@ -230,8 +232,9 @@ impl CheckpointWorker {
     /// Purges the journal up to index `applied`, except for pinned entries.
     fn purge_journal(&mut self, applied: u64) -> Result<(), CheckpointError> {
         // Ignore pins when disk space is low. A full disk stops this node; a follower can get a new snapshot.
-        let needed = self.pins.pinned_journal_index().filter(|_| !self.is_disk_low());
-        self.recycler.purge(needed.map_or(applied, |needed| needed.min(applied)), &self.options)
+        let pinned_index = self.pins.pinned_journal_index().filter(|_| !self.is_disk_low());
+        self.recycler
+            .purge(pinned_index.map_or(applied, |pinned_index| pinned_index.min(applied)), &self.options)
     }
 
     async fn yield_point(&self) {
@@ -282,9 +285,9 @@ impl CheckpointWorker {
         let mut plan = Plan::new(&self.state, &dirty)?;
         let dirty = dirty.queues;
         let mut packer = plan::Packer::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
-        let changed =
+        let changed_queues =
             memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
-        for id in changed.collect::<BTreeSet<_>>() {
+        for id in changed_queues.collect::<BTreeSet<_>>() {
             self.yield_point().await;
             self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan)?;
         }
@@ -326,8 +329,8 @@ impl CheckpointWorker {
         self.sweeps = sweeps;
         self.yield_point().await;
         let sled_blobs = self.state.persist()?;
-        let mut written = plan.records.iter().filter(|(_, record)| record.is_some());
-        written.try_for_each(|(key, _)| self.chunk_compactor.add_candidate(key))?;
+        let mut written_records = plan.records.iter().filter(|(_, record)| record.is_some());
+        written_records.try_for_each(|(key, _)| self.chunk_compactor.add_candidate(key))?;
         self.yield_point().await;
         self.remove_expired_ids(&memtable, &dirty)?;
         self.yield_point().await;
@@ -335,7 +338,7 @@ impl CheckpointWorker {
         if let Some(request) = backup {
             self.back_up(request)?;
         }
-        let plan::Packed { messages, bytes, chunks } = packed;
+        let plan::PackStats { messages, bytes, chunks } = packed;
         let took = started.elapsed();
         _ = self.events.send(StoreEvent::Checkpointed {
             applied,
@@ -349,8 +352,8 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    /// Removes expired deduplication ids, up to twice as many as were just written so that they cannot
-    /// accumulate. Startup removes any that remain.
+    /// Removes expired deduplication ids. The budget is at least twice the number of ids just written, so
+    /// expired ids cannot accumulate. Startup removes any that remain.
     fn remove_expired_ids(
         &self,
         memtable: &Memtable,
@@ -378,8 +381,8 @@ impl CheckpointWorker {
         packer: &mut plan::Packer<'_>,
         plan: &mut Plan,
     ) -> Result<(), CheckpointError> {
-        let stored = self.state.queue(id)?;
-        let Some(record) = record.or(stored.as_ref()) else {
+        let old_record = self.state.queue(id)?;
+        let Some(record) = record.or(old_record.as_ref()) else {
             return Err(CheckpointError::Failed(format!("queue {} has changes but no record", id.0)));
         };
         let no_changes = SubQueueChanges::default();
@@ -391,7 +394,7 @@ impl CheckpointWorker {
                 let error = format!("queue {} has messages past its next sequence {next}", id.queue.0);
                 return Err(CheckpointError::Failed(error));
             }
-            let old = stored
+            let old = old_record
                 .as_ref()
                 .map_or(plan::SubQueueBounds::default(), |old| plan::SubQueueBounds::of(old, sub_queue));
             plan::pack_new_messages(packer, plan, id, changes, old.next)?;
@@ -419,18 +422,18 @@ enum Action {
 /// The data that backups and Raft snapshots in progress have pinned against removal.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
-    /// While any of these is alive, no chunk is removed or rewritten.
+    /// While any of these pins is alive, no chunk is removed or rewritten.
     backups: Vec<Weak<()>>,
-    /// While one of these is alive, the journal is kept from the paired index onwards.
+    /// While one of these pins is alive, the journal is kept from the paired index onwards.
     journals: Vec<(Weak<()>, u64)>,
 }
 
 impl Pins {
-    /// Registers the pins of a backup of the checkpoint at index `entry`.
-    pub(super) fn add(&mut self, backup: &PinGuard, journal: Option<&PinGuard>, entry: u64) {
+    /// Registers the pins of a backup of the checkpoint at index `index`.
+    pub(super) fn add(&mut self, backup: &PinGuard, journal: Option<&PinGuard>, index: u64) {
         self.backups.retain(|pin| pin.strong_count() > 0);
         self.backups.push(Arc::downgrade(backup));
-        self.journals.extend(journal.map(|pin| (Arc::downgrade(pin), entry)));
+        self.journals.extend(journal.map(|pin| (Arc::downgrade(pin), index)));
     }
 
     pub(super) fn has_backup(&self) -> bool {
@@ -469,7 +472,7 @@ impl SegmentRecycler {
             .and_then(|segments| {
                 self.free.add(disk, &segments, options.segment_bytes, self.max_free_segments(options))
             })
-            .map_err(|error| self.failed(&error))
+            .map_err(|error| self.removal_error(&error))
     }
 
     pub(super) fn has_free_segments(&self) -> bool {
@@ -488,7 +491,7 @@ impl SegmentRecycler {
         if self.progress.has_failed() {
             return Ok(());
         }
-        self.free.trim(&*self.disk, max_files).map_err(|error| self.failed(&error))
+        self.free.trim(&*self.disk, max_files).map_err(|error| self.removal_error(&error))
     }
 
     /// Free segments may use at most a tenth of the free disk space.
@@ -497,7 +500,7 @@ impl SegmentRecycler {
         if compaction::is_disk_low(free, options) { 0 } else { to_usize(free / 10 / options.segment_bytes) }
     }
 
-    fn failed(&self, error: &io::Error) -> CheckpointError {
+    fn removal_error(&self, error: &io::Error) -> CheckpointError {
         CheckpointError::Failed(format!("removing from {}: {error}", self.directory.display()))
     }
 }

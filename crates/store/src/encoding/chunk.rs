@@ -1,12 +1,18 @@
-//! Chunks: runs of consecutive messages of one sub-queue, stored as one value of the `chunks` tree.
+//! Chunks: runs of consecutive messages, stored as one value of the `chunks` tree. All messages of a chunk
+//! belong to one sub-queue, which means that they have the same queue and priority.
 //!
 //! ```text
-//! chunk   | checksum u64 | kind u8 | last sequence u64 | count u16 | body |
-//! kind 0  | sequence delta | published at | content length | content |   per message; numbers are varints
-//! kind 1  | 0 | published at | content length | content checksum u64 | part count u16 |   one large message
-//! kind 2  | uncompressed length u32 | LZ4 block of a kind 0 body |       used if it saves at least 1/8
-//! part    | checksum u64 | slice of a large message's content |          a value of the `parts` tree
+//! item          layout
+//! chunk         | checksum u64 | kind u8 | last sequence u64 | count u16 | body |
+//! body, kind 0  | sequence delta | published at | content length | content |
+//! body, kind 1  | 0 | published at | content length | content checksum u64 | part count u16 |
+//! body, kind 2  | uncompressed length u32 | LZ4 block of a kind 0 body |
+//! part          | checksum u64 | slice of a large message's content |
 //! ```
+//!
+//! Numbers without a width are varints. Kind 0 repeats its fields for each message. Kind 1 describes one
+//! large message, whose content is split into values of the `parts` tree. Kind 2 is used instead of kind 0 if
+//! it saves at least an eighth.
 //!
 //! The first delta is relative to the sequence in the key. Sequences ascend and may have gaps. Checksums are
 //! the XXH3-64 of the bytes after them, seeded with the key's sequence to detect a value under the wrong key.
@@ -29,7 +35,7 @@ pub(crate) const HEADER_BYTES: usize = 19;
 /// The header plus the uncompressed length.
 const COMPRESSED_HEADER_BYTES: usize = HEADER_BYTES + 4;
 /// Maximum overhead per message: three varints.
-const MESSAGE_BYTES_MAX: usize = 30;
+const MESSAGE_OVERHEAD_MAX: usize = 30;
 const PART_BYTES_MAX: usize = VALUE_BYTES_MAX - 8;
 
 /// A chunk being filled.
@@ -56,12 +62,12 @@ impl ChunkBuilder {
 
     /// Whether the message fits inline in a chunk. Larger ones go through `encode_large`.
     pub(crate) fn is_small(message: &StoredMessage) -> bool {
-        message.content.0.len() + MESSAGE_BYTES_MAX + HEADER_BYTES <= VALUE_BYTES_MAX
+        message.content.0.len() + MESSAGE_OVERHEAD_MAX + HEADER_BYTES <= VALUE_BYTES_MAX
     }
 
     pub(crate) fn has_capacity_for(&self, message: &StoredMessage) -> bool {
         usize::from(self.count) < MESSAGES_MAX
-            && self.value.len() + MESSAGE_BYTES_MAX + message.content.0.len() <= VALUE_BYTES_MAX
+            && self.value.len() + MESSAGE_OVERHEAD_MAX + message.content.0.len() <= VALUE_BYTES_MAX
     }
 
     pub(crate) fn push(&mut self, message: &StoredMessage) {
@@ -82,7 +88,7 @@ impl ChunkBuilder {
 
     pub(crate) fn finish(self) -> Vec<u8> {
         let Self { value, first, last, count } = self;
-        match compressed(&value) {
+        match compress(&value) {
             Some(value) => seal(value, 2, first, last, count),
             None => seal(value, 0, first, last, count),
         }
@@ -111,14 +117,15 @@ pub(crate) fn count(value: &[u8]) -> usize {
 }
 
 /// Compresses the body of a chunk. Returns `None` if that saves less than an eighth.
-fn compressed(value: &[u8]) -> Option<Vec<u8>> {
+fn compress(value: &[u8]) -> Option<Vec<u8>> {
     let messages = &value[HEADER_BYTES..];
     let mut compressed_bytes =
         vec![0; COMPRESSED_HEADER_BYTES + block::get_maximum_output_size(messages.len())];
     let length = block::compress_into(messages, &mut compressed_bytes[COMPRESSED_HEADER_BYTES..]).ok()?;
     compressed_bytes.truncate(COMPRESSED_HEADER_BYTES + length);
-    let raw = u32::try_from(messages.len()).ok()?;
-    compressed_bytes[HEADER_BYTES..COMPRESSED_HEADER_BYTES].copy_from_slice(&raw.to_be_bytes());
+    let uncompressed_length = u32::try_from(messages.len()).ok()?;
+    compressed_bytes[HEADER_BYTES..COMPRESSED_HEADER_BYTES]
+        .copy_from_slice(&uncompressed_length.to_be_bytes());
     (compressed_bytes.len() <= value.len() - value.len() / 8).then_some(compressed_bytes)
 }
 
@@ -176,7 +183,7 @@ pub(crate) fn extent(value: &[u8]) -> Result<Extent, Malformed> {
     let mut input = Input::new(value);
     input.range(8)?;
     let kind = input.u8()?;
-    let last = last_sequence(&mut input)?;
+    let last = read_last_sequence(&mut input)?;
     let parts = match kind {
         0 | 2 => 0,
         1 => {
@@ -189,7 +196,7 @@ pub(crate) fn extent(value: &[u8]) -> Result<Extent, Malformed> {
 }
 
 /// Reads the last sequence. Rejects `u64::MAX`, because callers compute its successor.
-fn last_sequence(input: &mut Input<'_>) -> Result<Sequence, Malformed> {
+fn read_last_sequence(input: &mut Input<'_>) -> Result<Sequence, Malformed> {
     let last = input.u64()?;
     if last == u64::MAX {
         return Err(Malformed("a sequence is too large"));
@@ -236,24 +243,24 @@ pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<Decoded, Malformed
     let mut input = Input::new(value);
     input.range(8)?;
     let kind = input.u8()?;
-    let last = last_sequence(&mut input)?;
+    let last = read_last_sequence(&mut input)?;
     let count = input.u16()?;
     if kind != 2 {
-        let slots = slots(input, kind, (first, last), count)?;
+        let slots = read_slots(input, kind, (first, last), count)?;
         return Ok(Decoded { slots, decompressed: None });
     }
     let length = encoding::to_usize(u64::from(input.u32()?));
     if length > VALUE_BYTES_MAX {
         return Err(Malformed("the uncompressed length exceeds the chunk size limit"));
     }
-    let compressed_bytes = input.range(encoding::to_u64(input.remaining()))?;
-    let decompressed = block::decompress(&value[compressed_bytes], length);
+    let compressed_range = input.range(encoding::to_u64(input.remaining()))?;
+    let decompressed = block::decompress(&value[compressed_range], length);
     let decompressed = decompressed.map_err(|_| Malformed("invalid LZ4 data"))?;
-    let slots = slots(Input::new(&decompressed), 0, (first, last), count)?;
+    let slots = read_slots(Input::new(&decompressed), 0, (first, last), count)?;
     Ok(Decoded { slots, decompressed: Some(decompressed) })
 }
 
-fn slots(
+fn read_slots(
     mut input: Input<'_>,
     kind: u8,
     (first, last): (Sequence, Sequence),
@@ -288,7 +295,7 @@ fn slots(
 /// Concatenates the parts of a large message and verifies its length and checksum.
 pub(crate) fn join_parts(
     parts: &[Bytes],
-    expected: u64,
+    expected_length: u64,
     checksum: u64,
     first: Sequence,
 ) -> Result<Bytes, Malformed> {
@@ -296,7 +303,7 @@ pub(crate) fn join_parts(
     for part in parts {
         content.extend_from_slice(verify_checksum(part, first)?);
     }
-    if to_u64(content.len()) != expected || xxh3_64_with_seed(&content, first.0) != checksum {
+    if to_u64(content.len()) != expected_length || xxh3_64_with_seed(&content, first.0) != checksum {
         return Err(Malformed("the parts do not match the message's length or checksum"));
     }
     Ok(content.into())
@@ -359,28 +366,28 @@ mod tests {
     /// With a valid checksum, such a chunk would overflow the next sequence at startup.
     #[test]
     fn maximum_sequence_is_rejected() {
-        let numbered = |sequence| ChunkBuilder::new(&message(sequence, b"x")).finish();
-        assert_eq!(extent(&numbered(u64::MAX - 1)), Ok(Extent { last: Sequence(u64::MAX - 1), parts: 0 }));
-        assert!(decode(&numbered(u64::MAX - 1), Sequence(u64::MAX - 1)).is_ok());
+        let chunk_at = |sequence| ChunkBuilder::new(&message(sequence, b"x")).finish();
+        assert_eq!(extent(&chunk_at(u64::MAX - 1)), Ok(Extent { last: Sequence(u64::MAX - 1), parts: 0 }));
+        assert!(decode(&chunk_at(u64::MAX - 1), Sequence(u64::MAX - 1)).is_ok());
         let too_large = Malformed("a sequence is too large");
-        assert_eq!(extent(&numbered(u64::MAX)), Err(too_large));
-        assert_eq!(decode(&numbered(u64::MAX), Sequence(u64::MAX)).map(drop), Err(too_large));
+        assert_eq!(extent(&chunk_at(u64::MAX)), Err(too_large));
+        assert_eq!(decode(&chunk_at(u64::MAX), Sequence(u64::MAX)).map(drop), Err(too_large));
     }
 
     #[test]
     fn chunks_fill_up_to_the_size_and_count_limits() {
-        let mut few = ChunkBuilder::new(&message(1, &[7; 1000]));
+        let mut size_limited = ChunkBuilder::new(&message(1, &[7; 1000]));
         let mut count = 1;
-        while few.has_capacity_for(&message(count + 1, &[7; 1000])) {
+        while size_limited.has_capacity_for(&message(count + 1, &[7; 1000])) {
             count += 1;
-            few.push(&message(count, &[7; 1000]));
+            size_limited.push(&message(count, &[7; 1000]));
         }
         assert!(count >= 32);
-        assert!(few.finish().len() <= VALUE_BYTES_MAX);
-        let mut many = ChunkBuilder::new(&message(1, b""));
-        (2..=512).for_each(|n| many.push(&message(n, b"")));
-        assert!(!many.has_capacity_for(&message(513, b"")));
-        let largest = vec![0; VALUE_BYTES_MAX - MESSAGE_BYTES_MAX - HEADER_BYTES];
+        assert!(size_limited.finish().len() <= VALUE_BYTES_MAX);
+        let mut count_limited = ChunkBuilder::new(&message(1, b""));
+        (2..=512).for_each(|n| count_limited.push(&message(n, b"")));
+        assert!(!count_limited.has_capacity_for(&message(513, b"")));
+        let largest = vec![0; VALUE_BYTES_MAX - MESSAGE_OVERHEAD_MAX - HEADER_BYTES];
         let largest = StoredMessage { published_at: Timestamp(u64::MAX), ..message(u64::MAX, &largest) };
         assert!(ChunkBuilder::is_small(&largest));
         assert!(build(&[largest]).len() <= VALUE_BYTES_MAX);

@@ -165,17 +165,17 @@ impl<'a> Input<'a> {
 }
 
 /// Decodes a counted list whose items take at least `min_size` bytes each.
-pub(crate) fn list<T, L: FromIterator<T>>(
+pub(crate) fn read_list<T, L: FromIterator<T>>(
     input: &mut Input<'_>,
     min_size: usize,
-    mut item: impl FnMut(&mut Input<'_>) -> Result<T, Malformed>,
+    mut read_item: impl FnMut(&mut Input<'_>) -> Result<T, Malformed>,
 ) -> Result<L, Malformed> {
     let count = input.count(min_size)?;
-    (0..count).map(|_| item(input)).collect()
+    (0..count).map(|_| read_item(input)).collect()
 }
 
-pub(crate) fn lease_refs(input: &mut Input<'_>) -> Result<Vec<LeaseRef>, Malformed> {
-    list(input, 3, |input| {
+pub(crate) fn read_lease_refs(input: &mut Input<'_>) -> Result<Vec<LeaseRef>, Malformed> {
+    read_list(input, 3, |input| {
         Ok(LeaseRef {
             sequence: Sequence(input.varint()?),
             attempt: Attempt(input.varint_u32()?),
@@ -193,15 +193,15 @@ pub(crate) fn put_lease_refs(out: &mut Vec<u8>, lease_refs: &[LeaseRef]) {
     }
 }
 
-pub(crate) fn queue(input: &mut Input<'_>) -> Result<QueueId, Malformed> {
+pub(crate) fn read_queue_id(input: &mut Input<'_>) -> Result<QueueId, Malformed> {
     input.varint_u32().map(QueueId)
 }
 
-pub(crate) fn priority(input: &mut Input<'_>) -> Result<Priority, Malformed> {
+pub(crate) fn read_priority(input: &mut Input<'_>) -> Result<Priority, Malformed> {
     Priority::new(u32::from(input.u8()?)).ok_or(Malformed("priority above 9"))
 }
 
-pub(crate) fn flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
+pub(crate) fn read_flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
     match input.u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -209,7 +209,7 @@ pub(crate) fn flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
     }
 }
 
-pub(crate) fn name(input: &mut Input<'_>) -> Result<bbq_types::QueueName, Malformed> {
+pub(crate) fn read_queue_name(input: &mut Input<'_>) -> Result<bbq_types::QueueName, Malformed> {
     input.text()?.parse().map_err(|_| Malformed("invalid queue name"))
 }
 
@@ -226,13 +226,13 @@ pub(crate) fn lease_owner_kind(lease_owner: LeaseOwner) -> u8 {
     }
 }
 
-pub(crate) fn lease_owner(input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
+pub(crate) fn read_lease_owner(input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
     let kind = input.u8()?;
-    lease_owner_of_kind(kind, input)
+    read_lease_owner_of_kind(kind, input)
 }
 
 /// Decodes a lease owner whose kind byte has already been read.
-pub(crate) fn lease_owner_of_kind(kind: u8, input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
+pub(crate) fn read_lease_owner_of_kind(kind: u8, input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
     Ok(match kind {
         1 => LeaseOwner::Stream(LeaseOwnerId(input.varint()?)),
         2 => LeaseOwner::Receive(LeaseOwnerId(input.varint()?)),
@@ -253,14 +253,14 @@ pub(crate) fn put_consumer(out: &mut Vec<u8>, consumer: &Consumer) {
     }
 }
 
-pub(crate) fn consumer(input: &mut Input<'_>) -> Result<Consumer, Malformed> {
+pub(crate) fn read_consumer(input: &mut Input<'_>) -> Result<Consumer, Malformed> {
     let (name, peer) = (input.text()?.to_owned(), input.text()?.to_owned());
     let text = input.text()?;
     let Some((transport, session)) = text.split_once(' ') else {
         return Ok(Consumer { name, peer, transport: text.to_owned(), session: None });
     };
-    let half = |digits: Option<&str>| digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let halves = half(session.get(..16)).zip(half(session.get(16..)));
+    let parse_hex = |digits: Option<&str>| digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let halves = parse_hex(session.get(..16)).zip(parse_hex(session.get(16..)));
     let (a, b) = halves.ok_or(Malformed("a session id is not 32 hex digits"))?;
     Ok(Consumer { name, peer, transport: transport.to_owned(), session: Some(SessionId([a, b])) })
 }
@@ -268,8 +268,9 @@ pub(crate) fn consumer(input: &mut Input<'_>) -> Result<Consumer, Malformed> {
 /// Encodes the result of a publish, which is retained to answer retries. All numbers are varints.
 ///
 /// ```text
-/// a list of: | queue | index of its first message | message count | first sequence | duplicates |
-/// duplicates is a list of: | message index | sequence of the existing message |
+/// item        a list of
+/// result      | queue | index of its first message | message count | first sequence | duplicates |
+/// duplicates  | message index | sequence of the existing message |
 /// ```
 pub(crate) fn put_result(out: &mut Vec<u8>, result: &PublishResult) {
     let (fanouts, published) = result.unpack();
@@ -285,15 +286,18 @@ pub(crate) fn put_result(out: &mut Vec<u8>, result: &PublishResult) {
     }
 }
 
-pub(crate) fn publish_result(input: &mut Input<'_>) -> Result<PublishResult, Malformed> {
+pub(crate) fn read_publish_result(input: &mut Input<'_>) -> Result<PublishResult, Malformed> {
     let (mut fanouts, mut published) = (Vec::new(), Vec::new());
     for _ in 0..input.count(5)? {
         let (queue, from, count) = (QueueId(input.varint_u32()?), input.varint_u32()?, input.varint_u32()?);
         fanouts.push(Fanout { queue, from, count });
         let first = Sequence(input.varint()?);
-        let count = input.count(2)?;
-        let duplicate = |_| Ok((input.varint_u32()?, Sequence(input.varint()?)));
-        published.push(Published { first, duplicates: (0..count).map(duplicate).collect::<Result<_, _>>()? });
+        let duplicate_count = input.count(2)?;
+        let read_duplicate = |_| Ok((input.varint_u32()?, Sequence(input.varint()?)));
+        published.push(Published {
+            first,
+            duplicates: (0..duplicate_count).map(read_duplicate).collect::<Result<_, _>>()?,
+        });
     }
     Ok(PublishResult::new(&fanouts, &published))
 }

@@ -1,5 +1,7 @@
 //! Rows of the `producers` tree, which make a producer's publish requests idempotent.
 //!
+//! An encoded producer is split into pages, one per row. `owner` is the name of the token that it uses.
+//!
 //! ```text
 //! key     | owner | producer id: two u64 | page u16 |
 //! value   | up to 16 KiB of the encoded producer |
@@ -10,10 +12,10 @@ use std::sync::Arc;
 
 use bbq_types::{CompletedRequest, Producer, ProducerId, ProducerName, ProducerRequest, Timestamp};
 
-use super::{Input, Malformed, publish_result, put_bytes, put_result, put_varint, to_u64};
+use super::{Input, Malformed, put_bytes, put_result, put_varint, read_publish_result, to_u64};
 
 const VERSION: u8 = 1;
-/// Well below the 32 KiB limit on values in sled.
+/// The size of a page, which is well below the 32 KiB limit on values in sled.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
 
 /// One decoded row: the producer, the page number and the page's bytes.
@@ -24,7 +26,7 @@ fn put_name(out: &mut Vec<u8>, ProducerName { owner, id }: &ProducerName) {
     id.0.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
 }
 
-fn name(input: &mut Input<'_>) -> Result<ProducerName, Malformed> {
+fn read_name(input: &mut Input<'_>) -> Result<ProducerName, Malformed> {
     Ok(ProducerName { owner: Arc::from(input.text()?), id: ProducerId([input.u64()?, input.u64()?]) })
 }
 
@@ -42,17 +44,17 @@ pub(crate) fn key(name: &ProducerName, page: u16) -> Vec<u8> {
 /// | request sequence | request hash u64 | result (see `put_result`) |     for each request
 /// ```
 pub(crate) fn encode(
-    Producer { last_seen: at, first_unconfirmed_sequence, evicted_before, requests }: &Producer,
+    Producer { last_seen, first_unconfirmed_sequence, evicted_before, requests }: &Producer,
 ) -> Vec<u8> {
     let mut out = vec![VERSION];
-    out.extend_from_slice(&at.0.to_be_bytes());
+    out.extend_from_slice(&last_seen.0.to_be_bytes());
     for number in [*first_unconfirmed_sequence, *evicted_before, to_u64(requests.len())] {
         put_varint(&mut out, number);
     }
-    for CompletedRequest { request_sequence: number, request_hash: request, result: stored } in requests {
-        put_varint(&mut out, *number);
-        out.extend_from_slice(&request.to_be_bytes());
-        put_result(&mut out, stored);
+    for CompletedRequest { request_sequence, request_hash, result } in requests {
+        put_varint(&mut out, *request_sequence);
+        out.extend_from_slice(&request_hash.to_be_bytes());
+        put_result(&mut out, result);
     }
     out
 }
@@ -60,27 +62,27 @@ pub(crate) fn encode(
 fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
     let mut input = Input::new(bytes);
     input.version(VERSION)?;
-    let (at, first_unconfirmed_sequence, evicted_before) =
+    let (last_seen, first_unconfirmed_sequence, evicted_before) =
         (Timestamp(input.u64()?), input.varint()?, input.varint()?);
     let mut requests = VecDeque::new();
     for _ in 0..input.count(10)? {
-        let (number, request) = (input.varint()?, input.u64()?);
-        if requests.back().is_some_and(|last: &CompletedRequest| last.request_sequence >= number) {
+        let (request_sequence, request_hash) = (input.varint()?, input.u64()?);
+        if requests.back().is_some_and(|last: &CompletedRequest| last.request_sequence >= request_sequence) {
             return Err(Malformed("the requests are out of order"));
         }
         requests.push_back(CompletedRequest {
-            request_sequence: number,
-            request_hash: request,
-            result: publish_result(&mut input)?,
+            request_sequence,
+            request_hash,
+            result: read_publish_result(&mut input)?,
         });
     }
     input.finish()?;
-    Ok(Producer { last_seen: at, first_unconfirmed_sequence, evicted_before, requests })
+    Ok(Producer { last_seen, first_unconfirmed_sequence, evicted_before, requests })
 }
 
 pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<ProducerPage, Malformed> {
     let mut input = Input::new(key);
-    let (name, page) = (name(&mut input)?, input.u16()?);
+    let (name, page) = (read_name(&mut input)?, input.u16()?);
     input.finish()?;
     Ok((name, page, value.to_vec()))
 }
@@ -88,13 +90,13 @@ pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<ProducerPage, Malf
 /// Reassembles and decodes all producers from their pages, which must be in key order.
 pub(crate) fn join_pages(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, Producer)>, Malformed> {
     let mut encoded: Vec<(ProducerName, u16, Vec<u8>)> = Vec::new();
-    for (name, page, part) in pages {
+    for (name, page, page_bytes) in pages {
         match encoded.last_mut() {
-            Some((last, pages, bytes)) if *last == name && *pages + 1 == page => {
-                *pages = page;
-                bytes.extend(part);
+            Some((last_name, last_page, bytes)) if *last_name == name && *last_page + 1 == page => {
+                *last_page = page;
+                bytes.extend(page_bytes);
             }
-            Some(_) | None if page == 0 => encoded.push((name, 0, part)),
+            Some(_) | None if page == 0 => encoded.push((name, 0, page_bytes)),
             Some(_) | None => return Err(Malformed("a page of a producer is missing")),
         }
     }
@@ -106,21 +108,17 @@ pub(crate) fn join_pages(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, 
 /// ```text
 /// | owner | producer id: two u64 | request sequence | first unconfirmed sequence | request hash u64 |
 /// ```
-pub(crate) fn put_request(out: &mut Vec<u8>, call: &ProducerRequest) {
-    let ProducerRequest {
-        producer,
-        request_sequence: number,
-        first_unconfirmed_sequence,
-        request_hash: request,
-    } = call;
+pub(crate) fn put_request(out: &mut Vec<u8>, producer_request: &ProducerRequest) {
+    let ProducerRequest { producer, request_sequence, first_unconfirmed_sequence, request_hash } =
+        producer_request;
     put_name(out, producer);
-    put_varint(out, *number);
+    put_varint(out, *request_sequence);
     put_varint(out, *first_unconfirmed_sequence);
-    out.extend_from_slice(&request.to_be_bytes());
+    out.extend_from_slice(&request_hash.to_be_bytes());
 }
 
-pub(crate) fn request(input: &mut Input<'_>) -> Result<ProducerRequest, Malformed> {
-    let producer = name(input)?;
+pub(crate) fn read_request(input: &mut Input<'_>) -> Result<ProducerRequest, Malformed> {
+    let producer = read_name(input)?;
     Ok(ProducerRequest {
         producer,
         request_sequence: input.varint()?,
@@ -140,20 +138,20 @@ mod tests {
     }
 
     fn producer(requests: u64) -> Producer {
-        let copies = [Fanout { queue: QueueId(300), from: 0, count: 2 }];
-        let known = |number| {
+        let fanouts = [Fanout { queue: QueueId(300), from: 0, count: 2 }];
+        let completed_request = |number| {
             let published = Published { first: Sequence(number), duplicates: vec![(1, Sequence(7))] };
             CompletedRequest {
                 request_sequence: number,
                 request_hash: 9,
-                result: PublishResult::new(&copies, &[published]),
+                result: PublishResult::new(&fanouts, &[published]),
             }
         };
         Producer {
             last_seen: Timestamp(3),
             first_unconfirmed_sequence: 4,
             evicted_before: 300,
-            requests: (5..5 + requests).map(known).collect(),
+            requests: (5..5 + requests).map(completed_request).collect(),
         }
     }
 
@@ -162,8 +160,8 @@ mod tests {
         let row = (key(&name(), 0), encode(&producer(1)));
         let id = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2];
         assert_eq!(row.0, [&[2, b'm', b'e'][..], &id, &[0, 0]].concat());
-        let call = [5, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7];
-        assert_eq!(row.1, [&[1, 0, 0, 0, 0, 0, 0, 0, 3, 4, 0xac, 2, 1][..], &call].concat());
+        let request = [5, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0xac, 2, 0, 2, 5, 1, 1, 7];
+        assert_eq!(row.1, [&[1, 0, 0, 0, 0, 0, 0, 0, 3, 4, 0xac, 2, 1][..], &request].concat());
         assert_eq!(join_pages(vec![decode_page(&row.0, &row.1).unwrap()]), Ok(vec![(name(), producer(1))]));
         (0..row.1.len()).for_each(|cut| assert!(decode(&row.1[..cut]).is_err()));
         (0..row.0.len()).for_each(|cut| assert!(decode_page(&row.0[..cut], &row.1).is_err()));
@@ -184,8 +182,8 @@ mod tests {
         assert_eq!(join_pages(pages().collect()), Ok(vec![(name(), many), (other.clone(), producer(0))]));
         assert!(pages().count() > 5);
         for missing in 0..pages().count() - 1 {
-            let left = pages().enumerate().filter(|(index, _)| *index != missing).map(|(_, page)| page);
-            assert!(join_pages(left.collect()).is_err(), "page {missing}");
+            let remaining = pages().enumerate().filter(|(index, _)| *index != missing).map(|(_, page)| page);
+            assert!(join_pages(remaining.collect()).is_err(), "page {missing}");
         }
     }
 }

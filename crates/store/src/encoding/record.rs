@@ -1,19 +1,24 @@
-//! Delivery records: the delivery states of one chunk's tracked messages, stored in the `records` tree.
+//! Delivery records, stored in the `records` tree. A record holds the delivery states of the tracked messages
+//! in one chunk. A message is tracked if it needs state of its own, for example because it is leased.
 //!
 //! ```text
+//! item      layout
 //! record  | checksum u64 | version u8 = 2 | piece count u16 | list of consumers | list of states |
 //! state   | sequence - chunk's first | attempt | uncounted | epoch | size | status u8 | [key] | details |
 //!
-//! status  0 ready, 5 blocked, 6 deleted       no details
-//!         1, 2 leased by a stream, a Receive  owner id, epoch, granted at, deadline, duration,
-//!                                             consumer index
-//!         3 delayed                           until
-//!         4 dead                              reason
+//! status  meaning                    details
+//! 0       ready                      none
+//! 1       leased by a stream         lease owner id, epoch, granted at, deadline, duration, consumer index
+//! 2       leased by a Receive call   the same as for 1
+//! 3       delayed                    the time when the delay ends
+//! 4       dead                       reason
+//! 5       blocked by its key         none
+//! 6       deleted                    none
 //! ```
 //!
-//! Numbers without a width are varints. The status byte also carries the flags `KEYED` and `SUSPECT`. A
-//! record above 32 KiB is split into pieces of this same layout. A message before the cursor that no record
-//! lists is settled.
+//! Numbers without a width are varints. The status byte also carries `HAS_KEY_FLAG` and `SUSPECT_FLAG`. A
+//! record above 32 KiB is split into pieces of this same layout. If delivery has advanced past a message and
+//! no record lists it, the message is settled: it was acked or otherwise removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -31,15 +36,15 @@ use crate::encoding;
 const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 24;
 /// Status flag: an ordering key (two u64) follows.
-const KEYED: u8 = 64;
+const HAS_KEY_FLAG: u8 = 64;
 
 /// Status flag: a consumer disappeared while it held the message.
-const SUSPECT: u8 = 32;
+const SUSPECT_FLAG: u8 = 32;
 
 /// The delivery states of a chunk's tracked messages.
 pub(crate) type DeliveryStates = BTreeMap<Sequence, DeliveryState>;
 
-/// Encodes a record as one or more pieces. The first is stored under the chunk's own key.
+/// Encodes a record as one or more pieces. The first piece is stored under the chunk's own key.
 pub(crate) fn encode(first: Sequence, states: &DeliveryStates) -> Vec<Vec<u8>> {
     let mut pieces = vec![RecordPiece::default()];
     for (sequence, delivery_state) in states {
@@ -56,53 +61,58 @@ pub(crate) fn encode(first: Sequence, states: &DeliveryStates) -> Vec<Vec<u8>> {
 #[derive(Default)]
 struct RecordPiece {
     consumers: Vec<u8>,
-    known: HashMap<Arc<Consumer>, u64>,
+    /// The position of each consumer in `consumers`.
+    consumer_indexes: HashMap<Arc<Consumer>, u64>,
     states: Vec<u8>,
     count: u64,
 }
 
 impl RecordPiece {
-    /// Appends a message's state. Returns false, changing nothing, if it does not fit.
+    /// Appends a message's state. If it does not fit, returns false and leaves the piece unchanged.
     fn push(&mut self, first: Sequence, sequence: Sequence, delivery_state: &DeliveryState) -> bool {
-        let mut bytes = Vec::new();
-        let mut consumer = Vec::new();
+        let mut encoded_state = Vec::new();
+        let mut new_consumer = Vec::new();
         let DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue: _, key, status } =
             delivery_state;
-        put_varint(&mut bytes, sequence.0 - first.0);
+        put_varint(&mut encoded_state, sequence.0 - first.0);
         for number in [attempt.0, *uncounted, epoch.0, *size] {
-            put_varint(&mut bytes, u64::from(number));
+            put_varint(&mut encoded_state, u64::from(number));
         }
-        let keyed = if key.is_some() { KEYED } else { 0 };
-        bytes.push(status_byte(status) + keyed + if *suspect { SUSPECT } else { 0 });
+        let key_flag = if key.is_some() { HAS_KEY_FLAG } else { 0 };
+        encoded_state.push(status_byte(status) + key_flag + if *suspect { SUSPECT_FLAG } else { 0 });
         if let Some(OrderingKey(key)) = key {
-            key.iter().for_each(|half| bytes.extend_from_slice(&half.to_be_bytes()));
+            key.iter().for_each(|half| encoded_state.extend_from_slice(&half.to_be_bytes()));
         }
         match status {
             DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {}
-            DeliveryStatus::Delayed { until } => put_varint(&mut bytes, until.0),
-            DeliveryStatus::Dead { reason } => put_bytes(&mut bytes, reason.as_bytes()),
+            DeliveryStatus::Delayed { until } => put_varint(&mut encoded_state, until.0),
+            DeliveryStatus::Dead { reason } => put_bytes(&mut encoded_state, reason.as_bytes()),
             DeliveryStatus::Leased(lease) => {
-                put_varint(&mut bytes, lease.lease_owner.id().0);
+                put_varint(&mut encoded_state, lease.lease_owner.id().0);
                 let Lease { lease_owner: _, epoch, granted_at, deadline, duration, consumer: holder } = lease;
-                let known = self.known.get(holder).copied();
-                let consumer_index = known.unwrap_or(to_u64(self.known.len()));
+                let existing_index = self.consumer_indexes.get(holder).copied();
+                let consumer_index = existing_index.unwrap_or(to_u64(self.consumer_indexes.len()));
                 for number in [u64::from(epoch.0), granted_at.0, deadline.0, duration.0, consumer_index] {
-                    put_varint(&mut bytes, number);
+                    put_varint(&mut encoded_state, number);
                 }
-                if known.is_none() {
-                    encoding::put_consumer(&mut consumer, holder);
+                if existing_index.is_none() {
+                    encoding::put_consumer(&mut new_consumer, holder);
                 }
             }
         }
-        let total = HEADER_BYTES + self.consumers.len() + consumer.len() + self.states.len() + bytes.len();
+        let total = HEADER_BYTES
+            + self.consumers.len()
+            + new_consumer.len()
+            + self.states.len()
+            + encoded_state.len();
         if total > VALUE_BYTES_MAX && self.count > 0 {
             return false;
         }
-        if let Some(lease) = delivery_state.lease().filter(|_| !consumer.is_empty()) {
-            self.known.insert(lease.consumer.clone(), to_u64(self.known.len()));
+        if let Some(lease) = delivery_state.lease().filter(|_| !new_consumer.is_empty()) {
+            self.consumer_indexes.insert(lease.consumer.clone(), to_u64(self.consumer_indexes.len()));
         }
-        self.consumers.append(&mut consumer);
-        self.states.append(&mut bytes);
+        self.consumers.append(&mut new_consumer);
+        self.states.append(&mut encoded_state);
         self.count += 1;
         true
     }
@@ -110,7 +120,7 @@ impl RecordPiece {
     fn finish(self, first: Sequence, pieces: u16) -> Vec<u8> {
         let mut body = vec![VERSION];
         body.extend_from_slice(&pieces.to_be_bytes());
-        put_varint(&mut body, to_u64(self.known.len()));
+        put_varint(&mut body, to_u64(self.consumer_indexes.len()));
         body.extend_from_slice(&self.consumers);
         put_varint(&mut body, self.count);
         body.extend_from_slice(&self.states);
@@ -136,32 +146,37 @@ pub(crate) fn decode(value: &[u8], key: ChunkKey, states: &mut DeliveryStates) -
     input.version(VERSION)?;
     let pieces = input.u16()?;
     let count = input.count(3)?;
-    let consumers =
-        (0..count).map(|_| encoding::consumer(&mut input).map(Arc::new)).collect::<Result<Vec<_>, _>>()?;
+    let consumers = (0..count)
+        .map(|_| encoding::read_consumer(&mut input).map(Arc::new))
+        .collect::<Result<Vec<_>, _>>()?;
     for _ in 0..input.count(6)? {
         let delta = input.varint()?;
         let sequence = Sequence(first.0.checked_add(delta).ok_or(Malformed("a sequence is too large"))?);
-        let delivery_state = delivery_state(&mut input, sub_queue, &consumers)?;
+        let delivery_state = read_delivery_state(&mut input, sub_queue, &consumers)?;
         states.insert(sequence, delivery_state);
     }
     input.finish()?;
     Ok(pieces)
 }
 
-fn delivery_state(
+fn read_delivery_state(
     input: &mut Input<'_>,
     sub_queue: SubQueue,
     consumers: &[Arc<Consumer>],
 ) -> Result<DeliveryState, Malformed> {
     let (attempt, uncounted) = (Attempt(input.varint_u32()?), input.varint_u32()?);
     let (epoch, size) = (Epoch(input.varint_u32()?), input.varint_u32()?);
-    let number = input.u8()?;
-    let key = if number & KEYED == 0 { None } else { Some(OrderingKey([input.u64()?, input.u64()?])) };
-    let status = decode_status(number & !(KEYED | SUSPECT), input, consumers)?;
+    let status_and_flags = input.u8()?;
+    let key = if status_and_flags & HAS_KEY_FLAG == 0 {
+        None
+    } else {
+        Some(OrderingKey([input.u64()?, input.u64()?]))
+    };
+    let status = read_status(status_and_flags & !(HAS_KEY_FLAG | SUSPECT_FLAG), input, consumers)?;
     Ok(DeliveryState {
         attempt,
         uncounted,
-        suspect: number & SUSPECT != 0,
+        suspect: status_and_flags & SUSPECT_FLAG != 0,
         epoch,
         size,
         sub_queue,
@@ -170,23 +185,23 @@ fn delivery_state(
     })
 }
 
-fn decode_status(
-    number: u8,
+fn read_status(
+    status_code: u8,
     input: &mut Input<'_>,
     consumers: &[Arc<Consumer>],
 ) -> Result<DeliveryStatus, Malformed> {
-    Ok(match number {
+    Ok(match status_code {
         0 => DeliveryStatus::Ready,
         3 => DeliveryStatus::Delayed { until: Timestamp(input.varint()?) },
         4 => DeliveryStatus::Dead { reason: input.text()?.into() },
         5 => DeliveryStatus::Blocked,
         6 => DeliveryStatus::Deleted,
-        kind => DeliveryStatus::Leased(lease(kind, input, consumers)?),
+        kind => DeliveryStatus::Leased(read_lease(kind, input, consumers)?),
     })
 }
 
-fn lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<Lease, Malformed> {
-    let lease_owner = encoding::lease_owner_of_kind(kind, input)?;
+fn read_lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<Lease, Malformed> {
+    let lease_owner = encoding::read_lease_owner_of_kind(kind, input)?;
     let epoch = Epoch(input.varint_u32()?);
     let granted_at = Timestamp(input.varint()?);
     let deadline = Timestamp(input.varint()?);
@@ -206,10 +221,10 @@ mod tests {
     const QUEUE: QueueId = QueueId(1);
 
     fn delivery_state(attempt: u32, lease: Option<Lease>) -> DeliveryState {
-        with(attempt, lease.map_or(DeliveryStatus::Ready, DeliveryStatus::Leased))
+        state_with_status(attempt, lease.map_or(DeliveryStatus::Ready, DeliveryStatus::Leased))
     }
 
-    fn with(attempt: u32, state: DeliveryStatus) -> DeliveryState {
+    fn state_with_status(attempt: u32, state: DeliveryStatus) -> DeliveryState {
         let (attempt, epoch, sub_queue) = (Attempt(attempt), Epoch(2), SubQueue::default());
         DeliveryState {
             attempt,
@@ -234,7 +249,7 @@ mod tests {
         }
     }
 
-    fn read(first: Sequence, pieces: &[Vec<u8>]) -> DeliveryStates {
+    fn decode_pieces(first: Sequence, pieces: &[Vec<u8>]) -> DeliveryStates {
         let mut states = DeliveryStates::new();
         for piece in pieces {
             assert_eq!(
@@ -253,8 +268,8 @@ mod tests {
             (Sequence(10), delivery_state(1, None)),
             (Sequence(12), delivery_state(2, Some(lease(&consumer)))),
             (Sequence(13), delivery_state(3, Some(lease(&consumer)))),
-            (Sequence(14), with(0, DeliveryStatus::Delayed { until: Timestamp(300) })),
-            (Sequence(15), with(4, DeliveryStatus::Dead { reason: "why".into() })),
+            (Sequence(14), state_with_status(0, DeliveryStatus::Delayed { until: Timestamp(300) })),
+            (Sequence(15), state_with_status(4, DeliveryStatus::Dead { reason: "why".into() })),
         ]);
         let pieces = encode(Sequence(10), &states);
         assert_eq!(pieces.len(), 1);
@@ -267,34 +282,40 @@ mod tests {
             &[5, 4, 1, 2, 3, 4, 3, b'w', b'h', b'y'],
         ];
         assert_eq!(pieces[0][8..], golden.concat());
-        assert_eq!(read(Sequence(10), &pieces), states);
+        assert_eq!(decode_pieces(Sequence(10), &pieces), states);
     }
 
     /// 512 leases of 512 consumers with long names don't fit into one value.
     #[test]
     fn large_record_is_split_into_pieces() {
         let name = |n: u64| format!("{n}{}", "x".repeat(300));
-        let one = |n: u64| {
+        let leased_message = |n: u64| {
             let consumer = Arc::new(Consumer { name: name(n), ..Consumer::default() });
             (Sequence(n), delivery_state(1, Some(lease(&consumer))))
         };
-        let states: DeliveryStates = (1..=512).map(one).collect();
+        let states: DeliveryStates = (1..=512).map(leased_message).collect();
         let pieces = encode(Sequence(1), &states);
         assert!(pieces.len() > 4);
         assert!(pieces.iter().all(|piece| piece.len() <= VALUE_BYTES_MAX));
-        assert_eq!(read(Sequence(1), &pieces), states);
+        assert_eq!(decode_pieces(Sequence(1), &pieces), states);
     }
 
     #[test]
     fn ordering_key_follows_the_status_byte_and_round_trips() {
         let key = Some(OrderingKey([3, 4]));
         let states = DeliveryStates::from([
-            (Sequence(10), DeliveryState { key, ..with(0, DeliveryStatus::Blocked) }),
-            (Sequence(11), DeliveryState { key, ..with(1, DeliveryStatus::Delayed { until: Timestamp(9) }) }),
-            (Sequence(12), with(1, DeliveryStatus::Ready)),
+            (Sequence(10), DeliveryState { key, ..state_with_status(0, DeliveryStatus::Blocked) }),
+            (
+                Sequence(11),
+                DeliveryState {
+                    key,
+                    ..state_with_status(1, DeliveryStatus::Delayed { until: Timestamp(9) })
+                },
+            ),
+            (Sequence(12), state_with_status(1, DeliveryStatus::Ready)),
         ]);
         let pieces = encode(Sequence(10), &states);
-        assert_eq!(read(Sequence(10), &pieces), states);
+        assert_eq!(decode_pieces(Sequence(10), &pieces), states);
         let blocked = [&[0, 0, 1, 2, 3, 64 + 5][..], &3_u64.to_be_bytes(), &4_u64.to_be_bytes()].concat();
         assert_eq!(pieces[0][13..35], blocked[..]);
     }
@@ -308,7 +329,7 @@ mod tests {
             DeliveryState { suspect: true, ..delivery_state(2, Some(lease(&consumer))) },
         )]);
         let pieces = encode(Sequence(10), &states);
-        assert_eq!(read(Sequence(10), &pieces), states);
+        assert_eq!(decode_pieces(Sequence(10), &pieces), states);
         assert_eq!(pieces[0][12..15], [0, 0, 35]);
         assert_eq!(pieces[0][15..50], b"h3 0000000000000001ffffffffffffffff"[..]);
         assert_eq!(pieces[0][50..57], [1, 0, 2, 1, 2, 3, 32 + 1]);

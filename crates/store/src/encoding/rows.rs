@@ -40,7 +40,8 @@ impl ChunkKey {
         key
     }
 
-    /// The key with a u16 appended: that of a part (from 0), or of a further piece of the record (from 1).
+    /// The key with a u16 appended. This is the key of a large message's part (numbered from 0), or of an
+    /// additional piece of the chunk's delivery record (numbered from 1).
     pub(crate) fn part(self, part: u16) -> [u8; 15] {
         let mut key = [0; 15];
         key[..13].copy_from_slice(&self.encode());
@@ -83,9 +84,9 @@ pub(crate) fn end_key(sub_queue: SubQueueId) -> [u8; 5] {
     key
 }
 
-const VERSION: u8 = 1;
+const STATE_VERSION: u8 = 1;
 const QUEUE_VERSION: u8 = 2;
-/// Takes the place of a priority byte and introduces the `message_ttl_end` field.
+/// In a queue row, this byte appears where a priority would, and means that `message_ttl_end` follows.
 const MESSAGE_TTL_TAG: u8 = 255;
 
 /// The `meta` key of the row that identifies the checkpoint.
@@ -99,7 +100,7 @@ pub(crate) const STATE_KEY: &[u8] = b"state";
 /// ```
 pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
     let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until } = engine;
-    let mut out = vec![VERSION];
+    let mut out = vec![STATE_VERSION];
     out.extend_from_slice(&applied.term.to_be_bytes());
     out.extend_from_slice(&applied.index.to_be_bytes());
     out.extend_from_slice(&next_queue.0.to_be_bytes());
@@ -112,7 +113,7 @@ pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
 
 pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malformed> {
     let mut input = Input::new(value);
-    input.version(VERSION)?;
+    input.version(STATE_VERSION)?;
     let applied = LogId { term: input.u64()?, index: input.u64()? };
     let (next_queue, epoch) = (QueueId(input.u32()?), Epoch(input.u32()?));
     let now = Timestamp(input.u64()?);
@@ -155,16 +156,19 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
 }
 
 /// Decodes the sub-queues and `message_ttl_end` at the end of a queue row.
-fn sub_queues(input: &mut Input<'_>, high_water_mark: Sequence) -> Result<(SubQueues, Sequence), Malformed> {
+fn read_sub_queues(
+    input: &mut Input<'_>,
+    high_water_mark: Sequence,
+) -> Result<(SubQueues, Sequence), Malformed> {
     let mut sub_queues = SubQueues::new(high_water_mark);
     while !input.is_empty() {
-        let number = input.u8()?;
-        if number == MESSAGE_TTL_TAG {
-            let before = Sequence(input.varint()?);
-            let rest = Malformed("unexpected trailing data");
-            return if input.is_empty() { Ok((sub_queues, before)) } else { Err(rest) };
+        let tag = input.u8()?;
+        if tag == MESSAGE_TTL_TAG {
+            let message_ttl_end = Sequence(input.varint()?);
+            let trailing_data = Malformed("unexpected trailing data");
+            return if input.is_empty() { Ok((sub_queues, message_ttl_end)) } else { Err(trailing_data) };
         }
-        let priority = Priority::new(u32::from(number)).ok_or(Malformed("priority above 9"))?;
+        let priority = Priority::new(u32::from(tag)).ok_or(Malformed("priority above 9"))?;
         let cursor = Sequence(input.varint()?);
         *sub_queues.get_mut(priority) =
             SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
@@ -176,13 +180,13 @@ pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malf
     let id = QueueId(Input::new(key).u32()?);
     let mut input = Input::new(value);
     input.version(QUEUE_VERSION)?;
-    let name = encoding::name(&mut input)?;
-    let settings = settings::settings(&mut input)?;
+    let name = encoding::read_queue_name(&mut input)?;
+    let settings = settings::read_settings(&mut input)?;
     let created_at = Timestamp(input.varint()?);
     let next_sequence = Sequence(input.varint()?);
     let deduplication_start = Sequence(input.varint()?);
     let high_water_mark = Sequence(input.varint()?);
-    let (sub_queues, message_ttl_end) = sub_queues(&mut input, high_water_mark)?;
+    let (sub_queues, message_ttl_end) = read_sub_queues(&mut input, high_water_mark)?;
     Ok(QueueRecord {
         id,
         name,
@@ -280,9 +284,9 @@ mod tests {
         let bytes = encode_queue(&record);
         assert_eq!(bytes[..13], [2, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6]);
         assert_eq!(bytes[13..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
-        let never = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
-        assert_eq!(encode_queue(&never), bytes[..21], "the TTL field is omitted when unused");
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..21]), Ok(never));
+        let without_ttl = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
+        assert_eq!(encode_queue(&without_ttl), bytes[..21], "the TTL field is omitted when unused");
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..21]), Ok(without_ttl));
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record.clone()));
         (0..bytes.len())
             .for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]) != Ok(record.clone())));

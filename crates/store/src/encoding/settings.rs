@@ -1,8 +1,8 @@
 //! The encoding of queue settings, in journal entries and in rows of `queues`.
 //!
-//! A varint length, then each setting that differs from its default: its field number in
-//! `bbq.v1.QueueSettings` (u8) and its value. Field numbers ascend. An unknown field is an error, because
-//! ignoring it would silently break a guarantee that the user configured.
+//! The encoding starts with a varint length. Each setting that differs from its default follows, as its field
+//! number in `bbq.v1.QueueSettings` (u8) and its value. Field numbers ascend. An unknown field is an error,
+//! because ignoring it would silently break a guarantee that the user configured.
 //!
 //! Numbers, durations (in milliseconds), flags and enums are varints, and names are strings. `retry_backoff`
 //! is three varints: initial delay, multiplier in thousandths, maximum delay.
@@ -16,7 +16,7 @@ use super::{Input, Malformed, put_bytes, put_varint};
 use crate::encoding;
 
 /// The encoding of one setting's value.
-trait Value: Sized {
+trait SettingValue: Sized {
     fn encode(&self, out: &mut Vec<u8>);
     fn decode(input: &mut Input<'_>) -> Result<Self, Malformed>;
 }
@@ -36,11 +36,15 @@ macro_rules! settings {
             put_bytes(out, &fields);
         }
 
-        fn read(field: u8, input: &mut Input<'_>, settings: &mut QueueSettings) -> Result<(), Malformed> {
+        fn read_field(
+            field: u8,
+            input: &mut Input<'_>,
+            settings: &mut QueueSettings,
+        ) -> Result<(), Malformed> {
             let defaults = QueueSettings::default();
             let is_default = match field {
                 $($number => {
-                    settings.$name = Value::decode(input)?;
+                    settings.$name = SettingValue::decode(input)?;
                     settings.$name == defaults.$name
                 })+
                 _ => return Err(Malformed("unknown queue setting")),
@@ -51,51 +55,51 @@ macro_rules! settings {
 }
 each_setting!(settings);
 
-pub(crate) fn settings(input: &mut Input<'_>) -> Result<QueueSettings, Malformed> {
+pub(crate) fn read_settings(input: &mut Input<'_>) -> Result<QueueSettings, Malformed> {
     let mut fields = input.nested()?;
     let mut settings = QueueSettings::default();
-    let mut last = 0;
+    let mut previous_field = 0;
     while !fields.is_empty() {
         let field = fields.u8()?;
-        if field <= last {
+        if field <= previous_field {
             return Err(Malformed("the settings are out of order"));
         }
-        last = field;
-        read(field, &mut fields, &mut settings)?;
+        previous_field = field;
+        read_field(field, &mut fields, &mut settings)?;
     }
     Ok(settings)
 }
 
-/// Implements `Value` for enums, with the given number for each variant.
-macro_rules! enums {
-    ($($type:ident { $($number:literal $choice:ident)+ })+) => {
-        $(impl Value for $type {
+/// Implements `SettingValue` for enums, with the given number for each variant.
+macro_rules! impl_for_enums {
+    ($($type:ident { $($number:literal $variant:ident)+ })+) => {
+        $(impl SettingValue for $type {
             fn encode(&self, out: &mut Vec<u8>) {
                 put_varint(out, match self {
-                    $(Self::$choice => $number,)+
+                    $(Self::$variant => $number,)+
                 });
             }
 
             fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
                 match input.varint()? {
-                    $($number => Ok(Self::$choice),)+
+                    $($number => Ok(Self::$variant),)+
                     _ => Err(Malformed("unknown value of a queue setting")),
                 }
             }
         })+
     };
 }
-enums! {
+impl_for_enums! {
     Ordering { 0 Unordered 1 Fifo 2 ByKey }
     DeliveryMode { 0 AtLeastOnce 1 AtMostOnce }
     Durability { 0 Synced 1 Buffered }
     Overflow { 0 Reject 1 DropOldest }
 }
 
-/// Implements `Value` for types that convert to a varint.
-macro_rules! numbers {
+/// Implements `SettingValue` for types that convert to a varint.
+macro_rules! impl_for_numbers {
     ($($type:ty: $encode:expr, $decode:expr;)+) => {
-        $(impl Value for $type {
+        $(impl SettingValue for $type {
             fn encode(&self, out: &mut Vec<u8>) {
                 put_varint(out, $encode(self));
             }
@@ -106,14 +110,14 @@ macro_rules! numbers {
         })+
     };
 }
-numbers! {
+impl_for_numbers! {
     u32: |&number| u64::from(number), Input::varint_u32;
     u64: |&number| number, Input::varint;
     Duration: |time: &Duration| time.0, |input: &mut Input<'_>| input.varint().map(Duration);
-    bool: |&set| u64::from(set), encoding::flag;
+    bool: |&is_set| u64::from(is_set), encoding::read_flag;
 }
 
-impl Value for Option<RetryBackoff> {
+impl SettingValue for Option<RetryBackoff> {
     fn encode(&self, out: &mut Vec<u8>) {
         if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = self {
             for number in [initial.0, u64::from(*multiplier_thousandths), max.0] {
@@ -128,17 +132,17 @@ impl Value for Option<RetryBackoff> {
     }
 }
 
-impl Value for Option<QueueName> {
+impl SettingValue for Option<QueueName> {
     fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(out, self.as_ref().map_or("", QueueName::as_str).as_bytes());
     }
 
     fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
-        encoding::name(input).map(Some)
+        encoding::read_queue_name(input).map(Some)
     }
 }
 
-impl Value for String {
+impl SettingValue for String {
     fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(out, self.as_bytes());
     }
@@ -195,15 +199,15 @@ mod tests {
         ];
         let bytes = encoded(&all);
         assert_eq!(bytes, golden.concat());
-        assert_eq!(settings(&mut Input::new(&bytes)), Ok(all));
+        assert_eq!(read_settings(&mut Input::new(&bytes)), Ok(all));
         assert_eq!(encoded(&QueueSettings::default()), [0]);
-        assert_eq!(settings(&mut Input::new(&[0])), Ok(QueueSettings::default()));
+        assert_eq!(read_settings(&mut Input::new(&[0])), Ok(QueueSettings::default()));
     }
 
     #[test]
     fn unknown_or_out_of_order_setting_is_rejected() {
         for bad in [&[2, 99, 1][..], &[2, 1, 3], &[4, 14, 1, 13, 1], &[4, 1, 1, 1, 1], &[3, 1, 1]] {
-            assert!(settings(&mut Input::new(bad)).is_err(), "{bad:?}");
+            assert!(read_settings(&mut Input::new(bad)).is_err(), "{bad:?}");
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The encoding of topics and bindings, as rows and as journal commands.
 //!
 //! ```text
-//! topics     key | name |                       value | version u8 = 1 | created at u64 |
-//! bindings   key | topic name | 0 | id u64 |    value | version u8 = 1 | binding |
+//! tree       key                            value
+//! topics     | name |                       | version u8 = 1 | created at u64 |
+//! bindings   | topic name | 0 | id u64 |    | version u8 = 1 | binding |
 //! ```
 //!
 //! Names contain no zero byte, so a topic's bindings are adjacent and ordered by id.
@@ -30,13 +31,13 @@ pub(crate) fn decode_topic(key: &[u8], value: &[u8]) -> Result<(TopicName, Times
     input.version(VERSION)?;
     let created_at = Timestamp(input.u64()?);
     input.finish()?;
-    Ok((name(key)?, created_at))
+    Ok((parse_topic_name(key)?, created_at))
 }
 
-pub(crate) fn binding_key((topic, number): &BindingKey) -> Vec<u8> {
+pub(crate) fn binding_key((topic, id): &BindingKey) -> Vec<u8> {
     let mut key = topic_key(topic);
     key.push(0);
-    key.extend_from_slice(&number.to_be_bytes());
+    key.extend_from_slice(&id.to_be_bytes());
     key
 }
 
@@ -47,13 +48,13 @@ pub(crate) fn encode_binding(binding: &Binding) -> Vec<u8> {
 }
 
 pub(crate) fn decode_binding(key: &[u8], value: &[u8]) -> Result<(BindingKey, Binding), Malformed> {
-    let end = key.iter().position(|&byte| byte == 0).ok_or(Malformed("invalid binding key"))?;
-    let mut number = Input::new(&key[end + 1..]);
-    let key = (name(&key[..end])?, number.u64()?);
-    number.finish()?;
+    let name_end = key.iter().position(|&byte| byte == 0).ok_or(Malformed("invalid binding key"))?;
+    let mut id_input = Input::new(&key[name_end + 1..]);
+    let key = (parse_topic_name(&key[..name_end])?, id_input.u64()?);
+    id_input.finish()?;
     let mut input = Input::new(value);
     input.version(VERSION)?;
-    let binding = binding(&mut input)?;
+    let binding = read_binding(&mut input)?;
     input.finish()?;
     Ok((key, binding))
 }
@@ -69,7 +70,7 @@ fn put_binding(out: &mut Vec<u8>, binding: &Binding) {
     }
 }
 
-pub(crate) fn binding(input: &mut Input<'_>) -> Result<Binding, Malformed> {
+pub(crate) fn read_binding(input: &mut Input<'_>) -> Result<Binding, Malformed> {
     let queue = QueueId(input.varint_u32()?);
     let pattern: RoutingPattern = input.text()?.parse().map_err(|_| Malformed("invalid routing pattern"))?;
     let mut attributes = Attributes::new();
@@ -96,18 +97,18 @@ pub(crate) fn put_command(out: &mut Vec<u8>, command: &TopicCommand) {
 }
 
 /// Decodes the part of a topic command after its tag.
-pub(crate) fn command(tag: u8, input: &mut Input<'_>) -> Result<TopicCommand, Malformed> {
+pub(crate) fn read_command(tag: u8, input: &mut Input<'_>) -> Result<TopicCommand, Malformed> {
     let topic = input.text()?.parse().map_err(|_| Malformed("invalid topic name"))?;
     Ok(match tag {
         30 => TopicCommand::Create(topic),
         31 => TopicCommand::Delete(topic),
-        32 => TopicCommand::Bind(topic, binding(input)?),
-        33 => TopicCommand::Unbind(topic, binding(input)?),
+        32 => TopicCommand::Bind(topic, read_binding(input)?),
+        33 => TopicCommand::Unbind(topic, read_binding(input)?),
         _ => return Err(Malformed("unknown topic command tag")),
     })
 }
 
-fn name(key: &[u8]) -> Result<TopicName, Malformed> {
+fn parse_topic_name(key: &[u8]) -> Result<TopicName, Malformed> {
     let text = std::str::from_utf8(key).map_err(|_| Malformed("invalid topic name"))?;
     text.parse().map_err(|_| Malformed("invalid topic name"))
 }
@@ -130,18 +131,18 @@ mod tests {
         let key: BindingKey = ("t".parse().unwrap(), 258);
         let attributes = [("k".to_owned(), "v".to_owned()), ("a".to_owned(), String::new())].into();
         let binding = Binding { queue: QueueId(300), pattern: "a.*".parse().unwrap(), attributes };
-        let (row, value) = (binding_key(&key), encode_binding(&binding));
-        assert_eq!(row, [b't', 0, 0, 0, 0, 0, 0, 0, 1, 2]);
+        let (encoded_key, value) = (binding_key(&key), encode_binding(&binding));
+        assert_eq!(encoded_key, [b't', 0, 0, 0, 0, 0, 0, 0, 1, 2]);
         let golden = [1, 0xac, 2, 3, b'a', b'.', b'*', 2, 1, b'a', 0, 1, b'k', 1, b'v'];
         assert_eq!(value, golden);
-        assert_eq!(decode_binding(&row, &value), Ok((key, binding)));
-        (0..value.len()).for_each(|cut| assert!(decode_binding(&row, &value[..cut]).is_err()));
-        (0..row.len()).for_each(|cut| assert!(decode_binding(&row[..cut], &value).is_err()));
+        assert_eq!(decode_binding(&encoded_key, &value), Ok((key, binding)));
+        (0..value.len()).for_each(|cut| assert!(decode_binding(&encoded_key, &value[..cut]).is_err()));
+        (0..encoded_key.len()).for_each(|cut| assert!(decode_binding(&encoded_key[..cut], &value).is_err()));
     }
 
     #[test]
     fn bindings_of_a_topic_are_adjacent_and_ordered() {
-        let key = |topic: &str, number| binding_key(&(topic.parse().unwrap(), number));
+        let key = |topic: &str, id| binding_key(&(topic.parse().unwrap(), id));
         let ordered = [key("a", 0), key("a", 255), key("a", 256), key("a-b", 0), key("a.b", 0), key("b", 0)];
         assert!(ordered.is_sorted());
     }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use bbq_types::{Timestamp, Transaction, TransactionId, TransactionName};
 
-use super::{Input, Malformed, publish_result, put_bytes, put_result};
+use super::{Input, Malformed, put_bytes, put_result, read_publish_result};
 
 const VERSION: u8 = 1;
 
-pub(crate) fn key(number: u64) -> Vec<u8> {
-    number.to_be_bytes().to_vec()
+pub(crate) fn key(serial_number: u64) -> Vec<u8> {
+    serial_number.to_be_bytes().to_vec()
 }
 
 pub(crate) fn encode(Transaction { id, committed_at, result }: &Transaction) -> Vec<u8> {
@@ -27,27 +27,27 @@ pub(crate) fn encode(Transaction { id, committed_at, result }: &Transaction) -> 
 
 pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Transaction), Malformed> {
     let mut input = Input::new(key);
-    let number = input.u64()?;
+    let serial_number = input.u64()?;
     input.finish()?;
     let mut input = Input::new(value);
     input.version(VERSION)?;
-    let (id, committed_at) = (id(&mut input)?, Timestamp(input.u64()?));
-    let result = publish_result(&mut input)?;
+    let (id, committed_at) = (read_id(&mut input)?, Timestamp(input.u64()?));
+    let result = read_publish_result(&mut input)?;
     input.finish()?;
-    Ok((number, Transaction { id, committed_at, result }))
+    Ok((serial_number, Transaction { id, committed_at, result }))
 }
 
 /// Encodes a transaction id: namespace, owner and id as strings, then the request hash (two u64).
-pub(crate) fn put_id(out: &mut Vec<u8>, TransactionId { name, request_hash: request }: &TransactionId) {
+pub(crate) fn put_id(out: &mut Vec<u8>, TransactionId { name, request_hash }: &TransactionId) {
     for text in [&name.namespace, &name.owner, &name.id] {
         put_bytes(out, text.as_bytes());
     }
-    request.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+    request_hash.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
 }
 
-pub(crate) fn id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
-    let mut text = || input.text().map(str::to_owned);
-    let name = TransactionName { namespace: text()?, owner: text()?, id: text()? };
+pub(crate) fn read_id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
+    let mut read_string = || input.text().map(str::to_owned);
+    let name = TransactionName { namespace: read_string()?, owner: read_string()?, id: read_string()? };
     Ok(TransactionId { name: Arc::new(name), request_hash: [input.u64()?, input.u64()?] })
 }
 
@@ -66,17 +66,17 @@ mod tests {
     fn row_matches_golden_bytes_and_round_trips() {
         let fanouts = [Fanout { queue: QueueId(300), from: 4, count: 5 }];
         let published = [Published { first: Sequence(6), duplicates: vec![(1, Sequence(7))] }];
-        let one = |id| Transaction::new(id, Timestamp(3), &fanouts, &published);
+        let new_transaction = |id| Transaction::new(id, Timestamp(3), &fanouts, &published);
         let numbers = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
         let rest = [&numbers[..], &[1, 0xac, 2, 4, 5, 6, 1, 1, 7]].concat();
 
-        let transaction = one(id("ns", "me", "x"));
-        let (row, value) = (key(258), encode(&transaction));
-        assert_eq!(row, [0, 0, 0, 0, 0, 0, 1, 2]);
+        let transaction = new_transaction(id("ns", "me", "x"));
+        let (encoded_key, value) = (key(258), encode(&transaction));
+        assert_eq!(encoded_key, [0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(value, [&[1, 2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
-        assert_eq!(decode(&row, &value), Ok((258, transaction)));
-        (0..value.len()).for_each(|cut| assert!(decode(&row, &value[..cut]).is_err()));
-        (0..row.len()).for_each(|cut| assert!(decode(&row[..cut], &value).is_err()));
+        assert_eq!(decode(&encoded_key, &value), Ok((258, transaction)));
+        (0..value.len()).for_each(|cut| assert!(decode(&encoded_key, &value[..cut]).is_err()));
+        (0..encoded_key.len()).for_each(|cut| assert!(decode(&encoded_key[..cut], &value).is_err()));
     }
 
     #[test]

@@ -34,8 +34,8 @@ pub struct FaultyDisk(Arc<Mutex<FaultState>>);
 
 #[derive(Debug, Default)]
 struct FaultState {
-    done: Vec<(Operation, PathBuf)>,
-    /// Fail the operation with this index.
+    operations: Vec<(Operation, PathBuf)>,
+    /// Fail one operation after this many successful ones.
     successes: Option<usize>,
     /// Fail the next operation of this kind.
     fail_kind: Option<Operation>,
@@ -43,9 +43,9 @@ struct FaultState {
     fail_sync: Option<(&'static str, usize)>,
     failed: Option<(Operation, PathBuf)>,
     /// Fail with ENOSPC instead of EIO.
-    full: bool,
+    fail_with_enospc: bool,
     /// Overrides the reported free space.
-    free: Option<u64>,
+    free_bytes_override: Option<u64>,
 }
 
 impl FaultyDisk {
@@ -61,7 +61,7 @@ impl FaultyDisk {
 
     /// Makes injected failures return ENOSPC instead of EIO.
     pub fn fail_with_enospc(&self) {
-        self.0.lock().unwrap().full = true;
+        self.0.lock().unwrap().fail_with_enospc = true;
     }
 
     /// Fails the next operation of this kind.
@@ -71,12 +71,12 @@ impl FaultyDisk {
 
     /// Overrides the free space that the disk reports.
     pub fn set_free_bytes(&self, bytes: u64) {
-        self.0.lock().unwrap().free = Some(bytes);
+        self.0.lock().unwrap().free_bytes_override = Some(bytes);
     }
 
     /// The operations so far, in order.
     pub fn operations(&self) -> Vec<(Operation, PathBuf)> {
-        self.0.lock().unwrap().done.clone()
+        self.0.lock().unwrap().operations.clone()
     }
 
     /// The operation that failed, if any.
@@ -86,25 +86,26 @@ impl FaultyDisk {
 
     fn intercept(&self, operation: Operation, path: &Path) -> io::Result<()> {
         let mut state = self.0.lock().unwrap();
-        let mut should_fail = state.successes == Some(state.done.len()) || state.fail_kind == Some(operation);
-        if let Some((name, left)) = &mut state.fail_sync
+        let mut should_fail =
+            state.successes == Some(state.operations.len()) || state.fail_kind == Some(operation);
+        if let Some((name, successes_left)) = &mut state.fail_sync
             && operation == Operation::SyncDirectory
             && path.ends_with(*name)
         {
-            should_fail = *left == 0;
-            *left = left.wrapping_sub(1);
+            should_fail = *successes_left == 0;
+            *successes_left = successes_left.wrapping_sub(1);
         }
-        state.done.push((operation, path.to_owned()));
+        state.operations.push((operation, path.to_owned()));
         if should_fail {
             state.fail_kind = None;
             state.failed = Some((operation, path.to_owned()));
-            let error = if state.full { rustix::io::Errno::NOSPC } else { rustix::io::Errno::IO };
+            let error = if state.fail_with_enospc { rustix::io::Errno::NOSPC } else { rustix::io::Errno::IO };
             return Err(error.into());
         }
         Ok(())
     }
 
-    fn file(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+    fn wrap_file(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
         Box::new(FaultyFile { inner, path: path.to_owned(), disk: self.clone() })
     }
 }
@@ -132,12 +133,12 @@ impl Disk for FaultyDisk {
 
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.intercept(Operation::Create, file)?;
-        Ok(self.file(file, OsEnv.create(file)?))
+        Ok(self.wrap_file(file, OsEnv.create(file)?))
     }
 
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.intercept(Operation::Open, file)?;
-        Ok(self.file(file, Disk::open(&OsEnv, file)?))
+        Ok(self.wrap_file(file, Disk::open(&OsEnv, file)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -156,8 +157,8 @@ impl Disk for FaultyDisk {
     }
 
     fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
-        let fixed = self.0.lock().unwrap().free;
-        fixed.map_or_else(|| OsEnv.free_bytes(directory), Ok)
+        let free_bytes_override = self.0.lock().unwrap().free_bytes_override;
+        free_bytes_override.map_or_else(|| OsEnv.free_bytes(directory), Ok)
     }
 }
 

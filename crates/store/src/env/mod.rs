@@ -193,9 +193,9 @@ impl Disk for OsEnv {
     }
 
     fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
-        let disk = rustix::fs::statvfs(directory)?;
+        let stats = rustix::fs::statvfs(directory)?;
         // Some file systems report a size of 0. Treat those as unlimited.
-        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+        Ok(if stats.f_blocks == 0 { u64::MAX } else { stats.f_bavail.saturating_mul(stats.f_frsize) })
     }
 }
 
@@ -239,6 +239,6 @@ impl Threads for OsEnv {
 
     fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
         let handle = tokio::task::spawn_blocking(job);
-        Box::pin(async move { handle.await.map_err(|failed| format!("the blocking read failed: {failed}")) })
+        Box::pin(async move { handle.await.map_err(|error| format!("the blocking read failed: {error}")) })
     }
 }

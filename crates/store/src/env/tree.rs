@@ -28,24 +28,24 @@ impl Tree {
     pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
         match self {
             Self::Sled(tree) => tree.get(key),
-            Self::Custom(name, rows) => Ok(rows.get(name, key.as_ref()).map(IVec::from)),
+            Self::Custom(name, kv_store) => Ok(kv_store.get(name, key.as_ref()).map(IVec::from)),
         }
     }
 
     pub(crate) fn contains_key(&self, key: impl AsRef<[u8]>) -> sled::Result<bool> {
         match self {
             Self::Sled(tree) => tree.contains_key(key),
-            Self::Custom(name, rows) => Ok(rows.get(name, key.as_ref()).is_some()),
+            Self::Custom(name, kv_store) => Ok(kv_store.get(name, key.as_ref()).is_some()),
         }
     }
 
     pub(crate) fn insert(&self, key: impl AsRef<[u8]>, value: impl Into<IVec>) -> sled::Result<()> {
         match self {
             Self::Sled(tree) => tree.insert(key, value).map(drop),
-            Self::Custom(name, rows) => {
+            Self::Custom(name, kv_store) => {
                 let (tree, value): (_, IVec) = (*name, value.into());
                 let (key, value) = (key.as_ref().to_vec(), Some(value.to_vec()));
-                Ok(rows.write_batch(vec![RowChange { tree, key, value }])?)
+                Ok(kv_store.write_batch(vec![RowChange { tree, key, value }])?)
             }
         }
     }
@@ -53,9 +53,13 @@ impl Tree {
     pub(crate) fn remove(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
         match self {
             Self::Sled(tree) => tree.remove(key),
-            Self::Custom(name, rows) => {
+            Self::Custom(name, kv_store) => {
                 let old = self.get(&key)?;
-                rows.write_batch(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?;
+                kv_store.write_batch(vec![RowChange {
+                    tree: name,
+                    key: key.as_ref().to_vec(),
+                    value: None,
+                }])?;
                 Ok(old)
             }
         }
@@ -68,10 +72,10 @@ impl Tree {
     pub(crate) fn range<K: AsRef<[u8]>, R: RangeBounds<K>>(&self, range: R) -> Range {
         match self {
             Self::Sled(tree) => Range::Sled(Box::new(tree.range(range))),
-            Self::Custom(name, rows) => {
+            Self::Custom(name, kv_store) => {
                 let owned = |bound: Bound<&K>| bound.map(|key| key.as_ref().to_vec());
-                let span = (owned(range.start_bound()), owned(range.end_bound()));
-                Range::Custom { name, rows: Arc::clone(rows), span }
+                let remaining = (owned(range.start_bound()), owned(range.end_bound()));
+                Range::Custom { name, kv_store: Arc::clone(kv_store), remaining }
             }
         }
     }
@@ -101,7 +105,7 @@ impl IntoIterator for &Tree {
 /// A double-ended iterator over a key range.
 pub(crate) enum Range {
     Sled(Box<sled::Iter>),
-    Custom { name: &'static str, rows: Arc<dyn KvStore>, span: KeyRange },
+    Custom { name: &'static str, kv_store: Arc<dyn KvStore>, remaining: KeyRange },
 }
 
 impl Range {
@@ -110,8 +114,8 @@ impl Range {
     }
 }
 
-fn borrowed(span: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    (span.0.as_ref().map(Vec::as_slice), span.1.as_ref().map(Vec::as_slice))
+fn as_slice_bounds(remaining: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    (remaining.0.as_ref().map(Vec::as_slice), remaining.1.as_ref().map(Vec::as_slice))
 }
 
 impl Iterator for Range {
@@ -120,9 +124,9 @@ impl Iterator for Range {
     fn next(&mut self) -> Option<RowResult> {
         match self {
             Self::Sled(range) => range.next(),
-            Self::Custom { name, rows, span } => {
-                let (key, value) = rows.first(name, borrowed(span))?;
-                span.0 = Bound::Excluded(key.clone());
+            Self::Custom { name, kv_store, remaining } => {
+                let (key, value) = kv_store.first(name, as_slice_bounds(remaining))?;
+                remaining.0 = Bound::Excluded(key.clone());
                 Some(Ok((key.into(), value.into())))
             }
         }
@@ -133,9 +137,9 @@ impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<RowResult> {
         match self {
             Self::Sled(range) => range.next_back(),
-            Self::Custom { name, rows, span } => {
-                let (key, value) = rows.last(name, borrowed(span))?;
-                span.1 = Bound::Excluded(key.clone());
+            Self::Custom { name, kv_store, remaining } => {
+                let (key, value) = kv_store.last(name, as_slice_bounds(remaining))?;
+                remaining.1 = Bound::Excluded(key.clone());
                 Some(Ok((key.into(), value.into())))
             }
         }
@@ -145,12 +149,12 @@ impl DoubleEndedIterator for Range {
 /// A tree within a transaction.
 pub(crate) enum TransactionalTree<'a> {
     Sled(&'a sled::transaction::TransactionalTree),
-    Custom(&'static str, &'a Staged),
+    Custom(&'static str, &'a StagedWrites),
 }
 
 /// The buffered writes of a transaction on a `KvStore`.
-pub(crate) struct Staged {
-    rows: Arc<dyn KvStore>,
+pub(crate) struct StagedWrites {
+    kv_store: Arc<dyn KvStore>,
     changes: RefCell<Vec<RowChange>>,
 }
 
@@ -182,11 +186,11 @@ impl TransactionalTree<'_> {
     }
 }
 
-impl Staged {
+impl StagedWrites {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
         let changes = self.changes.borrow();
         let newest = changes.iter().rev().find(|change| change.tree == tree && change.key == key);
-        newest.map_or_else(|| self.rows.get(tree, key), |change| change.value.clone())
+        newest.map_or_else(|| self.kv_store.get(tree, key), |change| change.value.clone())
     }
 
     fn change(&self, tree: &'static str, key: &[u8], value: Option<Vec<u8>>) -> Option<IVec> {
@@ -203,22 +207,24 @@ pub(crate) fn transaction<const N: usize>(
     trees: [&Tree; N],
     write: impl Fn([TransactionalTree<'_>; N]) -> Write,
 ) -> Result<(), TransactionError<()>> {
-    let mut sleds = Vec::with_capacity(N);
+    let mut sled_trees = Vec::with_capacity(N);
     for tree in trees {
         match tree {
-            Tree::Sled(tree) => sleds.push(tree.clone()),
-            Tree::Custom(_, rows) => return custom_transaction(rows, trees, write),
+            Tree::Sled(tree) => sled_trees.push(tree.clone()),
+            Tree::Custom(_, kv_store) => return custom_transaction(kv_store, trees, write),
         }
     }
-    sleds.as_slice().transaction(|views| write(std::array::from_fn(|at| TransactionalTree::Sled(&views[at]))))
+    sled_trees
+        .as_slice()
+        .transaction(|views| write(std::array::from_fn(|index| TransactionalTree::Sled(&views[index]))))
 }
 
 fn custom_transaction<const N: usize>(
-    rows: &Arc<dyn KvStore>,
+    kv_store: &Arc<dyn KvStore>,
     trees: [&Tree; N],
     write: impl Fn([TransactionalTree<'_>; N]) -> Write,
 ) -> Result<(), TransactionError<()>> {
-    let staged = Staged { rows: Arc::clone(rows), changes: RefCell::default() };
+    let staged = StagedWrites { kv_store: Arc::clone(kv_store), changes: RefCell::default() };
     let views = trees.map(|tree| match tree {
         Tree::Custom(name, _) => TransactionalTree::Custom(name, &staged),
         Tree::Sled(_) => unreachable!("all trees belong to the same database"),
@@ -226,5 +232,5 @@ fn custom_transaction<const N: usize>(
     if write(views).is_err() {
         return Err(TransactionError::Abort(()));
     }
-    rows.write_batch(staged.changes.into_inner()).map_err(|error| TransactionError::Storage(error.into()))
+    kv_store.write_batch(staged.changes.into_inner()).map_err(|error| TransactionError::Storage(error.into()))
 }

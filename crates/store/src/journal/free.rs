@@ -1,8 +1,10 @@
 //! Recycling of journal segment files. Overwriting a file is faster than filling a new one, and deleting a
 //! large file can stall all writes to the disk.
 //!
-//! Invariant: a file is overwritten only after the removal of its segment name is durable. Startup deletes
-//! all `.free` files, because after a power loss such a name and a segment name may refer to the same inode.
+//! A segment that is no longer needed is renamed to `*.free` until it is reused.
+//!
+//! Invariant: a file is overwritten only after that rename is durable. Startup deletes all `.free` files,
+//! because after a power loss a `.free` name and a segment name may refer to the same inode.
 
 use std::collections::VecDeque;
 use std::io;
@@ -40,28 +42,28 @@ impl FreeSegments {
         for segment in segments {
             let is_wanted = self.files().len() < max_files;
             let is_kept = is_wanted && disk.open(segment)?.length()? == segment_bytes;
-            let free = segment.with_extension(EXTENSION);
-            if is_kept { disk.rename(segment, &free) } else { disk.remove(segment) }?;
-            // Sync after each one, or a power loss could leave a gap in the segments that followers read.
+            let free_path = segment.with_extension(EXTENSION);
+            if is_kept { disk.rename(segment, &free_path) } else { disk.remove(segment) }?;
+            // Sync after each segment, or a power loss could leave a gap in the segments that followers read.
             disk.sync_directory(segment.parent().unwrap_or(Path::new(".")))?;
-            self.files().extend(is_kept.then(|| (free, Instant::now())));
+            self.files().extend(is_kept.then(|| (free_path, Instant::now())));
         }
         Ok(())
     }
 
     /// Takes the newest file, so that surplus files age and expire.
     pub(super) fn take(&self) -> Option<PathBuf> {
-        self.files().pop_back().map(|(free, _)| free)
+        self.files().pop_back().map(|(free_path, _)| free_path)
     }
 
     /// Deletes the files that have expired or exceed `max_files`.
     pub(crate) fn trim(&self, disk: &dyn Disk, max_files: usize) -> io::Result<()> {
-        let surplus = || {
+        let pop_surplus = || {
             let mut files = self.files();
             let are_too_many = files.len() > max_files;
-            files.pop_front_if(|(_, since)| are_too_many || since.elapsed() >= FREE_FILE_TTL)
+            files.pop_front_if(|(_, freed_at)| are_too_many || freed_at.elapsed() >= FREE_FILE_TTL)
         };
-        std::iter::from_fn(surplus).try_for_each(|(free, _)| disk.remove(&free))
+        std::iter::from_fn(pop_surplus).try_for_each(|(free_path, _)| disk.remove(&free_path))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

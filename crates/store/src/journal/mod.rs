@@ -1,8 +1,8 @@
 //! The journal: the write-ahead log, which is also the Raft log. It treats entries as opaque bytes.
 //!
-//! `Journal` is the owner's non-blocking handle. A background thread (`writer`) appends entries to segment
-//! files (`segment`) with group commit, and reports progress as `StoreEvent`s. `scan` decides what survives a
-//! crash.
+//! `Journal` is a non-blocking handle with one owner, the task that appends entries. A background thread
+//! (`writer`) writes the entries to segment files (`segment`) with group commit, and reports progress as
+//! `StoreEvent`s. `scan` decides what survives a crash.
 //!
 //! Invariant: indexes are consecutive and terms never decrease.
 
@@ -116,7 +116,7 @@ impl JournalReader {
 
 /// An incomplete write after the last complete entry, removed when the journal was opened.
 ///
-/// After a power loss it holds no confirmed entry. If disk corruption caused it, its entries are lost.
+/// After a power loss, a torn tail holds no confirmed entry. After disk corruption, its entries are lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: PathBuf,
@@ -141,7 +141,7 @@ impl Journal {
         self.last = id;
         let record = entry.into_record();
         let bytes = to_u64(record.len());
-        self.command(WriterCommand::Append(writer::Append { id, record, notify_on }));
+        self.send_command(WriterCommand::Append(writer::Append { id, record, notify_on }));
         bytes
     }
 
@@ -162,10 +162,10 @@ impl Journal {
         self.durable = self.durable.min(last.index);
         self.pending_truncations += 1;
         self.progress.truncate(last.index);
-        self.command(WriterCommand::Truncate(last));
+        self.send_command(WriterCommand::Truncate(last));
     }
 
-    fn command(&self, command: WriterCommand) {
+    fn send_command(&self, command: WriterCommand) {
         if let Some(commands) = &self.commands {
             // If the thread has exited, it has already sent `StoreEvent::Failed`.
             let _ = commands.send(command);

@@ -32,13 +32,13 @@ pub struct Vote {
 #[derive(Debug)]
 pub struct VoteFile {
     file: Box<dyn DiskFile>,
-    count: u64,
+    write_counter: u64,
     latest: Vote,
 }
 
-fn encode_vote(count: u64, vote: Vote) -> [u8; VOTE_BYTES] {
+fn encode_vote(write_counter: u64, vote: Vote) -> [u8; VOTE_BYTES] {
     let mut bytes = [0; VOTE_BYTES];
-    bytes[..24].copy_from_slice(&[count, vote.term, vote.node].map(u64::to_be_bytes).concat());
+    bytes[..24].copy_from_slice(&[write_counter, vote.term, vote.node].map(u64::to_be_bytes).concat());
     let crc = crc32fast::hash(&bytes[..24]);
     bytes[24..].copy_from_slice(&crc.to_be_bytes());
     bytes
@@ -47,9 +47,9 @@ fn encode_vote(count: u64, vote: Vote) -> [u8; VOTE_BYTES] {
 fn decode_vote(slot: &[u8]) -> Option<(u64, Vote)> {
     let bytes: &[u8; VOTE_BYTES] = slot.first_chunk()?;
     let mut input = Input::new(bytes);
-    let mut number = || input.u64().ok();
-    let (count, vote) = (number()?, Vote { term: number()?, node: number()? });
-    (encode_vote(count, vote) == *bytes).then_some((count, vote))
+    let mut read_u64 = || input.u64().ok();
+    let (write_counter, vote) = (read_u64()?, Vote { term: read_u64()?, node: read_u64()? });
+    (encode_vote(write_counter, vote) == *bytes).then_some((write_counter, vote))
 }
 
 impl VoteFile {
@@ -67,17 +67,17 @@ impl VoteFile {
             file.write_all_at(&vec![0; file_size], 0)?;
             file.sync_all()?;
             disk.sync_directory(directory)?;
-            return Ok(Self { file, count: 0, latest: Vote::default() });
+            return Ok(Self { file, write_counter: 0, latest: Vote::default() });
         }
         let slots = || bytes.chunks(SLOT_BYTES);
-        let latest = slots().filter_map(decode_vote).max_by_key(|(count, _)| *count);
+        let latest = slots().filter_map(decode_vote).max_by_key(|(write_counter, _)| *write_counter);
         if latest.is_none() && slots().all(|slot| slot.iter().any(|&byte| byte != 0)) {
             let reason =
                 format!("{} is damaged; this node must not vote and must rejoin the cluster", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        let (count, latest) = latest.unwrap_or_default();
-        Ok(Self { file: disk.open(&path)?, count, latest })
+        let (write_counter, latest) = latest.unwrap_or_default();
+        Ok(Self { file: disk.open(&path)?, write_counter, latest })
     }
 
     /// The last saved vote, or zeros if there is none.
@@ -94,10 +94,13 @@ impl VoteFile {
         if vote == self.latest {
             return Ok(());
         }
-        self.count += 1;
-        let slot =
-            if self.count.is_multiple_of(2) { 0 } else { crate::journal::segment::position(SLOT_BYTES) };
-        self.file.write_all_at(&encode_vote(self.count, vote), slot)?;
+        self.write_counter += 1;
+        let slot_offset = if self.write_counter.is_multiple_of(2) {
+            0
+        } else {
+            crate::journal::segment::position(SLOT_BYTES)
+        };
+        self.file.write_all_at(&encode_vote(self.write_counter, vote), slot_offset)?;
         self.file.sync_data()?;
         self.latest = vote;
         Ok(())
@@ -108,8 +111,8 @@ pub(super) const CONFIG_FILES: [&str; 2] = ["charter-0", "charter-1"];
 
 /// Stores the encoded cluster configuration, which is opaque to the store.
 ///
-/// Writes alternate between `journal/config-0` and `journal/config-1`, so a torn write leaves the previous
-/// version intact. The valid file with the higher counter wins.
+/// Writes alternate between the two `CONFIG_FILES`, so a torn write leaves the previous version intact. The
+/// valid file with the higher counter wins.
 ///
 /// ```text
 /// | write counter u64 | configuration | crc u32 |
@@ -118,7 +121,7 @@ pub(super) const CONFIG_FILES: [&str; 2] = ["charter-0", "charter-1"];
 pub struct ClusterConfigFile {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    count: u64,
+    write_counter: u64,
 }
 
 /// Whether a cluster configuration exists, which means that this node belongs to a cluster.
@@ -129,34 +132,35 @@ pub(crate) fn has_cluster_config(disk: &dyn Disk, directory: &Path) -> io::Resul
 
 fn decode_config(bytes: Vec<u8>) -> Option<(u64, Bytes)> {
     let (rest, crc) = bytes.split_last_chunk::<4>()?;
-    let count = rest.first_chunk::<8>().filter(|_| crc32fast::hash(rest) == u32::from_be_bytes(*crc))?;
-    let (count, end) = (u64::from_be_bytes(*count), rest.len());
-    Some((count, Bytes::from(bytes).slice(8..end)))
+    let write_counter =
+        rest.first_chunk::<8>().filter(|_| crc32fast::hash(rest) == u32::from_be_bytes(*crc))?;
+    let (write_counter, end) = (u64::from_be_bytes(*write_counter), rest.len());
+    Some((write_counter, Bytes::from(bytes).slice(8..end)))
 }
 
 impl ClusterConfigFile {
     pub(super) fn open(disk: &Arc<dyn Disk>, directory: &Path) -> io::Result<(Self, Option<Bytes>)> {
         let mut latest = None;
-        let mut damaged = 0;
+        let mut damaged_files = 0;
         for name in CONFIG_FILES {
             match disk.read(&directory.join(name)) {
                 Ok(bytes) => match decode_config(bytes) {
-                    Some(found) => latest = latest.max(Some(found)),
-                    None => damaged += 1,
+                    Some(decoded) => latest = latest.max(Some(decoded)),
+                    None => damaged_files += 1,
                 },
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }
-        if latest.is_none() && damaged == CONFIG_FILES.len() {
+        if latest.is_none() && damaged_files == CONFIG_FILES.len() {
             let reason = format!(
                 "{} is damaged; this node must rejoin the cluster",
                 directory.join(CONFIG_FILES[0]).display()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        let count = latest.as_ref().map_or(0, |(count, _)| *count);
-        let file = Self { disk: Arc::clone(disk), directory: directory.to_owned(), count };
+        let write_counter = latest.as_ref().map_or(0, |(write_counter, _)| *write_counter);
+        let file = Self { disk: Arc::clone(disk), directory: directory.to_owned(), write_counter };
         Ok((file, latest.map(|(_, config)| config)))
     }
 
@@ -165,9 +169,9 @@ impl ClusterConfigFile {
     /// # Errors
     /// An I/O error is fatal: the node must stop.
     pub fn write(&mut self, config: &[u8]) -> io::Result<()> {
-        self.count += 1;
-        let path = self.directory.join(CONFIG_FILES[usize::from(self.count % 2 == 1)]);
-        let mut bytes = [&self.count.to_be_bytes(), config].concat();
+        self.write_counter += 1;
+        let path = self.directory.join(CONFIG_FILES[usize::from(self.write_counter % 2 == 1)]);
+        let mut bytes = [&self.write_counter.to_be_bytes(), config].concat();
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         self.disk.write(&path, &bytes)?;
         self.disk.open(&path)?.sync_all()?;

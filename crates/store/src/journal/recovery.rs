@@ -1,7 +1,8 @@
 //! Opens the journal after a clean or unclean shutdown and starts its writer thread.
 //!
-//! Acts on the result of `scan`: saves and truncates a torn tail, reopens or creates the last segment, and
-//! deletes obsolete files. Nothing is deleted before its replacement is durable, so a crash here is safe too.
+//! It acts on the result of `scan`. It saves and truncates a torn tail (an incomplete write after the last
+//! valid record), reopens or creates the last segment, and deletes obsolete files. Nothing is deleted before
+//! its replacement is durable, so a crash here is safe too.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,9 +41,9 @@ pub(crate) fn open(
 ) -> Result<OpenedJournal, OpenError> {
     let segment_bytes = options.segment_bytes;
     let is_replicated = raft_state::has_cluster_config(&**disk, directory).context("list", directory)?;
-    let kept = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
-    let scan = scan::scan(&**disk, directory, (applied.index, kept))?;
-    // Compare indexes only: a segment without a header implies an index, but no term.
+    let retained = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
+    let scan = scan::scan(&**disk, directory, (applied.index, retained))?;
+    // Compare indexes only: the name of a segment without a header gives an index, but no term.
     if scan.last.index < applied.index {
         let reason = format!(
             "the journal ends at entry {}, before the checkpoint at entry {}",
@@ -52,15 +53,15 @@ pub(crate) fn open(
     }
     // Delete free segments first, because saving a torn tail may need their disk space.
     let files = disk.list(directory).context("list", directory)?;
-    remove(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
-    let kept = scan.torn.as_ref().map(|torn| save_torn_tail(&**disk, directory, torn, scan.last.index));
-    let torn = kept.transpose()?;
+    remove_files(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
+    let saved_tail = scan.torn.as_ref().map(|torn| save_torn_tail(&**disk, directory, torn, scan.last.index));
+    let torn = saved_tail.transpose()?;
     let last = if scan.last.index == applied.index { scan.last.max(applied) } else { scan.last };
     let (file, header, (end, capacity)) = if let Some(segment) = scan.segments.last() {
         // The stale part of a reused file may hold records that reached the disk out of order.
-        let clean = scan.torn.is_none() && segment.header.kind == SegmentKind::New;
+        let is_clean = scan.torn.is_none() && segment.header.kind == SegmentKind::New;
         let bytes = segment_size(&**disk, directory, segment_bytes, segment.end);
-        let file = segment::reopen(&**disk, &segment.path, (segment.end, clean), bytes);
+        let file = segment::reopen(&**disk, &segment.path, (segment.end, is_clean), bytes);
         let (file, capacity) = file.context("open", &segment.path)?;
         (file, segment.header, (segment.end, capacity.min(segment_bytes)))
     } else {
@@ -74,7 +75,7 @@ pub(crate) fn open(
     disk.sync_directory(directory).context("fsync directory", directory)?;
     let path = header.name.path(directory);
     let obsolete = scan.unused.iter().chain(scan.headerless.iter().map(|(_, path)| path));
-    remove(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
+    remove_files(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
     let progress = Progress::starting_at(last.index, header.name);
     let free = FreeSegments::default();
     let writer = writer::Writer {
@@ -115,9 +116,9 @@ pub(crate) fn open(
     Ok(OpenedJournal { journal, replay, bytes: scan.bytes })
 }
 
-/// Deletes obsolete segments, syncing the directory after each. One that reappeared after a power loss could
-/// sit headerless before newer segments, or leave a gap.
-fn remove(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Result<(), OpenError> {
+/// Deletes obsolete segments, syncing the directory after each. Otherwise a power loss could bring one back,
+/// and the next scan would find a gap, or a segment without a header in front of newer segments.
+fn remove_files(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Result<(), OpenError> {
     for path in obsolete {
         disk.remove(path).context("remove", path)?;
         disk.sync_directory(directory).context("fsync directory", directory)?;
@@ -128,12 +129,12 @@ fn remove(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Result<()
 /// Copies the vote from the current journal directory to a staged one, and writes the cluster configuration.
 pub(crate) fn init_raft_state(
     disk: &Arc<dyn Disk>,
-    (current, directory): (&Path, &Path),
+    (current_directory, staged_directory): (&Path, &Path),
     cluster_config: &[u8],
 ) -> io::Result<()> {
-    let latest = VoteFile::open(&**disk, current)?.latest();
-    VoteFile::open(&**disk, directory)?.save(latest)?;
-    ClusterConfigFile::open(disk, directory)?.0.write(cluster_config)
+    let vote = VoteFile::open(&**disk, current_directory)?.latest();
+    VoteFile::open(&**disk, staged_directory)?.save(vote)?;
+    ClusterConfigFile::open(disk, staged_directory)?.0.write(cluster_config)
 }
 
 /// Creates an empty journal that continues after the checkpoint at `applied`.
@@ -154,26 +155,26 @@ fn save_torn_tail(
     disk: &dyn Disk,
     directory: &Path,
     torn: &scan::Torn,
-    last: u64,
+    last_index: u64,
 ) -> Result<TornTail, OpenError> {
-    let mut kept = Vec::new();
+    let mut saved_tails = Vec::new();
     for path in disk.list(directory).context("list", directory)? {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with("torn-") {
-            kept.push(path);
+            saved_tails.push(path);
         }
     }
-    kept.sort_unstable();
-    for path in kept.iter().take((kept.len() + 1).saturating_sub(TORN_MAX)) {
+    saved_tails.sort_unstable();
+    for path in saved_tails.iter().take((saved_tails.len() + 1).saturating_sub(TORN_MAX)) {
         disk.remove(path).context("remove", path)?;
     }
     let bytes = disk.read(&torn.path).context("read", &torn.path)?;
     let tail = bytes.get(torn.from..torn.until).unwrap_or_default();
-    let kept = directory.join(format!("torn-{:020}.bin", last + 1));
-    disk.write(&kept, tail).context("write", &kept)?;
+    let copy_path = directory.join(format!("torn-{:020}.bin", last_index + 1));
+    disk.write(&copy_path, tail).context("write", &copy_path)?;
     // Make the copy durable before the original is truncated.
-    disk.open(&kept).and_then(|file| file.sync_all()).context("fsync", &kept)?;
+    disk.open(&copy_path).and_then(|file| file.sync_all()).context("fsync", &copy_path)?;
     disk.sync_directory(directory).context("fsync directory", directory)?;
     let (offset, bytes) = (segment::position(torn.from), segment::position(torn.until - torn.from));
-    Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index: last, saved_to: kept })
+    Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index, saved_to: copy_path })
 }

@@ -47,7 +47,7 @@ pub struct Replay(Records);
 pub struct Records {
     disk: Arc<dyn Disk>,
     segments: VecDeque<Segment>,
-    open: Option<SegmentReader>,
+    current: Option<SegmentReader>,
     /// Entries before this index are skipped.
     from: u64,
 }
@@ -55,8 +55,8 @@ pub struct Records {
 struct SegmentReader {
     reader: BufReader<Box<dyn Read + Send>>,
     segment: Segment,
-    at: usize,
-    next: u64,
+    offset: usize,
+    next_index: u64,
 }
 
 impl Replay {
@@ -93,7 +93,7 @@ impl Iterator for Replay {
 
 impl Records {
     pub(super) fn new(disk: Arc<dyn Disk>, segments: Vec<Segment>, from: u64) -> Self {
-        Self { disk, segments: segments.into(), open: None, from }
+        Self { disk, segments: segments.into(), current: None, from }
     }
 
     /// Reads the entries `from..until` of a running journal. They must all be durable.
@@ -101,16 +101,16 @@ impl Records {
         let mut files = segment::list(&*disk, directory)?;
         segment::take_superseded(&mut files);
         let mut segments = Vec::new();
-        let mut next = until;
+        let mut segment_end = until;
         for (name, path) in files.into_iter().rev().filter(|(name, _)| name.first < until) {
             let Some(header) = segment::SegmentHeader::read(&*disk, &path)? else { continue };
-            segments.push(Segment { path, header, until: next, end: 0 });
-            next = name.first;
-            if next <= from {
+            segments.push(Segment { path, header, until: segment_end, end: 0 });
+            segment_end = name.first;
+            if segment_end <= from {
                 break;
             }
         }
-        if next > from {
+        if segment_end > from {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 format!("entry {from} was purged from the journal"),
@@ -120,20 +120,22 @@ impl Records {
         Ok(Self::new(disk, segments, from))
     }
 
-    fn step(&mut self) -> Result<Option<(LogId, Bytes)>, OpenError> {
+    fn read_next(&mut self) -> Result<Option<(LogId, Bytes)>, OpenError> {
         loop {
-            let Some(open) = &mut self.open else {
+            let Some(current) = &mut self.current else {
                 let Some(segment) = self.segments.pop_front() else { return Ok(None) };
-                self.open = Some(SegmentReader::new(&*self.disk, segment)?);
+                self.current = Some(SegmentReader::new(&*self.disk, segment)?);
                 continue;
             };
-            if open.next == open.segment.until {
-                self.open = None;
+            if current.next_index == current.segment.until {
+                self.current = None;
                 continue;
             }
-            let (id, payload) = open.record().or_else(|error| {
+            let (id, payload) = current.read_record().or_else(|error| {
                 // If the segment was recycled during the read, report it as missing rather than corrupt.
-                self.disk.reader(&open.segment.path, 0).map_err(|source| failed(&open.segment, source))?;
+                self.disk
+                    .reader(&current.segment.path, 0)
+                    .map_err(|source| read_error(&current.segment, source))?;
                 Err(error)
             })?;
             if id.index >= self.from {
@@ -145,8 +147,8 @@ impl Records {
     /// Stops reading and reports the last record read as corrupt.
     fn corrupt_record(&mut self, reason: &str) -> OpenError {
         self.segments.clear();
-        let open = self.open.take().expect("a record was just read");
-        open.corrupt(reason)
+        let current = self.current.take().expect("a record was just read");
+        current.corrupt(reason)
     }
 }
 
@@ -154,9 +156,9 @@ impl Iterator for Records {
     type Item = Result<(LogId, Bytes), OpenError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let record = self.step().transpose();
+        let record = self.read_next().transpose();
         if let Some(Err(_)) = record {
-            self.open = None;
+            self.current = None;
             self.segments.clear();
         }
         record
@@ -166,43 +168,47 @@ impl Iterator for Records {
 impl SegmentReader {
     fn new(disk: &dyn Disk, segment: Segment) -> Result<Self, OpenError> {
         let reader = disk.reader(&segment.path, segment::position(segment::HEADER_BYTES));
-        let reader = reader.map_err(|source| failed(&segment, source))?;
-        let (reader, next) = (BufReader::with_capacity(256 << 10, reader), segment.header.name.first);
-        Ok(Self { reader, segment, at: segment::HEADER_BYTES, next })
+        let reader = reader.map_err(|source| read_error(&segment, source))?;
+        let (reader, next_index) = (BufReader::with_capacity(256 << 10, reader), segment.header.name.first);
+        Ok(Self { reader, segment, offset: segment::HEADER_BYTES, next_index })
     }
 
-    fn record(&mut self) -> Result<(LogId, Bytes), OpenError> {
-        const CHANGED: &str = "a record changed while the journal was read";
+    fn read_record(&mut self) -> Result<(LogId, Bytes), OpenError> {
+        const RECORD_CHANGED: &str = "a record changed while the journal was read";
         let mut bytes = vec![0; segment::RECORD_HEADER_BYTES];
-        self.reader.read_exact(&mut bytes).map_err(|source| failed(&self.segment, source))?;
-        let Some(header) = segment::parse_record_header(&bytes).filter(|header| header.id.index == self.next)
+        self.reader.read_exact(&mut bytes).map_err(|source| read_error(&self.segment, source))?;
+        let Some(header) =
+            segment::parse_record_header(&bytes).filter(|header| header.id.index == self.next_index)
         else {
-            return Err(self.corrupt(CHANGED));
+            return Err(self.corrupt(RECORD_CHANGED));
         };
         // The length is not verified yet, so cap the allocation.
         let payload = self.reader.by_ref().take(to_u64(header.payload));
         bytes.reserve(header.payload.min(1 << 20));
-        std::io::copy(&mut { payload }, &mut bytes).map_err(|source| failed(&self.segment, source))?;
+        std::io::copy(&mut { payload }, &mut bytes).map_err(|source| read_error(&self.segment, source))?;
         if segment::record_checksum(&bytes, self.segment.header.salt) != header.crc {
-            return Err(self.corrupt(CHANGED));
+            return Err(self.corrupt(RECORD_CHANGED));
         }
-        self.at += bytes.len();
-        self.next += 1;
+        self.offset += bytes.len();
+        self.next_index += 1;
         Ok((header.id, Bytes::from(bytes).slice(segment::RECORD_HEADER_BYTES..)))
     }
 
     fn corrupt(&self, reason: &str) -> OpenError {
-        let offset = segment::position(self.at);
+        let offset = segment::position(self.offset);
         OpenError::Corrupt { file: self.segment.path.clone(), offset, reason: reason.to_owned() }
     }
 }
 
 impl fmt::Debug for SegmentReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Open").field("segment", &self.segment).field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("SegmentReader")
+            .field("segment", &self.segment)
+            .field("offset", &self.offset)
+            .finish_non_exhaustive()
     }
 }
 
-fn failed(segment: &Segment, error: io::Error) -> OpenError {
+fn read_error(segment: &Segment, error: io::Error) -> OpenError {
     OpenError::Io { action: "read", path: segment.path.clone(), error }
 }

@@ -1,8 +1,9 @@
 //! Scans the journal after a shutdown or crash to find where its valid entries end. Changes nothing.
 //!
-//! The longest prefix of valid records is kept. What follows is a torn tail, unless a later valid record
-//! (through its `durable` field) or a later segment header proves that the broken entry had been fsynced. In
-//! that case confirmed entries are lost and the scan fails with `OpenError::Corrupt`.
+//! The longest prefix of valid records is kept. What follows is normally a torn tail: a write that a crash
+//! interrupted before it was confirmed. But a later valid record (through its `durable` field) or a later
+//! segment header can prove that the broken entry had been fsynced. In that case confirmed entries are lost,
+//! and the scan fails with `OpenError::Corrupt`.
 
 use std::path::{Path, PathBuf};
 
@@ -67,8 +68,8 @@ impl Scan {
     }
 }
 
-/// Scans the journal after the checkpoint at `applied`. The last `retained` segments that the checkpoint
-/// covers are neither read nor reported as obsolete.
+/// Scans the journal after the checkpoint at `applied`. Of the segments that the checkpoint covers, the last
+/// `retained` are kept for followers, so they are neither read nor reported as obsolete.
 pub(super) fn scan(
     disk: &dyn Disk,
     directory: &Path,
@@ -78,7 +79,7 @@ pub(super) fn scan(
     let mut scan = Scan::default();
     if let Some((name, path)) = files.last()
         && segment::SegmentHeader::read(disk, path).context("read", path)?.is_none()
-        && is_empty(disk, path)?
+        && has_no_records(disk, path)?
     {
         if files.len() == 1 {
             scan.begin(path, LogId { term: 0, index: name.first.saturating_sub(1) }, applied)?;
@@ -123,7 +124,7 @@ pub(super) fn scan(
 }
 
 /// Whether the file holds only zeros after the header area.
-fn is_empty(disk: &dyn Disk, path: &Path) -> Result<bool, OpenError> {
+fn has_no_records(disk: &dyn Disk, path: &Path) -> Result<bool, OpenError> {
     let bytes = disk.read(path).context("read", path)?;
     Ok(bytes.iter().skip(segment::HEADER_BYTES).all(|&byte| byte == 0))
 }
@@ -145,15 +146,15 @@ fn read_segment(
             let reason = format!("entry {} follows entry {last}", header.id);
             return Err(corrupt(&current.path, current.end, reason));
         }
-        let taken = segment::RECORD_HEADER_BYTES + header.payload;
+        let record_bytes = segment::RECORD_HEADER_BYTES + header.payload;
         if header.id.index > applied {
-            scan.bytes += to_u64(taken);
+            scan.bytes += to_u64(record_bytes);
         }
-        current.end += taken;
+        current.end += record_bytes;
         last = header.id;
     }
     scan.last = last;
-    // If the segment reaches the next one's first index, any further bytes belong to truncated entries.
+    // If the segment holds all entries up to the next segment, any further bytes belong to truncated entries.
     if last.index + 1 < current.until {
         classify_tail(scan, &current, &bytes)?;
     }
@@ -162,23 +163,24 @@ fn read_segment(
     Ok(())
 }
 
-/// Treats the bytes after the last valid record as a torn tail, unless they prove that more had been fsynced.
+/// Treats the bytes after the last valid record as a torn tail. Fails if they prove that the broken entry had
+/// been fsynced.
 fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
-    let (tail, broken) = (&bytes[current.end..], scan.last.index + 1);
-    let written = match current.header.kind {
+    let (tail, broken_index) = (&bytes[current.end..], scan.last.index + 1);
+    let written_tail = match current.header.kind {
         SegmentKind::New => Some(tail),
         SegmentKind::Reused => memchr::memmem::rfind(tail, &current.header.end_mark()).map(|at| &tail[..at]),
     };
-    if let Some(at) = find_sync_proof(written.unwrap_or(tail), current.header.salt, broken) {
+    if let Some(at) = find_sync_proof(written_tail.unwrap_or(tail), current.header.salt, broken_index) {
         let reason = format!(
-            "entry {broken} is broken, but a record at byte {} proves it was on disk",
+            "entry {broken_index} is broken, but a record at byte {} proves it was on disk",
             current.end + at
         );
         return Err(corrupt(&current.path, current.end, reason));
     }
     // Without an end mark, only the broken record itself can be distinguished from stale bytes.
-    let torn = written.unwrap_or_else(|| {
-        let header = segment::parse_record_header(tail).filter(|header| header.id.index == broken);
+    let torn = written_tail.unwrap_or_else(|| {
+        let header = segment::parse_record_header(tail).filter(|header| header.id.index == broken_index);
         &tail[..tail.len().min(segment::RECORD_HEADER_BYTES + header.map_or(0, |header| header.payload))]
     });
     if let Some(last) = torn.iter().rposition(|&byte| byte != 0) {
@@ -188,34 +190,41 @@ fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(),
     Ok(())
 }
 
-/// The offset of a valid record in `tail` whose `durable` field proves that entry `broken` had been fsynced.
+/// The offset of a valid record in `tail` whose `durable` field proves that the entry at `broken_index` had
+/// been fsynced.
 ///
-/// Message contents can be packed with forged headers, so the search must stay linear: a candidate is skipped
-/// if the entries before it could not fit, and `PrefixCrcs` makes each checksum cost a few kilobytes.
-fn find_sync_proof(tail: &[u8], salt: u64, broken: u64) -> Option<usize> {
+/// A publisher can fill message contents with forged headers, so the search must stay linear. A candidate
+/// header is skipped if the entries between the broken one and itself could not fit in the bytes before it.
+/// With `PrefixCrcs`, verifying a candidate hashes only a few kilobytes, whatever length it claims.
+fn find_sync_proof(tail: &[u8], salt: u64, broken_index: u64) -> Option<usize> {
     let mut crcs = PrefixCrcs::default();
-    search(tail, salt, broken, &mut crcs)
+    find_sync_proof_with(tail, salt, broken_index, &mut crcs)
 }
 
-fn search<'a>(tail: &'a [u8], salt: u64, broken: u64, crcs: &mut PrefixCrcs<'a>) -> Option<usize> {
+fn find_sync_proof_with<'a>(
+    tail: &'a [u8],
+    salt: u64,
+    broken_index: u64,
+    crcs: &mut PrefixCrcs<'a>,
+) -> Option<usize> {
     let mut at = 0;
     while at + segment::RECORD_HEADER_BYTES <= tail.len() {
         let zeros = tail[at..].iter().position(|&byte| byte != 0)?;
         if zeros > 3 {
-            // A record begins with at most three zeros, those of its length.
+            // A record starts with its nonzero u32 length, so it has at most three leading zero bytes.
             at += zeros - 3;
             continue;
         }
         let max_records = to_u64(at / segment::RECORD_HEADER_BYTES);
-        let proves = |header: &segment::RecordHeader| {
-            header.durable >= broken && header.id.index <= broken.saturating_add(max_records)
+        let proves_durability = |header: &segment::RecordHeader| {
+            header.durable >= broken_index && header.id.index <= broken_index.saturating_add(max_records)
         };
-        if let Some(header) = segment::parse_record_header(&tail[at..]).filter(proves) {
+        if let Some(header) = segment::parse_record_header(&tail[at..]).filter(proves_durability) {
             let end = at.saturating_add(segment::RECORD_HEADER_BYTES).saturating_add(header.payload);
             if crcs.bytes.is_empty() {
                 *crcs = PrefixCrcs::new(tail);
             }
-            if end <= tail.len() && crcs.record(at, end, salt) == header.crc {
+            if end <= tail.len() && crcs.record_crc(at, end, salt) == header.crc {
                 return Some(at);
             }
         }
@@ -247,29 +256,30 @@ impl<'a> PrefixCrcs<'a> {
     }
 
     /// The CRC-32 of `bytes[..at]`.
-    fn prefix(&mut self, at: usize) -> u32 {
+    fn prefix_crc(&mut self, at: usize) -> u32 {
         let (step, rest) = (at / Self::STEP, at % Self::STEP);
-        let known = to_u64(at - rest);
-        let mut crc = crc32fast::Hasher::new_with_initial_len(self.crcs[step], known);
+        let aligned_length = to_u64(at - rest);
+        let mut crc = crc32fast::Hasher::new_with_initial_len(self.crcs[step], aligned_length);
         crc.update(&self.bytes[at - rest..at]);
         self.hashed += to_u64(rest);
         crc.finalize()
     }
 
     /// Computes `segment::record_checksum` for the record between `from` and `to`.
-    fn record(&mut self, from: usize, to: usize, salt: u64) -> u32 {
-        let (prev, counted) =
+    fn record_crc(&mut self, from: usize, to: usize, salt: u64) -> u32 {
+        let (body_start, body_length) =
             (from + segment::RECORD_HEADER_BYTES - segment::RECORD_HEADER_IN_LENGTH, to - from);
-        let counted = to_u64(counted + segment::RECORD_HEADER_IN_LENGTH - segment::RECORD_HEADER_BYTES);
-        let mut head = crc32fast::Hasher::new();
-        head.update(&salt.to_be_bytes());
-        head.update(&self.bytes[from..from + 4]);
+        let body_length =
+            to_u64(body_length + segment::RECORD_HEADER_IN_LENGTH - segment::RECORD_HEADER_BYTES);
+        let mut salt_and_length = crc32fast::Hasher::new();
+        salt_and_length.update(&salt.to_be_bytes());
+        salt_and_length.update(&self.bytes[from..from + 4]);
         // crc(a ++ b) = shift(crc(a), len(b)) ^ crc(b), and shift is linear. So XOR can replace the CRC of
         // the preceding bytes with that of the salt and length.
-        let shifted = head.finalize() ^ self.prefix(prev);
+        let shifted = salt_and_length.finalize() ^ self.prefix_crc(body_start);
         let mut crc = crc32fast::Hasher::new_with_initial_len(shifted, 0);
-        crc.combine(&crc32fast::Hasher::new_with_initial_len(0, counted));
-        crc.finalize() ^ self.prefix(to)
+        crc.combine(&crc32fast::Hasher::new_with_initial_len(0, body_length));
+        crc.finalize() ^ self.prefix_crc(to)
     }
 }
 
@@ -305,9 +315,9 @@ mod tests {
     fn forged_headers_cost_a_few_kilobytes_each() {
         let tail = forged(20_000);
         let mut crcs = PrefixCrcs::default();
-        assert_eq!(search(&tail, SALT, 1, &mut crcs), None);
-        let tried = u64::from(crcs.hashed > 0) * 20_000;
-        let bound = to_u64(tail.len()) + tried * 2 * to_u64(PrefixCrcs::STEP);
+        assert_eq!(find_sync_proof_with(&tail, SALT, 1, &mut crcs), None);
+        let candidates = u64::from(crcs.hashed > 0) * 20_000;
+        let bound = to_u64(tail.len()) + candidates * 2 * to_u64(PrefixCrcs::STEP);
         assert!((1..=bound).contains(&crcs.hashed), "{} bytes were hashed, of {bound}", crcs.hashed);
     }
 

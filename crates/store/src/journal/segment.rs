@@ -1,11 +1,12 @@
 //! The format of journal segments, and the file operations on them.
 //!
-//! A segment is named `<first index, 20 digits>-<generation>.seg`. It is preallocated, so that fdatasync has
-//! no size change to write. It holds a `SegmentHeader`, then records (see `RecordHeader`), then zeros.
+//! A segment is named `<first index, 20 digits>-<generation>.seg`. It is preallocated, so that fdatasync does
+//! not have to write a new file size. It holds a `SegmentHeader`, then records (see `RecordHeader`), then
+//! zeros.
 //!
 //! Invariants:
 //! - A segment is created only after all earlier records are durable, so its header proves that they were.
-//! - Its header and its name are durable before its first record is written.
+//! - A segment's header and its name are durable before its first record is written.
 //! - No valid record is overwritten. A truncation starts a segment of the next generation, which supersedes
 //!   everything that earlier generations hold from its first index onwards.
 
@@ -39,7 +40,7 @@ pub(crate) struct SegmentName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) name: SegmentName,
-    /// The term of the entry before its first.
+    /// The term of the entry before the segment's first entry.
     pub(super) prev_term: u64,
     pub(super) salt: u64,
     pub(super) kind: SegmentKind,
@@ -83,11 +84,13 @@ impl SegmentHeader {
     /// `at`.
     pub(super) fn mark_end(self, bytes: &mut Vec<u8>, at: usize, capacity: u64) {
         if self.kind == SegmentKind::Reused {
-            let marked = at + bytes.len() + END_MARK_BYTES;
-            let padded = marked.next_multiple_of(PAGE_BYTES).min(to_usize(capacity)).max(marked) - at;
-            bytes.reserve_exact(padded - bytes.len());
+            let mark_end_offset = at + bytes.len() + END_MARK_BYTES;
+            let padded_length =
+                mark_end_offset.next_multiple_of(PAGE_BYTES).min(to_usize(capacity)).max(mark_end_offset)
+                    - at;
+            bytes.reserve_exact(padded_length - bytes.len());
             bytes.extend_from_slice(&self.end_mark());
-            bytes.resize(padded, 0);
+            bytes.resize(padded_length, 0);
         }
     }
 
@@ -147,10 +150,10 @@ pub(super) fn create(
     disk: &dyn Disk,
     directory: &Path,
     header: SegmentHeader,
-    bytes: u64,
+    capacity: u64,
 ) -> io::Result<Box<dyn DiskFile>> {
     let file = disk.create(&header.name.path(directory))?;
-    file.allocate(bytes)?;
+    file.allocate(capacity)?;
     file.write_all_at(&header.encode(), 0)?;
     file.sync_all()?;
     Ok(file)
@@ -159,56 +162,57 @@ pub(super) fn create(
 /// Like `create`, but reuses a free file. The header is durable before the file gets its segment name.
 pub(super) fn reuse(
     disk: &dyn Disk,
-    (free, directory): (&Path, &Path),
+    (free_path, directory): (&Path, &Path),
     header: SegmentHeader,
-    bytes: u64,
+    capacity: u64,
 ) -> io::Result<Box<dyn DiskFile>> {
-    let file = disk.open(free)?;
-    let mut front = header.encode().to_vec();
-    header.mark_end(&mut front, 0, bytes);
-    file.write_all_at(&front, 0)?;
+    let file = disk.open(free_path)?;
+    let mut first_page = header.encode().to_vec();
+    header.mark_end(&mut first_page, 0, capacity);
+    file.write_all_at(&first_page, 0)?;
     file.sync_all()?;
-    disk.rename(free, &header.name.path(directory))?;
+    disk.rename(free_path, &header.name.path(directory))?;
     Ok(file)
 }
 
 /// Opens a segment for appending at `end`, and returns it with its capacity.
 ///
-/// Unless `clean`, the bytes after `end` are erased, so that a stale record can never follow a new one. The
+/// Unless `is_clean`, the bytes after `end` are erased, so that a stale record never follows a new one. The
 /// bytes before `end` are rewritten: after a failed fsync, the page cache may hold data that is marked clean
 /// but is not on disk.
 pub(super) fn reopen(
     disk: &dyn Disk,
     path: &Path,
-    (end, clean): (usize, bool),
-    bytes: u64,
+    (end, is_clean): (usize, bool),
+    capacity: u64,
 ) -> io::Result<(Box<dyn DiskFile>, u64)> {
     let file = disk.open(path)?;
     let mut records = disk.read(path)?;
     records.truncate(end);
     file.write_all_at(&records, 0)?;
-    if !clean {
+    if !is_clean {
         file.set_len(end.try_into().map_err(io::Error::other)?)?;
     }
     let length = file.length()?;
-    if length < bytes {
-        file.allocate(bytes)?;
+    if length < capacity {
+        file.allocate(capacity)?;
     }
     file.sync_all()?;
-    Ok((file, length.max(bytes)))
+    Ok((file, length.max(capacity)))
 }
 
-/// How many leading segments hold no entry after `applied`, not counting the last `retained` of those.
+/// The number of leading segments that can be deleted: those that hold no entry after `applied`, except for
+/// the last `retained` of them.
 pub(super) fn obsolete_count(
     segments: &[(SegmentName, PathBuf)],
     (applied, retained): (u64, usize),
 ) -> usize {
-    let old = segments.windows(2).take_while(|pair| pair[1].0.first <= applied.saturating_add(1)).count();
-    old.saturating_sub(retained)
+    let covered = segments.windows(2).take_while(|pair| pair[1].0.first <= applied.saturating_add(1)).count();
+    covered.saturating_sub(retained)
 }
 
-/// The segments that may be purged. Segments after `newest`, the last with a durable name, are ignored and
-/// the last remaining one always stays. Otherwise a power loss could leave no segment at all.
+/// The segments that may be purged. `newest` is the last segment whose directory entry is durable. It and all
+/// later segments always stay, because otherwise a power loss could leave no segment at all.
 pub(crate) fn purgeable(
     disk: &dyn Disk,
     directory: &Path,
@@ -227,9 +231,9 @@ pub(super) fn position(at: usize) -> u64 {
     crate::encoding::to_u64(at)
 }
 
-/// Whether a record of `record` bytes fits at offset `end` of a segment of `bytes`. The first always fits.
-pub(super) fn fits(end: usize, record: usize, bytes: u64) -> bool {
-    end == HEADER_BYTES || end.saturating_add(record + END_MARK_BYTES) <= to_usize(bytes)
+/// Whether a record fits at offset `end` of a segment. The first record of a segment always fits.
+pub(super) fn fits(end: usize, record_bytes: usize, capacity: u64) -> bool {
+    end == HEADER_BYTES || end.saturating_add(record_bytes + END_MARK_BYTES) <= to_usize(capacity)
 }
 
 /// The part of the record header that `length` includes.
@@ -287,9 +291,9 @@ pub(super) fn parse_record_header(bytes: &[u8]) -> Option<RecordHeader> {
 
 /// The header of the record at the start of `bytes`, if the record is complete and its checksum matches.
 pub(super) fn valid_record(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
-    let found = parse_record_header(bytes)?;
-    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(found.payload)?)?;
-    (record_checksum(record, salt) == found.crc).then_some(found)
+    let header = parse_record_header(bytes)?;
+    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(header.payload)?)?;
+    (record_checksum(record, salt) == header.crc).then_some(header)
 }
 
 #[cfg(test)]
@@ -332,11 +336,11 @@ mod tests {
 
     #[test]
     fn later_generation_supersedes_overlapping_segments() {
-        let of = |(generation, first)| (SegmentName { generation, first }, PathBuf::new());
+        let segment = |(generation, first)| (SegmentName { generation, first }, PathBuf::new());
         let mut segments =
-            [(0, 1), (0, 100), (0, 200), (1, 151), (1, 250), (2, 151), (2, 300)].map(of).to_vec();
+            [(0, 1), (0, 100), (0, 200), (1, 151), (1, 250), (2, 151), (2, 300)].map(segment).to_vec();
         assert_eq!(take_superseded(&mut segments).len(), 3);
-        assert_eq!(segments, [(0, 1), (0, 100), (2, 151), (2, 300)].map(of));
+        assert_eq!(segments, [(0, 1), (0, 100), (2, 151), (2, 300)].map(segment));
     }
 
     #[test]

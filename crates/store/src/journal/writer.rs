@@ -68,11 +68,11 @@ impl Writer {
             Some(command) => Some(command),
             None => commands.recv().await,
         } {
-            let done = match command {
+            let result = match command {
                 WriterCommand::Append(first) => self.write_batch(first, &mut commands).await,
                 WriterCommand::Truncate(last) => self.truncate(last).await.map(|()| None),
             };
-            match done {
+            match result {
                 Ok(command) => next = command,
                 Err(error) => {
                     self.progress.fail();
@@ -140,15 +140,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Starts a new segment after the last written entry, large enough for a record of `record` bytes.
-    async fn start_segment(&mut self, generation: u32, record: usize) -> io::Result<()> {
+    /// Starts a new segment after the last written entry, large enough for a record of `record_bytes` bytes.
+    async fn start_segment(&mut self, generation: u32, record_bytes: usize) -> io::Result<()> {
         let name = SegmentName { generation, first: self.written.index + 1 };
         self.header = SegmentHeader::new(name, self.written.term, self.disk.salt());
-        let min_bytes = record + segment::HEADER_BYTES;
+        let min_bytes = record_bytes + segment::HEADER_BYTES;
         let fits_regular_segment = to_u64(min_bytes + segment::END_MARK_BYTES) <= self.segment_bytes;
-        self.file = if fits_regular_segment && let Some(free) = self.free.take() {
+        self.file = if fits_regular_segment && let Some(free_path) = self.free.take() {
             (self.header.kind, self.capacity) = (SegmentKind::Reused, self.segment_bytes);
-            segment::reuse(&*self.disk, (&free, &self.directory), self.header, self.capacity)?
+            segment::reuse(&*self.disk, (&free_path, &self.directory), self.header, self.capacity)?
         } else {
             self.capacity = segment_size(&*self.disk, &self.directory, self.segment_bytes, min_bytes);
             segment::create(&*self.disk, &self.directory, self.header, self.capacity)?
@@ -156,7 +156,8 @@ impl Writer {
         yield_point(&self.threads).await;
         self.disk.sync_directory(&self.directory)?;
         if self.progress.has_failed() {
-            // That failure may have been an fsync of this directory, in which case ours proves nothing.
+            // The checkpoint thread may have failed to fsync this directory. After a failed fsync, the
+            // success of ours does not prove that the directory is durable.
             return Err(io::Error::other("a checkpoint has failed"));
         }
         self.progress.set_newest(name);

@@ -1,7 +1,8 @@
 //! The memtable: all changes to messages since the last checkpoint started.
 //!
 //! Invariants:
-//! - A message that is published and settled within one memtable is removed from it and never checkpointed.
+//! - A message that is published and settled (acked or otherwise removed) within one memtable is dropped from
+//!   it and never checkpointed.
 //! - A memtable's information about a message shadows that of older layers (the frozen memtable and the state
 //!   database).
 
@@ -17,8 +18,9 @@ use bbq_types::{
 
 use crate::encoding::to_u64;
 
-/// Conservative estimates of memory usage: the overhead per message, and the size of a delivery state.
+/// A conservative estimate of the memory that a message uses in addition to its content.
 const MESSAGE_COST: u64 = 64;
+/// A conservative estimate of the memory that a `Delta` uses.
 const DELTA_COST: u64 = 200;
 /// The memory usage of a deduplication id.
 const ID_COST: u64 = 100;
@@ -117,26 +119,26 @@ impl Memtable {
                 self.store(queue, first, published_at, messages, &sub_queues);
             }
             Change::Tracked { queue, sequence, delivery_state } => {
-                let memtable =
+                let changes =
                     self.sub_queues.entry(SubQueueId::new(queue, delivery_state.sub_queue)).or_default();
-                if memtable.deltas.insert(sequence, Delta::Tracked(delivery_state)).is_none() {
+                if changes.deltas.insert(sequence, Delta::Tracked(delivery_state)).is_none() {
                     self.tracked += 1;
                 }
             }
             Change::Settled { queue, sub_queue, sequence } => {
-                let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
-                if let Some(freed) = memtable.remove(sequence) {
+                let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+                if let Some(freed) = changes.remove(sequence) {
                     self.bytes -= freed;
-                    self.tracked -= u64::from(memtable.deltas.remove(&sequence).is_some());
-                } else if memtable.deltas.insert(sequence, Delta::Settled).is_none() {
+                    self.tracked -= u64::from(changes.deltas.remove(&sequence).is_some());
+                } else if changes.deltas.insert(sequence, Delta::Settled).is_none() {
                     self.tracked += 1;
                 }
             }
             Change::Purged { queue, sub_queue, from, until } => {
-                let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
-                let (freed, untracked) = memtable.purge(Span { from, until });
+                let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+                let (freed, removed_deltas) = changes.purge(Span { from, until });
                 self.bytes -= freed;
-                self.tracked -= untracked;
+                self.tracked -= removed_deltas;
             }
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 self.ids.insert((queue, sequence), (id, at));
@@ -145,8 +147,8 @@ impl Memtable {
         }
     }
 
-    /// Inserts published messages. `sub_queues` lists, by index, those that don't go to the default
-    /// sub-queue.
+    /// Inserts published messages. `sub_queues` lists the messages that don't go to the default sub-queue,
+    /// each with its index in `messages`.
     fn store(
         &mut self,
         queue: QueueId,
@@ -156,28 +158,28 @@ impl Memtable {
         sub_queues: &[(u32, SubQueue)],
     ) {
         if sub_queues.is_empty() {
-            let memtable = self.sub_queues.entry(queue.into()).or_default();
+            let changes = self.sub_queues.entry(queue.into()).or_default();
             for (index, content) in (0..).zip(messages) {
-                self.bytes += memtable.store(first.plus(index), published_at, content);
+                self.bytes += changes.store(first.plus(index), published_at, content);
             }
             return;
         }
         let mut exceptions = sub_queues.iter().copied().peekable();
         for (index, content) in (0..).zip(messages) {
-            let other = exceptions.next_if(|&(at, _)| u64::from(at) == index);
-            let sub_queue = other.map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
-            let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
-            self.bytes += memtable.store(first.plus(index), published_at, content);
+            let exception = exceptions.next_if(|&(message_index, _)| u64::from(message_index) == index);
+            let sub_queue = exception.map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
+            let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+            self.bytes += changes.store(first.plus(index), published_at, content);
         }
     }
 
     fn delete(&mut self, queue: QueueId) {
         for sub_queue in SubQueue::all() {
-            let Some(before) = self.sub_queues.remove(&SubQueueId::new(queue, sub_queue)) else { continue };
-            self.bytes -= before.runs.values().map(MessageRun::bytes).sum::<u64>();
-            self.tracked -= to_u64(before.deltas.len());
-            if before.deltas.len() + before.runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
-                drop_in_background(before);
+            let Some(changes) = self.sub_queues.remove(&SubQueueId::new(queue, sub_queue)) else { continue };
+            self.bytes -= changes.runs.values().map(MessageRun::bytes).sum::<u64>();
+            self.tracked -= to_u64(changes.deltas.len());
+            if changes.deltas.len() + changes.runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
+                drop_in_background(changes);
             }
         }
         let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
@@ -190,7 +192,7 @@ impl Memtable {
         if self.deleted.contains(&sub_queue.queue) {
             return Found::Gone;
         }
-        self.sub_queues.get(&sub_queue).map_or(Found::Unknown, |memtable| memtable.find(sequence))
+        self.sub_queues.get(&sub_queue).map_or(Found::Unknown, |changes| changes.find(sequence))
     }
 
     /// The sub-queue's live messages in this memtable, in order, starting at `from`.
@@ -199,15 +201,15 @@ impl Memtable {
         sub_queue: SubQueueId,
         from: Sequence,
     ) -> impl Iterator<Item = StoredMessage> {
-        self.sub_queues.get(&sub_queue).into_iter().flat_map(move |memtable| memtable.messages_from(from))
+        self.sub_queues.get(&sub_queue).into_iter().flat_map(move |changes| changes.messages_from(from))
     }
 }
 
 impl SubQueueChanges {
     /// Appends a message and returns its memory cost.
     fn store(&mut self, sequence: Sequence, published_at: Timestamp, content: Content) -> u64 {
-        let bytes = cost(&content);
-        let (run, offset) = self.run_at(sequence);
+        let bytes = memory_cost(&content);
+        let (run, offset) = self.run_for_append(sequence);
         run.messages.push(RunSlot { offset, published_at, content: Some(content) });
         run.live += 1;
         self.stored_first.get_or_insert(sequence);
@@ -216,7 +218,7 @@ impl SubQueueChanges {
     }
 
     /// The run to append `sequence` to, and the offset that it gets there.
-    fn run_at(&mut self, sequence: Sequence) -> (&mut MessageRun, u32) {
+    fn run_for_append(&mut self, sequence: Sequence) -> (&mut MessageRun, u32) {
         let (first, offset) = match self.runs.last_key_value() {
             Some((&first, run)) if run.messages.len() < RUN_MAX => {
                 match u32::try_from(sequence.0 - first.0) {
@@ -238,21 +240,23 @@ impl SubQueueChanges {
         if run.live == 0 {
             self.runs.remove(&first);
         }
-        Some(cost(&content))
+        Some(memory_cost(&content))
     }
 
     /// Removes the untracked messages in `span`. Returns the memory freed and the number of deltas removed.
     fn purge(&mut self, span: Span) -> (u64, u64) {
-        // The only deltas in such a span are tombstones.
-        let mut deleted = self.deltas.split_off(&span.from);
-        self.deltas.append(&mut deleted.split_off(&span.until));
-        let count = to_u64(deleted.len());
-        if deleted.len() > BACKGROUND_DROP_MIN {
-            drop_in_background(deleted);
+        // Untracked messages have no delivery state, so any delta in the span is a tombstone: it marks a
+        // message that was deleted ahead of the cursor.
+        let mut tombstones = self.deltas.split_off(&span.from);
+        self.deltas.append(&mut tombstones.split_off(&span.until));
+        let removed_deltas = to_u64(tombstones.len());
+        if tombstones.len() > BACKGROUND_DROP_MIN {
+            drop_in_background(tombstones);
         }
         let mut removed_runs = self.runs.split_off(&span.from);
         let mut freed = 0;
-        // Drop whole runs at once, unless the last extends past the span. What remains is removed one by one.
+        // Drop the runs that start in the span all at once, unless the last run extends past the span. The
+        // messages that then remain in the span are removed one by one.
         if removed_runs.last_key_value().is_some_and(|(&first, run)| run.end(first) > span.until) {
             self.runs.append(&mut removed_runs);
         }
@@ -260,17 +264,17 @@ impl SubQueueChanges {
         if removed_runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
             drop_in_background(removed_runs);
         }
-        let gone: Vec<_> = self
+        let remaining_in_span: Vec<_> = self
             .messages_from(span.from)
             .map(|message| message.sequence)
             .take_while(|&sequence| sequence < span.until)
             .collect();
-        freed += gone.into_iter().filter_map(|sequence| self.remove(sequence)).sum::<u64>();
+        freed += remaining_in_span.into_iter().filter_map(|sequence| self.remove(sequence)).sum::<u64>();
         match self.purged.last_mut() {
             Some(last) if last.until == span.from => last.until = span.until,
             _ => self.purged.push(span),
         }
-        (freed, count)
+        (freed, removed_deltas)
     }
 
     fn find(&self, sequence: Sequence) -> Found {
@@ -281,9 +285,9 @@ impl SubQueueChanges {
             return Found::Present(message);
         }
         // A message that was published into this memtable and is missing now has been removed.
-        let stored = self.stored_first.is_some_and(|first| sequence >= first);
-        let purged = self.purged.iter().any(|span| (span.from..span.until).contains(&sequence));
-        if stored || purged { Found::Gone } else { Found::Unknown }
+        let was_published_here = self.stored_first.is_some_and(|first| sequence >= first);
+        let was_purged = self.purged.iter().any(|span| (span.from..span.until).contains(&sequence));
+        if was_published_here || was_purged { Found::Gone } else { Found::Unknown }
     }
 
     fn message(&self, sequence: Sequence) -> Option<StoredMessage> {
@@ -311,7 +315,7 @@ impl SubQueueChanges {
 impl MessageRun {
     /// The memory cost of its live messages.
     fn bytes(&self) -> u64 {
-        self.messages.iter().filter_map(|slot| slot.content.as_ref()).map(cost).sum()
+        self.messages.iter().filter_map(|slot| slot.content.as_ref()).map(memory_cost).sum()
     }
 
     /// The sequence after the run's last message.
@@ -338,16 +342,16 @@ impl RunSlot {
     }
 }
 
-fn cost(content: &Content) -> u64 {
+fn memory_cost(content: &Content) -> u64 {
     u64::from(content.size()) + MESSAGE_COST
 }
 
 /// The channel to the thread that drops large values. The thread lives as long as the process.
 static DROP_THREAD: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
-    let (sender, large) = mpsc::channel();
-    let freeing =
-        thread::Builder::new().name("bbq-dispose".into()).spawn(move || large.iter().for_each(drop));
-    if let Err(error) = freeing {
+    let (sender, receiver) = mpsc::channel();
+    let spawn_result =
+        thread::Builder::new().name("bbq-dispose".into()).spawn(move || receiver.iter().for_each(drop));
+    if let Err(error) = spawn_result {
         // Without the thread, sending fails and the sender drops the value itself.
         tracing::debug!(%error, "cannot start the background drop thread");
     }
@@ -355,8 +359,8 @@ static DROP_THREAD: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
 });
 
 /// Drops a value on a background thread. Freeing millions of messages would stall the caller.
-pub fn drop_in_background(large: impl Send + 'static) {
-    let _ = DROP_THREAD.send(Box::new(large));
+pub fn drop_in_background(value: impl Send + 'static) {
+    let _ = DROP_THREAD.send(Box::new(value));
 }
 
 #[cfg(test)]

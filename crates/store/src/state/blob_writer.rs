@@ -10,11 +10,12 @@ use crate::blobs::{self, Pointer};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 
 /// Smaller values stay inline, because a pointer would save little.
-const VALUE_BYTES_MIN: usize = 192;
-/// A batch smaller than the file size divided by this stays inline: it is not worth two fsyncs.
+const BLOB_VALUE_BYTES_MIN: usize = 192;
+/// If the buffered values fill less than 1/256 of a blob file, they stay inline. So small a file is not worth
+/// its two fsyncs.
 const MIN_FILE_DIVISOR: usize = 256;
 /// Approximate overhead of a row in sled.
-const ROW_BYTES: usize = 100;
+const ROW_OVERHEAD_BYTES: usize = 100;
 
 /// Buffers rows until they fill a blob file. The caller must `flush` at the end.
 pub(crate) struct BlobWriter<'a> {
@@ -47,8 +48,8 @@ impl<'a> BlobWriter<'a> {
 
     /// Buffers a row. The length of `key` selects the `chunks` or the `parts` tree.
     pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), ReadError> {
-        self.buffered_bytes += value.len() + ROW_BYTES;
-        let value = if (VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) {
+        self.buffered_bytes += value.len() + ROW_OVERHEAD_BYTES;
+        let value = if (BLOB_VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) {
             self.values.extend_from_slice(&value);
             RowValue::Large(self.values.len() - value.len()..self.values.len())
         } else {
@@ -65,16 +66,16 @@ impl<'a> BlobWriter<'a> {
             let row = match (value, file) {
                 (RowValue::Small(value), _) => value,
                 (RowValue::Large(range), None) => self.values[range].to_vec(),
-                (RowValue::Large(range), Some((file, values_at))) => Pointer {
+                (RowValue::Large(range), Some((file, values_offset))) => Pointer {
                     file,
-                    offset: u32::try_from(values_at + range.start)
+                    offset: u32::try_from(values_offset + range.start)
                         .expect("a blob file is a few megabytes at most"),
                     bytes: u16::try_from(range.len()).expect("a value has 32 KiB at most"),
                     head: *self.values[range].first_chunk().expect("the value is large"),
                 }
                 .encode(chunk_key(&key)?),
             };
-            self.undrained_bytes += row.len() + ROW_BYTES;
+            self.undrained_bytes += row.len() + ROW_OVERHEAD_BYTES;
             self.state.tree_of(&key).insert(&key, row)?;
             if self.undrained_bytes >= DRAIN_BYTES {
                 self.state.drain()?;
@@ -89,8 +90,8 @@ impl<'a> BlobWriter<'a> {
     /// Writes the buffered values to a new file. Returns its number and the offset of the first value.
     fn write_file(&self) -> Result<(u64, usize), ReadError> {
         let file = self.state.last_blob_file()? + 1;
-        let large = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large(_)));
-        let index = blobs::encode_index(file, large.map(|(key, _)| &key[..]), self.values.len());
+        let large_rows = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large(_)));
+        let index = blobs::encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
         self.state.blobs.write(file, &index, &self.values)?;
         self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
         self.state.meta.insert(blobs::file_key(file), &[])?;

@@ -4,10 +4,11 @@
 //! So every checkpoint's transaction updates these rows of `meta`:
 //!
 //! ```text
-//! "sum"              u64   all rows of queues, topics, bindings, transactions and producers
-//! "sum", queue u32   u64   the queue's rows of records; omitted if 0
-//! "ids"              empty marks the per-queue "ids" checksums as valid
-//! "ids", queue u32   u64   the queue's live rows of ids; omitted if 0
+//! key                value   meaning
+//! "sum"              u64     checksum of the trees queues, topics, bindings, transactions and producers
+//! "sum", queue u32   u64     checksum of the queue's rows in the tree records; omitted if 0
+//! "ids"              empty   marks the per-queue "ids" checksums as valid
+//! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
 //! ```
 //!
 //! A checksum is the wrapping sum of the XXH3-64 of each row (length-prefixed tree name, length-prefixed key,
@@ -23,18 +24,20 @@ use crate::ReadError;
 use crate::encoding::{put_bytes, rows};
 use crate::env::tree::{TransactionalTree, Write};
 
-const KEY: &[u8] = b"sum";
-/// The exclusive upper bound of the keys that start with `KEY`.
-const END: &[u8] = b"sun";
+const SUM_KEY: &[u8] = b"sum";
+/// The exclusive upper bound of the keys that start with `SUM_KEY`.
+const SUM_KEYS_END: &[u8] = b"sun";
 const IDS_KEY: &[u8] = b"ids";
-const IDS_END: &[u8] = b"idt";
-const RECORDS: &str = "records";
-const IDS: &str = "ids";
+/// The exclusive upper bound of the keys that start with `IDS_KEY`.
+const IDS_KEYS_END: &[u8] = b"idt";
+const RECORDS_TREE: &str = "records";
+const IDS_TREE: &str = "ids";
 
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    rows: u64,
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions` and `producers`.
+    metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
     /// Deleted queues, whose checksum rows are removed.
@@ -44,23 +47,23 @@ pub(crate) struct Checksums {
 impl Checksums {
     /// Accounts for a row changing from `old` to `new`, where `None` means absent.
     pub(crate) fn change(&mut self, tree: &str, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
-        let hash = |value: Option<&[u8]>| value.map_or(0, |value| hash(tree, key, value));
-        let change = hash(new).wrapping_sub(hash(old));
+        let hash = |value: Option<&[u8]>| value.map_or(0, |value| hash_row(tree, key, value));
+        let delta = hash(new).wrapping_sub(hash(old));
         let Some(queue) = key.first_chunk().map(|id| QueueId(u32::from_be_bytes(*id))) else {
-            self.rows = self.rows.wrapping_add(change);
+            self.metadata = self.metadata.wrapping_add(delta);
             return;
         };
         let per_queue = match tree {
-            RECORDS => Some(&mut self.records),
-            IDS => Some(&mut self.ids),
+            RECORDS_TREE => Some(&mut self.records),
+            IDS_TREE => Some(&mut self.ids),
             _ => None,
         };
         if let Some(checksums) = per_queue {
             let sum = checksums.entry(queue).or_default();
-            *sum = sum.wrapping_add(change);
+            *sum = sum.wrapping_add(delta);
             return;
         }
-        self.rows = self.rows.wrapping_add(change);
+        self.metadata = self.metadata.wrapping_add(delta);
         if tree == "queues" && new.is_none() {
             self.deleted.insert(queue);
         }
@@ -68,21 +71,21 @@ impl Checksums {
 
     /// Adds these deltas to the rows of `meta`, in the transaction that changes the covered rows.
     pub(crate) fn write(&self, meta: &TransactionalTree<'_>) -> Write {
-        let add = |key: &[u8], change: u64| -> Write<u64> {
-            let before = meta.get(key)?.map_or(0, |value| decode_checksum(&value));
-            Ok(before.wrapping_add(change))
+        let stored_plus = |key: &[u8], delta: u64| -> Write<u64> {
+            let stored = meta.get(key)?.map_or(0, |value| decode_checksum(&value));
+            Ok(stored.wrapping_add(delta))
         };
-        meta.insert(KEY, add(KEY, self.rows)?.to_be_bytes().to_vec())?;
-        for (prefix, checksums) in [(KEY, &self.records), (IDS_KEY, &self.ids)] {
-            for (&queue, &change) in checksums {
-                let key = key(prefix, queue);
-                match add(&key, change)? {
+        meta.insert(SUM_KEY, stored_plus(SUM_KEY, self.metadata)?.to_be_bytes().to_vec())?;
+        for (prefix, checksums) in [(SUM_KEY, &self.records), (IDS_KEY, &self.ids)] {
+            for (&queue, &delta) in checksums {
+                let key = per_queue_key(prefix, queue);
+                match stored_plus(&key, delta)? {
                     0 => meta.remove(key)?,
                     sum => meta.insert(key, sum.to_be_bytes().to_vec())?,
                 };
             }
             for &queue in &self.deleted {
-                meta.remove(key(prefix, queue))?;
+                meta.remove(per_queue_key(prefix, queue))?;
             }
         }
         Ok(())
@@ -91,10 +94,10 @@ impl Checksums {
 
 /// Whether a key of `meta` belongs to a checksum.
 pub(crate) fn is_checksum_key(key: &[u8]) -> bool {
-    key.starts_with(KEY) || key.starts_with(IDS_KEY)
+    key.starts_with(SUM_KEY) || key.starts_with(IDS_KEY)
 }
 
-fn key(prefix: &[u8], queue: QueueId) -> Vec<u8> {
+fn per_queue_key(prefix: &[u8], queue: QueueId) -> Vec<u8> {
     [prefix, &rows::queue_key(queue)].concat()
 }
 
@@ -103,7 +106,7 @@ fn decode_checksum(value: &[u8]) -> u64 {
     value.try_into().map_or(0, u64::from_be_bytes)
 }
 
-fn hash(tree: &str, key: &[u8], value: &[u8]) -> u64 {
+fn hash_row(tree: &str, key: &[u8], value: &[u8]) -> u64 {
     let mut row = Vec::with_capacity(tree.len() + key.len() + value.len() + 4);
     put_bytes(&mut row, tree.as_bytes());
     put_bytes(&mut row, key);
@@ -114,7 +117,7 @@ fn hash(tree: &str, key: &[u8], value: &[u8]) -> u64 {
 /// Compares all rows with the stored checksums. `ids` holds the checksums that `deduplication::load`
 /// computed. A new database has no checksum rows yet and gets them here.
 pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -> Result<(), ReadError> {
-    let mut found = ids.clone();
+    let mut computed = ids.clone();
     let StateDb { topics, bindings, transactions, producers, .. } = state;
     let trees = [
         ("queues", &state.queues),
@@ -126,7 +129,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     for (name, tree) in trees {
         for row in tree {
             let (key, value) = row?;
-            found.change(name, &key, None, Some(&value));
+            computed.change(name, &key, None, Some(&value));
         }
     }
     for row in &state.records {
@@ -134,37 +137,37 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         let queue = chunk_key(&key)?.sub_queue.queue;
         // The records of a deleted queue are awaiting a sweep.
         if queues.binary_search_by_key(&queue, |record| record.id).is_ok() {
-            found.change(RECORDS, &key, None, Some(&value));
+            computed.change(RECORDS_TREE, &key, None, Some(&value));
         }
     }
-    found.records.retain(|_, sum| *sum != 0);
-    found.ids.retain(|_, sum| *sum != 0);
-    let Some(known) = state.meta.get(KEY)? else { return initialize(state, &found) };
-    if decode_checksum(&known) != found.rows {
-        return Err(mismatch("queues, topics, bindings, transactions and producers"));
+    computed.records.retain(|_, sum| *sum != 0);
+    computed.ids.retain(|_, sum| *sum != 0);
+    let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
+    if decode_checksum(&stored) != computed.metadata {
+        return Err(mismatch_error("queues, topics, bindings, transactions and producers"));
     }
-    compare(RECORDS, &load_per_queue(state, KEY, END)?, &found.records)?;
+    compare(RECORDS_TREE, &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?, &computed.records)?;
     if state.meta.get(IDS_KEY)?.is_none() {
-        return initialize_ids(state, &found);
+        return initialize_ids(state, &computed);
     }
-    compare(IDS, &load_per_queue(state, IDS_KEY, IDS_END)?, &found.ids)
+    compare(IDS_TREE, &load_per_queue(state, IDS_KEY, IDS_KEYS_END)?, &computed.ids)
 }
 
 fn compare(
-    rows: &str,
+    description: &str,
     stored: &BTreeMap<QueueId, u64>,
-    found: &BTreeMap<QueueId, u64>,
+    computed: &BTreeMap<QueueId, u64>,
 ) -> Result<(), ReadError> {
-    let mut queues = stored.keys().chain(found.keys());
-    match queues.find(|queue| stored.get(queue) != found.get(queue)) {
-        Some(queue) => Err(mismatch(&format!("{rows} of queue {}", queue.0))),
+    let mut queues = stored.keys().chain(computed.keys());
+    match queues.find(|queue| stored.get(queue) != computed.get(queue)) {
+        Some(queue) => Err(mismatch_error(&format!("{description} of queue {}", queue.0))),
         None => Ok(()),
     }
 }
 
-fn mismatch(rows: &str) -> ReadError {
+fn mismatch_error(description: &str) -> ReadError {
     ReadError::State(format!(
-        "{rows}: checksum mismatch; rows are missing, modified, or older than the last checkpoint"
+        "{description}: checksum mismatch; rows are missing, modified, or older than the last checkpoint"
     ))
 }
 
@@ -179,23 +182,23 @@ fn load_per_queue(state: &StateDb, prefix: &[u8], end: &[u8]) -> Result<BTreeMap
     Ok(checksums)
 }
 
-/// Writes all checksum rows. `KEY` goes last, because it marks the others as valid.
+/// Writes all checksum rows. `SUM_KEY` goes last, because it marks the others as valid.
 fn initialize(state: &StateDb, checksums: &Checksums) -> Result<(), ReadError> {
     initialize_ids(state, checksums)?;
-    replace(state, (KEY, END), &checksums.records)?;
-    state.meta.insert(KEY, &checksums.rows.to_be_bytes())?;
+    write_per_queue(state, (SUM_KEY, SUM_KEYS_END), &checksums.records)?;
+    state.meta.insert(SUM_KEY, &checksums.metadata.to_be_bytes())?;
     Ok(())
 }
 
-/// Writes the checksum rows for `ids`. `IDS_KEY` goes last, for the same reason.
+/// Writes the checksum rows for `ids`. `IDS_KEY` goes last, because it marks the others as valid.
 fn initialize_ids(state: &StateDb, checksums: &Checksums) -> Result<(), ReadError> {
-    replace(state, (IDS_KEY, IDS_END), &checksums.ids)?;
+    write_per_queue(state, (IDS_KEY, IDS_KEYS_END), &checksums.ids)?;
     state.meta.insert(IDS_KEY, &[])?;
     Ok(())
 }
 
-/// Writes per-queue checksums and removes stale ones, which would otherwise become valid too.
-fn replace(
+/// Writes per-queue checksums. Also removes stale ones, because the marker row would declare them valid too.
+fn write_per_queue(
     state: &StateDb,
     (prefix, end): (&[u8], &[u8]),
     checksums: &BTreeMap<QueueId, u64>,
@@ -203,10 +206,10 @@ fn replace(
     for queue in
         load_per_queue(state, prefix, end)?.into_keys().filter(|queue| !checksums.contains_key(queue))
     {
-        state.meta.remove(key(prefix, queue))?;
+        state.meta.remove(per_queue_key(prefix, queue))?;
     }
     for (&queue, sum) in checksums {
-        state.meta.insert(key(prefix, queue), &sum.to_be_bytes())?;
+        state.meta.insert(per_queue_key(prefix, queue), &sum.to_be_bytes())?;
     }
     Ok(())
 }

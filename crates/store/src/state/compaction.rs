@@ -28,21 +28,22 @@ use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
 /// Compact only if the file is at least this many times larger than its live rows.
 const GARBAGE_RATIO: u64 = 4;
 /// Maximum live data to copy at startup, which bounds the delay.
-const LIVE_BYTES_MAX: u64 = 256 << 20;
+const STARTUP_LIVE_BYTES_MAX: u64 = 256 << 20;
 /// The same limit at runtime. It is lower because the memtable grows while checkpoints are blocked.
-const LIVE_BYTES_MAX_RUNNING: u64 = 64 << 20;
+const RUNTIME_LIVE_BYTES_MAX: u64 = 64 << 20;
 
-/// Limits on the row count, because copying also has a cost per row.
-const ROWS_MAX: u64 = 200_000;
-const ROWS_MAX_RUNNING: u64 = 50_000;
+/// Maximum number of rows to copy at startup, because copying also has a cost per row.
+const STARTUP_ROWS_MAX: u64 = 200_000;
+/// The same limit at runtime.
+const RUNTIME_ROWS_MAX: u64 = 50_000;
 
 /// The minimum overhead of a row in a copy, in bytes.
 const ROW_COST: u64 = 100;
 
 /// Peak disk usage of the copy as a multiple of the live data. With less free space it would fail halfway.
 const COPY_SPACE_RATIO: u64 = 3;
-/// This much live data is copied regardless of free space and earlier failures. Once all queues are drained,
-/// compaction is the only way to release the disk space.
+/// Up to this much live data is copied regardless of free space and earlier failures, because once all queues
+/// are drained, compaction is the only way to release the disk space.
 const ALWAYS_COPY_BYTES: u64 = 256 << 10;
 
 /// The maximum amount of live data to copy.
@@ -63,9 +64,9 @@ pub(crate) struct FailedCopy {
 /// A complete, closed copy in `state.next/`. Deleted on drop unless it was installed.
 struct CompactedCopy {
     directory: Arc<Directory>,
-    next: PathBuf,
+    next_path: PathBuf,
     /// The size on disk of the database that it replaces.
-    before: u64,
+    size_before: u64,
     /// Set before step 2, after which the copy may be the only complete database.
     installed: bool,
 }
@@ -73,7 +74,7 @@ struct CompactedCopy {
 impl Drop for CompactedCopy {
     fn drop(&mut self) {
         if !self.installed {
-            _ = fs::remove_dir_all(&self.next);
+            _ = fs::remove_dir_all(&self.next_path);
         }
     }
 }
@@ -83,9 +84,9 @@ pub(crate) fn at_startup(
     state: StateDb,
     options: &StoreOptions,
 ) -> Result<(StateDb, Option<Compacted>), OpenError> {
-    let limits = CopyLimits { bytes: LIVE_BYTES_MAX, rows: ROWS_MAX };
+    let limits = CopyLimits { bytes: STARTUP_LIVE_BYTES_MAX, rows: STARTUP_ROWS_MAX };
     match try_copy(&state, options, limits, &mut None)? {
-        Some(copied) => swap_in(state, copied, options),
+        Some(compacted_copy) => swap_in(state, compacted_copy, options),
         None => Ok((state, None)),
     }
 }
@@ -98,12 +99,14 @@ pub(crate) fn at_runtime(
     options: &StoreOptions,
     failed_copy: &mut Option<FailedCopy>,
 ) -> Result<(Arc<StateDb>, Option<Compacted>), OpenError> {
-    let limits = CopyLimits { bytes: LIVE_BYTES_MAX_RUNNING, rows: ROWS_MAX_RUNNING };
-    let Some(copied) = try_copy(&state, options, limits, failed_copy)? else { return Ok((state, None)) };
+    let limits = CopyLimits { bytes: RUNTIME_LIVE_BYTES_MAX, rows: RUNTIME_ROWS_MAX };
+    let Some(compacted_copy) = try_copy(&state, options, limits, failed_copy)? else {
+        return Ok((state, None));
+    };
     let mut compacted = None;
     let state = shared.replace(state, |state| {
-        let (state, done) = swap_in(state, copied, options)?;
-        compacted = done;
+        let (state, sizes) = swap_in(state, compacted_copy, options)?;
+        compacted = sizes;
         Ok(state)
     })?;
     Ok((state, compacted))
@@ -117,62 +120,64 @@ fn try_copy(
     failed_copy: &mut Option<FailedCopy>,
 ) -> Result<Option<CompactedCopy>, OpenError> {
     let Some(directory) = state.directory() else { return Ok(None) };
-    let before = disk_usage(state)?;
+    let size_before = disk_usage(state)?;
     // Unknown free space counts as zero.
     let free = directory.free_bytes().unwrap_or(0);
-    let segments = 2 * directory.sled_segment_bytes;
-    // On a nearly full disk, compaction may be the only way to free space, so it may use the spare file's.
+    let two_segments = 2 * directory.sled_segment_bytes;
+    // On a nearly full disk, compaction may be the only way to free space, so it may delete the spare file
+    // and use that space.
     let (threshold, spare) = if is_disk_low(free, options) {
-        (2 * segments, space::spare_bytes(directory.root()))
+        (2 * two_segments, space::spare_bytes(directory.root()))
     } else {
         (options.compaction_bytes, 0)
     };
-    if before <= threshold.min(options.compaction_bytes) {
+    if size_before <= threshold.min(options.compaction_bytes) {
         return Ok(None);
     }
-    let [_, next, _] = compaction_paths(directory.root());
+    let [_, next_path, _] = compaction_paths(directory.root());
     let retry_limit = failed_copy
-        .filter(|failed_copy| before < 2 * failed_copy.file_size)
-        .map_or(u64::MAX, |it| it.live_size / 2);
-    let affordable = (free + spare).saturating_sub(segments) / COPY_SPACE_RATIO;
-    let bytes =
-        (before / GARBAGE_RATIO).min(limits.bytes).min(affordable.min(retry_limit).max(ALWAYS_COPY_BYTES));
+        .filter(|failed_copy| size_before < 2 * failed_copy.file_size)
+        .map_or(u64::MAX, |failed_copy| failed_copy.live_size / 2);
+    let affordable_bytes = (free + spare).saturating_sub(two_segments) / COPY_SPACE_RATIO;
+    let bytes = (size_before / GARBAGE_RATIO)
+        .min(limits.bytes)
+        .min(affordable_bytes.min(retry_limit).max(ALWAYS_COPY_BYTES));
     let limits = CopyLimits { bytes, ..limits };
     let estimate =
         || Ok::<_, ReadError>(live_bytes(state, &limits)?.filter(|_| recovery::snapshot(state).is_ok()));
     let Some(live_size) = catch_panic(estimate).unwrap_or(None) else { return Ok(None) };
-    tracing::info!(before, live_size, "compacting the state database");
+    tracing::info!(before = size_before, live_size, "compacting the state database");
     space::release_spare_if_needed(
         &*directory.disk,
         directory.root(),
-        segments + COPY_SPACE_RATIO * live_size,
+        two_segments + COPY_SPACE_RATIO * live_size,
     );
-    let copied = CompactedCopy { directory, next, before, installed: false };
-    let failed = |error: OpenError| ReadError::State(error.to_string());
-    let done = catch_panic(|| copy(state, &copied, options).map_err(failed));
-    if let Err(error) = &done {
+    let compacted_copy = CompactedCopy { directory, next_path, size_before, installed: false };
+    let convert_error = |error: OpenError| ReadError::State(error.to_string());
+    let result = catch_panic(|| copy_and_verify(state, &compacted_copy, options).map_err(convert_error));
+    if let Err(error) = &result {
         tracing::info!(%error, "compaction failed; keeping the current state database");
-        *failed_copy = Some(FailedCopy { live_size, file_size: before });
+        *failed_copy = Some(FailedCopy { live_size, file_size: size_before });
     }
-    Ok(done.is_ok().then_some(copied))
+    Ok(result.is_ok().then_some(compacted_copy))
 }
 
-/// Closes the database and reopens it from the copy. Reopens the original if sled still has either one
-/// locked.
+/// Closes the database and reopens it from the copy. If sled does not release its lock on the original or on
+/// the copy in time, reopens the original instead.
 fn swap_in(
     state: StateDb,
-    mut copied: CompactedCopy,
+    mut compacted_copy: CompactedCopy,
     options: &StoreOptions,
 ) -> Result<(StateDb, Option<Compacted>), OpenError> {
     let path = state.path().to_owned();
     state.close()?;
-    if database::wait_until_closed(&path) && database::wait_until_closed(&copied.next) {
-        copied.installed = true;
-        swap_directories(&copied.directory)?;
+    if database::wait_until_closed(&path) && database::wait_until_closed(&compacted_copy.next_path) {
+        compacted_copy.installed = true;
+        swap_directories(&compacted_copy.directory)?;
     }
-    let state = StateDb::open(Arc::clone(&copied.directory), options)?;
+    let state = StateDb::open(Arc::clone(&compacted_copy.directory), options)?;
     let after = disk_usage(&state)?;
-    Ok((state, copied.installed.then_some(Compacted { before: copied.before, after })))
+    Ok((state, compacted_copy.installed.then_some(Compacted { before: compacted_copy.size_before, after })))
 }
 
 /// Whether disk space is so low that publishes are, or soon will be, rejected.
@@ -188,8 +193,8 @@ fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
 
 /// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
 fn live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
-    let waiting: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
-    if waiting > limits.bytes {
+    let backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    if backlog_bytes > limits.bytes {
         return Ok(None);
     }
     let (mut live_size, mut rows) = (0, 0);
@@ -207,25 +212,31 @@ fn live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadE
 }
 
 /// Step 1: copies the database and verifies the copy.
-fn copy(state: &StateDb, copied: &CompactedCopy, options: &StoreOptions) -> Result<(), OpenError> {
-    let CompactedCopy { directory, next, before, .. } = copied;
+fn copy_and_verify(
+    state: &StateDb,
+    compacted_copy: &CompactedCopy,
+    options: &StoreOptions,
+) -> Result<(), OpenError> {
+    let CompactedCopy { directory, next_path, size_before, .. } = compacted_copy;
     // Give up if the copy saves less than a quarter. Small rows can cost sled more than estimated.
-    let max_bytes = before / 4 * 3;
-    let failed =
-        |error: ReadError| OpenError::State { directory: next.to_owned(), reason: error.to_string() };
-    directory::create(&*directory.disk, next)?;
-    let copy = StateDb::open_at(Arc::clone(directory), next, options)?;
-    copy_rows(state, &copy, max_bytes).map_err(failed)?;
+    let max_bytes = size_before / 4 * 3;
+    let convert_error =
+        |error: ReadError| OpenError::State { directory: next_path.to_owned(), reason: error.to_string() };
+    directory::create(&*directory.disk, next_path)?;
+    let copy = StateDb::open_at(Arc::clone(directory), next_path, options)?;
+    copy_rows(state, &copy, max_bytes).map_err(convert_error)?;
     copy.close()?;
     // Reopen, so that the comparison reads from disk and not from sled's cache.
-    let copy = StateDb::open_at(Arc::clone(directory), next, options)?;
-    if !are_equal(state, &copy).map_err(failed)? {
-        return Err(failed(ReadError::State("the compacted copy differs from the original".to_owned())));
+    let copy = StateDb::open_at(Arc::clone(directory), next_path, options)?;
+    if !are_equal(state, &copy).map_err(convert_error)? {
+        return Err(convert_error(ReadError::State(
+            "the compacted copy differs from the original".to_owned(),
+        )));
     }
     copy.close()
 }
 
-/// Copies all rows into the empty database `copy`. Fails once its file exceeds `max_bytes`.
+/// Copies all rows into the empty database `copy_and_verify`. Fails once its file exceeds `max_bytes`.
 pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Result<(), ReadError> {
     let row_cost = usize::try_from(ROW_COST).unwrap_or(usize::MAX);
     let check_size = || match disk_usage(copy) {
@@ -235,15 +246,15 @@ pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Resu
         Ok(_) => Ok(()),
         Err(error) => Err(ReadError::State(error.to_string())),
     };
-    let mut written = 0;
+    let mut undrained_bytes = 0;
     for (name, tree) in state.trees()? {
-        let to = copy.tree(&name)?;
+        let target_tree = copy.tree(&name)?;
         for row in &tree {
             let (key, value) = row?;
-            written += key.len() + value.len() + row_cost;
-            to.insert(key, value)?;
-            if written >= DRAIN_BYTES {
-                written = 0;
+            undrained_bytes += key.len() + value.len() + row_cost;
+            target_tree.insert(key, value)?;
+            if undrained_bytes >= DRAIN_BYTES {
+                undrained_bytes = 0;
                 copy.drain()?;
                 check_size()?;
             }
@@ -255,10 +266,10 @@ pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Resu
 
 /// Whether two databases hold the same rows, compared by hash.
 pub(crate) fn are_equal(state: &StateDb, copy: &StateDb) -> Result<bool, ReadError> {
-    Ok(hash(state)? == hash(copy)?)
+    Ok(hash_rows(state)? == hash_rows(copy)?)
 }
 
-fn hash(state: &StateDb) -> Result<u64, ReadError> {
+fn hash_rows(state: &StateDb) -> Result<u64, ReadError> {
     let mut hash = Xxh3::new();
     for (name, tree) in state.trees()? {
         for row in &tree {

@@ -3,9 +3,9 @@
 //! - It needs an fsync before it reuses a segment, but on Linux calls `sync_file_range`. `fsync.c` replaces
 //!   that function with `fdatasync`.
 //! - It never fsyncs `conf`, its directories or `blobs/`, so this module does.
-//! - It deadlocks if all seven of its I/O threads wait for the segment table while the table's holder waits
-//!   for a file truncation queued on the same threads. Writers therefore keep transactions small and call
-//!   `drain` every few megabytes, so that fewer than seven buffers are in flight.
+//! - It can deadlock: all seven of its I/O threads wait for the lock on the segment table, while the holder
+//!   of that lock waits for a file truncation that is queued for the same threads. Writers therefore keep
+//!   transactions small and call `drain` every few megabytes, so that fewer than seven buffers are in flight.
 //!
 //! Invariant: after a failed write or fsync, nothing is written or synced again, not even on close.
 
@@ -28,7 +28,7 @@ use crate::{OpenError, ReadError, StoreOptions};
 /// sled releases its file lock shortly after it is closed. Opening polls for it this many times.
 const LOCK_TRIES: u32 = 200;
 const LOCK_WAIT: Duration = Duration::from_millis(10);
-/// The number of polls right after a close, which includes a possibly slow fsync.
+/// How many times `wait_until_closed` polls for the lock. It waits longer, because closing includes an fsync.
 const CLOSE_TRIES: u32 = 500;
 
 /// An open sled database. Only one thread writes to it.
@@ -53,11 +53,11 @@ impl Database {
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
         let disk = Arc::clone(&directory.disk);
-        let segment = usize::try_from(directory.sled_segment_bytes).unwrap_or(usize::MAX);
+        let segment_bytes = usize::try_from(directory.sled_segment_bytes).unwrap_or(usize::MAX);
         let config = sled::Config::new()
             .path(&path)
             .cache_capacity(options.sled_cache_bytes)
-            .segment_size(segment)
+            .segment_size(segment_bytes)
             .flush_every_ms(None);
         remove_unfinished(&path, &directory.journal())?;
         drop_page_cache(&path)?;
@@ -77,7 +77,7 @@ impl Database {
     /// Fsyncs all files and directories that opening may have created.
     pub(crate) fn sync_after_open(&self) -> Result<(), OpenError> {
         catch_panic(|| self.persist()).map_err(|error| open_error(&self.path, &error))?;
-        sync_all(&*self.disk, &self.path).context("fsync files of", &self.path)?;
+        sync_files(&*self.disk, &self.path).context("fsync files of", &self.path)?;
         directory::sync(&*self.disk, &self.path.join("blobs"))?;
         directory::sync(&*self.disk, &self.path)
     }
@@ -105,13 +105,14 @@ impl Database {
 
     /// See `StateDb::persist`.
     pub(crate) fn persist(&self) -> Result<u64, ReadError> {
-        let failed = |what: &str, error: &dyn std::fmt::Display| ReadError::State(format!("{what}: {error}"));
+        let sync_error =
+            |what: &str, error: &dyn std::fmt::Display| ReadError::State(format!("{what}: {error}"));
         self.unless_failed(|| {
-            let blobs = sync_all(&*self.disk, &self.path.join("blobs"));
-            let blobs = blobs.map_err(|error| failed("fsync blobs", &error))?;
+            let blob_count = sync_files(&*self.disk, &self.path.join("blobs"));
+            let blob_count = blob_count.map_err(|error| sync_error("fsync blobs", &error))?;
             self.db()?.flush()?;
-            self.file.sync_data().map_err(|error| failed("fdatasync db", &error))?;
-            Ok(blobs)
+            self.file.sync_data().map_err(|error| sync_error("fdatasync db", &error))?;
+            Ok(blob_count)
         })
     }
 
@@ -159,15 +160,15 @@ impl Drop for Database {
     }
 }
 
-/// Waits until sled has released its lock on the database in `state`. Returns false on timeout.
-pub(crate) fn wait_until_closed(state: &Path) -> bool {
+/// Waits until sled has released its lock on the database in `state_path`. Returns false on timeout.
+pub(crate) fn wait_until_closed(state_path: &Path) -> bool {
     (0..CLOSE_TRIES).any(|_| {
-        let free = File::open(state.join("db"))
+        let is_unlocked = File::open(state_path.join("db"))
             .is_ok_and(|db| rustix::fs::flock(&db, FlockOperation::NonBlockingLockExclusive).is_ok());
-        if !free {
+        if !is_unlocked {
             std::thread::sleep(LOCK_WAIT);
         }
-        free
+        is_unlocked
     })
 }
 
@@ -177,9 +178,9 @@ fn open_error(path: &Path, error: &ReadError) -> OpenError {
 
 /// Evicts the database's files from the page cache. After a failed fsync, Linux marks the unwritten pages
 /// clean and keeps serving them, so recovery could otherwise rely on data that is not on disk.
-fn drop_page_cache(state: &Path) -> Result<(), OpenError> {
-    for entry in fs::read_dir(state).context("list", state)? {
-        let path = entry.context("list", state)?.path();
+fn drop_page_cache(state_path: &Path) -> Result<(), OpenError> {
+    for entry in fs::read_dir(state_path).context("list", state_path)? {
+        let path = entry.context("list", state_path)?.path();
         if path.is_file() {
             let file = File::open(&path).context("open", &path)?;
             // `DontNeed` does not evict dirty pages.
@@ -195,14 +196,14 @@ fn drop_page_cache(state: &Path) -> Result<(), OpenError> {
 /// - `snap.*.generating`: sled mistakes it for its latest snapshot and reports corruption. The finished
 ///   snapshots and the log hold the same data.
 /// - `conf`, while `db` or the journal is still empty: it may not have been fsynced. sled recreates it.
-fn remove_unfinished(state: &Path, journal: &Path) -> Result<(), OpenError> {
-    let (conf, db) = (state.join("conf"), state.join("db"));
-    let is_used = fs::read_dir(journal).is_ok_and(|mut files| files.next().is_some());
-    if conf.is_file() && (!is_used || fs::metadata(&db).map_or(0, |db| db.len()) == 0) {
+fn remove_unfinished(state_path: &Path, journal: &Path) -> Result<(), OpenError> {
+    let (conf, db) = (state_path.join("conf"), state_path.join("db"));
+    let has_journal_files = fs::read_dir(journal).is_ok_and(|mut files| files.next().is_some());
+    if conf.is_file() && (!has_journal_files || fs::metadata(&db).map_or(0, |db| db.len()) == 0) {
         fs::remove_file(&conf).context("remove", &conf)?;
     }
-    for entry in fs::read_dir(state).context("list", state)? {
-        let path = entry.context("list", state)?.path();
+    for entry in fs::read_dir(state_path).context("list", state_path)? {
+        let path = entry.context("list", state_path)?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with("snap.") && name.ends_with(".generating") {
             fs::remove_file(&path).context("remove", &path)?;
@@ -228,7 +229,7 @@ fn open_with_retry(config: &sled::Config) -> sled::Result<Db> {
 }
 
 /// Fsyncs the files in `path` and, if there are any, the directory. Returns the number of files.
-fn sync_all(disk: &dyn Disk, path: &Path) -> std::io::Result<u64> {
+fn sync_files(disk: &dyn Disk, path: &Path) -> std::io::Result<u64> {
     let mut files = 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -252,16 +253,17 @@ fn sync_all(disk: &dyn Disk, path: &Path) -> std::io::Result<u64> {
 /// `conf`, and does not name a corrupt snapshot.
 ///
 /// ```text
-/// conf    | content | CRC-32 of the content u32 |                     little-endian
-/// snap.*  | content | content length u64 | CRC-32 of the content u32 |
+/// file      layout (little-endian)
+/// conf      | content | CRC-32 of the content u32 |
+/// snap.*    | content | content length u64 | CRC-32 of the content u32 |
 /// ```
-fn verify_sled_files(state: &Path) -> Result<(), OpenError> {
-    let conf = state.join("conf");
-    // sled recreates a shorter one.
+fn verify_sled_files(state_path: &Path) -> Result<(), OpenError> {
+    let conf = state_path.join("conf");
+    // sled recreates a `conf` of 8 bytes or less, so that needs no check.
     if let Some(bytes) = read_if_exists(&conf)?.filter(|bytes| bytes.len() > 8) {
         verify_crc(&conf, &bytes, 4)?;
     }
-    if let Some(snapshot) = latest_snapshot(state)?
+    if let Some(snapshot) = latest_snapshot(state_path)?
         && let Some(bytes) = read_if_exists(&snapshot)?
     {
         verify_crc(&snapshot, &bytes, 12)?;
@@ -278,10 +280,10 @@ fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, OpenError> {
 }
 
 /// The snapshot that sled will load.
-fn latest_snapshot(state: &Path) -> Result<Option<PathBuf>, OpenError> {
+fn latest_snapshot(state_path: &Path) -> Result<Option<PathBuf>, OpenError> {
     let mut latest = None;
-    for entry in fs::read_dir(state).context("list", state)? {
-        let path = entry.context("list", state)?.path();
+    for entry in fs::read_dir(state_path).context("list", state_path)? {
+        let path = entry.context("list", state_path)?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with("snap.") {
             latest = latest.max(Some(path));
@@ -290,20 +292,20 @@ fn latest_snapshot(state: &Path) -> Result<Option<PathBuf>, OpenError> {
     Ok(latest)
 }
 
-/// Verifies the CRC-32 at the end of `bytes`, which covers everything before the last `trailer` bytes.
-fn verify_crc(file: &Path, bytes: &[u8], trailer: usize) -> Result<(), OpenError> {
+/// Verifies the CRC-32 at the end of `bytes`, which covers everything before the last `trailer_bytes` bytes.
+fn verify_crc(file: &Path, bytes: &[u8], trailer_bytes: usize) -> Result<(), OpenError> {
     let damaged =
         |reason: &str| OpenError::Corrupt { file: file.to_owned(), offset: 0, reason: reason.to_owned() };
     let Some((rest, crc)) = bytes.split_last_chunk() else { return Err(damaged("the file is truncated")) };
-    let Some(content) = bytes.len().checked_sub(trailer).map(|end| &bytes[..end]) else {
+    let Some(content) = bytes.len().checked_sub(trailer_bytes).map(|end| &bytes[..end]) else {
         return Err(damaged("the file is truncated"));
     };
     if crc32fast::hash(content) != u32::from_le_bytes(*crc) {
         return Err(damaged("checksum mismatch"));
     }
     // The checksum does not cover a snapshot's length field.
-    let between = &rest[content.len()..];
-    if trailer == 12 && between != to_u64(content.len()).to_le_bytes() {
+    let length_field = &rest[content.len()..];
+    if trailer_bytes == 12 && length_field != to_u64(content.len()).to_le_bytes() {
         return Err(damaged("length mismatch"));
     }
     Ok(())

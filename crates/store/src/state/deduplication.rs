@@ -5,8 +5,9 @@
 //! value   | id: two u64 | published at u64 |
 //! ```
 //!
-//! Like chunks, rows are written ahead of the checkpoint's transaction, so those at or after the queue's next
-//! sequence are orphans. Rows before its `deduplication_start` have expired and are removed in batches.
+//! Rows are written ahead of the checkpoint's transaction. So a row at or after its queue's next sequence is
+//! an orphan, left by a checkpoint that never committed. Rows before the queue's `deduplication_start` have
+//! expired and are removed in batches.
 
 use bbq_types::{DeduplicationId, QueueId, QueueRecord, Sequence, Timestamp};
 
@@ -28,9 +29,9 @@ fn key(queue: QueueId, sequence: Sequence) -> [u8; 12] {
     key
 }
 
-fn encode(id: DeduplicationId, at: Timestamp) -> [u8; 24] {
+fn encode(id: DeduplicationId, published_at: Timestamp) -> [u8; 24] {
     let mut value = [0; 24];
-    for (index, number) in [id.0[0], id.0[1], at.0].into_iter().enumerate() {
+    for (index, number) in [id.0[0], id.0[1], published_at.0].into_iter().enumerate() {
         value[index * 8..index * 8 + 8].copy_from_slice(&number.to_be_bytes());
     }
     value
@@ -42,9 +43,9 @@ pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<DeduplicationEntry, Mal
     input.finish()?;
     let mut input = Input::new(value);
     let id = DeduplicationId([input.u64()?, input.u64()?]);
-    let at = Timestamp(input.u64()?);
+    let published_at = Timestamp(input.u64()?);
     input.finish()?;
-    Ok((queue, sequence, id, at))
+    Ok((queue, sequence, id, published_at))
 }
 
 /// Writes new ids ahead of the checkpoint's transaction.
@@ -53,8 +54,8 @@ pub(crate) fn write<'a>(
     ids: impl Iterator<Item = (&'a (QueueId, Sequence), &'a (DeduplicationId, Timestamp))>,
 ) -> Result<(), ReadError> {
     let mut rows = 0;
-    for (&(queue, sequence), &(id, at)) in ids {
-        state.ids.insert(key(queue, sequence), &encode(id, at))?;
+    for (&(queue, sequence), &(id, published_at)) in ids {
+        state.ids.insert(key(queue, sequence), &encode(id, published_at))?;
         rows += 1;
         if rows % ROWS_PER_DRAIN == 0 {
             state.drain()?;
@@ -70,14 +71,14 @@ pub(crate) fn update_checksums<'a>(
     records: impl Iterator<Item = &'a QueueRecord>,
     checksums: &mut Checksums,
 ) -> Result<(), ReadError> {
-    for (&(queue, sequence), &(id, at)) in ids {
-        checksums.change(TREE, &key(queue, sequence), None, Some(&encode(id, at)));
+    for (&(queue, sequence), &(id, published_at)) in ids {
+        checksums.change(TREE, &key(queue, sequence), None, Some(&encode(id, published_at)));
     }
     if state.ids.is_empty() {
         return Ok(());
     }
     for record in records {
-        let from = state.queue(record.id)?.map_or(Sequence(0), |before| before.deduplication_start);
+        let from = state.queue(record.id)?.map_or(Sequence(0), |old_record| old_record.deduplication_start);
         for row in state.ids.range(key(record.id, from)..key(record.id, record.deduplication_start.max(from)))
         {
             let (key, value) = row?;
@@ -97,7 +98,7 @@ pub(crate) fn remove_before(
     let mut removed = 0;
     while removed < max_rows {
         let range = state.ids.range(key(queue, Sequence(0))..key(queue, until));
-        let count = remove(state, &state.ids, range.keys())?;
+        let count = remove_batch(state, &state.ids, range.keys())?;
         if count == 0 {
             break;
         }
@@ -107,7 +108,7 @@ pub(crate) fn remove_before(
 }
 
 /// Removes up to `DRAIN_ROWS` rows and returns their number.
-fn remove(
+fn remove_batch(
     state: &StateDb,
     tree: &Tree,
     keys: impl Iterator<Item = sled::Result<sled::IVec>>,
@@ -130,7 +131,7 @@ pub(crate) struct LoadedIds {
     pub(crate) ids: Vec<DeduplicationEntry>,
     pub(crate) checksums: Checksums,
     /// The keys of orphaned and expired rows.
-    orphans: Vec<sled::IVec>,
+    stale_keys: Vec<sled::IVec>,
 }
 
 /// Reads the whole tree.
@@ -138,14 +139,15 @@ pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds,
     let mut loaded = LoadedIds::default();
     for row in &state.ids {
         let (key, value) = row?;
-        let id = decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
-        let queue = queues.binary_search_by_key(&id.0, |queue| queue.id).ok().map(|at| &queues[at]);
+        let entry =
+            decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
+        let queue = queues.binary_search_by_key(&entry.0, |queue| queue.id).ok().map(|index| &queues[index]);
         match queue {
-            Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&id.1) => {
-                loaded.ids.push(id);
+            Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&entry.1) => {
+                loaded.ids.push(entry);
                 loaded.checksums.change(TREE, &key, None, Some(&value));
             }
-            Some(_) | None => loaded.orphans.push(key),
+            Some(_) | None => loaded.stale_keys.push(key),
         }
     }
     Ok(loaded)
@@ -154,8 +156,8 @@ pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds,
 impl LoadedIds {
     /// Removes the orphaned and expired rows, and returns the live ids.
     pub(crate) fn remove_orphans(self, state: &StateDb) -> Result<Vec<DeduplicationEntry>, ReadError> {
-        for keys in self.orphans.chunks(DRAIN_ROWS) {
-            remove(state, &state.ids, keys.iter().cloned().map(Ok))?;
+        for keys in self.stale_keys.chunks(DRAIN_ROWS) {
+            remove_batch(state, &state.ids, keys.iter().cloned().map(Ok))?;
         }
         Ok(self.ids)
     }

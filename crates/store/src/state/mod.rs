@@ -34,10 +34,10 @@ use crate::env::tree::{TransactionalTree, Tree, Write};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
 use crate::{OpenError, ReadError, StoreOptions};
 
-/// The maximum to write between two calls of `StateDb::drain`. sled amplifies it several times, and the
-/// result must stay below seven segments; see `database.rs`.
+/// The most bytes to write between two calls of `StateDb::drain`. sled writes several times as much, and that
+/// must stay below seven of its segments; see `database.rs`.
 pub(crate) const DRAIN_BYTES: usize = 4 << 20;
-/// The maximum number of rows to remove between two drains. Removing a chunk rewrites its neighbours.
+/// The most rows to remove between two drains. When a chunk is removed, sled rewrites its neighbours.
 pub(crate) const DRAIN_ROWS: usize = 256;
 
 /// The open trees and blob files.
@@ -116,14 +116,14 @@ impl StateDb {
 
     /// Closes the database. Unlike dropping it, this reports a failed fsync.
     pub(crate) fn close(self) -> Result<(), OpenError> {
-        match self.without_trees() {
+        match self.into_backend() {
             Backend::Sled(mut database) => database.close(),
             Backend::Custom(_) => Ok(()),
         }
     }
 
     /// Drops the trees, which sled requires before it can close.
-    fn without_trees(self) -> Backend {
+    fn into_backend(self) -> Backend {
         self.backend
     }
 
@@ -135,7 +135,7 @@ impl StateDb {
     ) -> Result<Self, OpenError> {
         let tree = |name| match &backend {
             Backend::Sled(database) => database.tree(name),
-            Backend::Custom(rows) => Ok(Tree::Custom(name, Arc::clone(rows))),
+            Backend::Custom(kv_store) => Ok(Tree::Custom(name, Arc::clone(kv_store))),
         };
         Ok(Self {
             meta: tree("meta")?,
@@ -204,8 +204,8 @@ impl StateDb {
 
     /// Creates a temporary file in the data directory. It is unlinked immediately, so a crash cannot leak it.
     pub(crate) fn spool(&self) -> io::Result<Box<dyn Spool>> {
-        if let Backend::Custom(rows) = &self.backend {
-            return rows.spool();
+        if let Backend::Custom(kv_store) = &self.backend {
+            return kv_store.spool();
         }
         let path = self.path.with_file_name("backup.copy");
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -218,7 +218,7 @@ impl StateDb {
     pub(crate) fn drain(&self) -> Result<(), ReadError> {
         match &self.backend {
             Backend::Sled(database) => database.drain()?,
-            Backend::Custom(rows) => rows.flush().map_err(sled::Error::from)?,
+            Backend::Custom(kv_store) => kv_store.flush().map_err(sled::Error::from)?,
         }
         Ok(())
     }
@@ -227,8 +227,8 @@ impl StateDb {
     pub(crate) fn persist(&self) -> Result<u64, ReadError> {
         match &self.backend {
             Backend::Sled(database) => database.persist(),
-            Backend::Custom(rows) => {
-                rows.persist().map_err(sled::Error::from)?;
+            Backend::Custom(kv_store) => {
+                kv_store.persist().map_err(sled::Error::from)?;
                 Ok(0)
             }
         }
@@ -246,7 +246,7 @@ impl StateDb {
         &self.path
     }
 
-    /// The last applied entry and the engine record of the checkpoint, or zeros before the first.
+    /// The last applied entry and the engine record of the checkpoint, or zeros if there is none yet.
     pub(crate) fn applied(&self) -> Result<(LogId, EngineRecord), ReadError> {
         let row = self.meta.get(rows::STATE_KEY)?;
         let decode =
@@ -256,13 +256,13 @@ impl StateDb {
 
     pub(crate) fn queue(&self, id: QueueId) -> Result<Option<QueueRecord>, ReadError> {
         let key = rows::queue_key(id);
-        self.queues.get(key)?.map(|row| queue_record(&key, &row)).transpose()
+        self.queues.get(key)?.map(|row| decode_queue_record(&key, &row)).transpose()
     }
 
     pub(crate) fn queue_records(&self) -> Result<Vec<QueueRecord>, ReadError> {
         self.queues
             .iter()
-            .map(|row| row.map_err(ReadError::from).and_then(|(key, row)| queue_record(&key, &row)))
+            .map(|row| row.map_err(ReadError::from).and_then(|(key, row)| decode_queue_record(&key, &row)))
             .collect()
     }
 
@@ -390,11 +390,11 @@ pub(crate) fn chunk_key(key: &[u8]) -> Result<ChunkKey, ReadError> {
     ChunkKey::decode(key).map_err(|error| ReadError::State(format!("invalid key: {error}")))
 }
 
-fn queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {
+fn decode_queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {
     rows::decode_queue(key, row).map_err(|error| ReadError::State(format!("queues: {error}")))
 }
 
-/// How long `replace` waits for readers to finish: the number of polls and their interval.
+/// How many times `SharedStateDb::replace` polls for readers to finish.
 const READER_POLLS: u32 = 100;
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -404,7 +404,7 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// and swap in a new one.
 #[derive(Debug)]
 pub(crate) struct SharedStateDb {
-    /// An error if reopening after a swap failed, which is fatal for the store.
+    /// Holds an error if reopening after a swap failed, which is fatal for the store.
     state: RwLock<Result<Arc<StateDb>, String>>,
     pub(crate) threads: Arc<dyn Threads>,
     /// Keeps the directory locked during a swap, and after a failed one.
@@ -423,26 +423,26 @@ impl SharedStateDb {
         state.clone().map_err(ReadError::State)
     }
 
-    /// Blocks new readers, waits for current ones and replaces the database with the result of `change`.
+    /// Blocks new readers, waits for current ones and replaces the database with the result of `swap`.
     /// Keeps the database unchanged if a reader does not finish in time.
     pub(crate) fn replace(
         &self,
         state: Arc<StateDb>,
-        change: impl FnOnce(StateDb) -> Result<StateDb, OpenError>,
+        swap: impl FnOnce(StateDb) -> Result<StateDb, OpenError>,
     ) -> Result<Arc<StateDb>, OpenError> {
         let mut shared = self.state.write().unwrap_or_else(PoisonError::into_inner);
         *shared = Err("replacing it was interrupted".to_owned());
-        let changed = match wait_for_readers(state) {
-            Ok(state) => change(state).map(Arc::new),
+        let result = match wait_for_readers(state) {
+            Ok(state) => swap(state).map(Arc::new),
             Err(state) => Ok(state),
         };
         // Store the error, because a reader may hit it before `StoreEvent::Failed` is handled.
-        *shared = changed.as_ref().map(Arc::clone).map_err(ToString::to_string);
-        changed
+        *shared = result.as_ref().map(Arc::clone).map_err(ToString::to_string);
+        result
     }
 }
 
-/// Waits until `state` is the only reference and unwraps it. Returns it as the error on timeout.
+/// Waits until `state` is the only reference and unwraps it. On timeout, returns the `Arc` as the error.
 fn wait_for_readers(mut state: Arc<StateDb>) -> Result<StateDb, Arc<StateDb>> {
     for _ in 0..READER_POLLS {
         match Arc::try_unwrap(state) {

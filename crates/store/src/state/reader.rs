@@ -1,7 +1,8 @@
-//! Reads cold messages from the state database and the blob files. All reads block.
+//! Reads cold messages (those that are not in a memtable) from the state database and the blob files. All
+//! reads block.
 //!
-//! A reader does not consult the memtables or the cursors, so it may return messages that have been settled
-//! since the last checkpoint. A message's content never changes.
+//! A reader sees only what checkpoints have stored and ignores delivery states, so it may return messages
+//! that have already been acked or otherwise removed. A message's content never changes.
 
 use std::sync::Arc;
 
@@ -44,13 +45,13 @@ impl Reader {
         self,
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, String>> + Send {
-        let (done, outcome) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
         let threads = Arc::clone(&self.shared.threads);
         // The caller may have dropped the future.
-        let handle = threads.spawn_blocking(Box::new(move || _ = done.send(job(&self))));
+        let handle = threads.spawn_blocking(Box::new(move || _ = result_sender.send(job(&self))));
         async move {
             handle.await?;
-            outcome.await.map_err(|_| "the blocking read ended without a result".to_owned())
+            result_receiver.await.map_err(|_| "the blocking read ended without a result".to_owned())
         }
     }
 
@@ -68,7 +69,7 @@ impl Reader {
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
         let sub_queue = sub_queue.into();
-        self.read(|state| state.scan(sub_queue, (from, until), messages_max, bytes_max))
+        self.read(|transaction| transaction.scan(sub_queue, (from, until), messages_max, bytes_max))
     }
 
     /// Like [`Reader::scan`], but returns only each message's sequence and size.
@@ -82,7 +83,7 @@ impl Reader {
         messages_max: usize,
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
         let sub_queue = sub_queue.into();
-        self.read(|state| state.scan_sizes(sub_queue, (from, until), messages_max))
+        self.read(|transaction| transaction.scan_sizes(sub_queue, (from, until), messages_max))
     }
 
     /// Reads the messages with the given sequences, with `None` for each that is not stored. Fastest if
@@ -96,7 +97,7 @@ impl Reader {
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let sub_queue = sub_queue.into();
-        self.read(|state| state.get_many(sub_queue, sequences))
+        self.read(|transaction| transaction.get_many(sub_queue, sequences))
     }
 }
 
@@ -108,27 +109,29 @@ impl ReadTransaction {
         messages_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
-        let (mut found, mut bytes, mut next) = (Vec::new(), 0, from);
+        let (mut results, mut bytes, mut next) = (Vec::new(), 0, from);
         while let Some((key, value)) = self.chunk_from(sub_queue, next, until)? {
             let decoded = decode(key, &value)?;
             let slots = &decoded.slots;
             let begin = slots.partition_point(|slot| slot.sequence < next);
             let selected = slots.iter().skip(begin).take_while(|slot| slot.sequence < until);
-            let selected = selected.take(messages_max - found.len()).take_while(|slot| {
+            let selected = selected.take(messages_max - results.len()).take_while(|slot| {
                 let size = content_length(slot);
-                let fits = (bytes == 0 && found.is_empty()) || bytes + size <= bytes_max;
+                let fits = (bytes == 0 && results.is_empty()) || bytes + size <= bytes_max;
                 bytes += size;
                 fits
             });
             let end = begin + selected.count();
-            let Some(messages) = self.contents(key, decoded.data(&value), &slots[begin..end])? else { break };
-            found.extend(messages);
-            if end < slots.len() || found.len() >= messages_max {
+            let Some(messages) = self.copy_messages(key, decoded.data(&value), &slots[begin..end])? else {
+                break;
+            };
+            results.extend(messages);
+            if end < slots.len() || results.len() >= messages_max {
                 break;
             }
             next = slots.last().map_or(next, |slot| slot.sequence).next();
         }
-        Ok(found)
+        Ok(results)
     }
 
     fn scan_sizes(
@@ -137,18 +140,18 @@ impl ReadTransaction {
         (from, until): (Sequence, Sequence),
         messages_max: usize,
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
-        let (mut found, mut next) = (Vec::new(), from);
-        while found.len() < messages_max
+        let (mut results, mut next) = (Vec::new(), from);
+        while results.len() < messages_max
             && let Some((key, value)) = self.chunk_from(sub_queue, next, until)?
         {
             let slots = decode(key, &value)?.slots;
             let wanted = slots.iter().filter(|slot| (next..until).contains(&slot.sequence));
             let size = |slot: &Slot| u32::try_from(content_length(slot)).unwrap_or(u32::MAX);
-            let fits = messages_max - found.len();
-            found.extend(wanted.take(fits).map(|slot| (slot.sequence, size(slot))));
+            let remaining = messages_max - results.len();
+            results.extend(wanted.take(remaining).map(|slot| (slot.sequence, size(slot))));
             next = slots.last().map_or(next, |slot| slot.sequence).next();
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// The chunk that holds the first message in `from..until`.
@@ -182,7 +185,7 @@ impl ReadTransaction {
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let mut chunk: Option<(ChunkKey, IVec, Decoded)> = None;
-        let mut found = Vec::with_capacity(sequences.len());
+        let mut results = Vec::with_capacity(sequences.len());
         for &sequence in sequences {
             let contains = |(key, _, decoded): &(ChunkKey, IVec, Decoded)| {
                 let last = decoded.slots.last().map_or(key.first, |slot| slot.sequence);
@@ -191,29 +194,30 @@ impl ReadTransaction {
             if !chunk.as_ref().is_some_and(contains) {
                 let located =
                     self.state.chunk_before(sub_queue, sequence)?.map_or(Ok(None), |row| self.load(row))?;
-                let decoded = |(key, value): (ChunkKey, IVec)| {
-                    let messages = decode(key, &value)?;
-                    Ok::<_, ReadError>((key, value, messages))
+                let decode_chunk = |(key, value): (ChunkKey, IVec)| {
+                    let decoded = decode(key, &value)?;
+                    Ok::<_, ReadError>((key, value, decoded))
                 };
-                chunk = located.map(decoded).transpose()?;
+                chunk = located.map(decode_chunk).transpose()?;
             }
             let message = match &chunk {
                 Some((key, value, decoded)) => {
                     let slots = &decoded.slots;
-                    let at = slots.binary_search_by_key(&sequence, |slot| slot.sequence);
-                    let slot = at.map_or(&[][..], |at| &slots[at..=at]);
-                    self.contents(*key, decoded.data(value), slot)?.and_then(|mut messages| messages.pop())
+                    let index = slots.binary_search_by_key(&sequence, |slot| slot.sequence);
+                    let slot = index.map_or(&[][..], |index| &slots[index..=index]);
+                    self.copy_messages(*key, decoded.data(value), slot)?
+                        .and_then(|mut messages| messages.pop())
                 }
                 None => None,
             };
-            found.push(message);
+            results.push(message);
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// Copies the messages of consecutive slots into one allocation. Returns `None` if the chunk was removed
     /// concurrently.
-    fn contents(
+    fn copy_messages(
         &self,
         key: ChunkKey,
         data: &[u8],
@@ -225,13 +229,13 @@ impl ReadTransaction {
         });
         let (begin, first_end) = ranges.next().map_or((0, 0), |range| (range.start, range.end));
         let end = ranges.next_back().map_or(first_end, |range| range.end);
-        let shared = Bytes::copy_from_slice(&data[begin..end]);
+        let buffer = Bytes::copy_from_slice(&data[begin..end]);
         let mut messages = Vec::with_capacity(slots.len());
         for slot in slots {
             let content = match &slot.location {
-                ContentLocation::Inline(range) => shared.slice(range.start - begin..range.end - begin),
+                ContentLocation::Inline(range) => buffer.slice(range.start - begin..range.end - begin),
                 ContentLocation::Parts { length, checksum, count } => {
-                    match self.join(key, *length, *checksum, *count)? {
+                    match self.read_large_message(key, *length, *checksum, *count)? {
                         Some(content) => content,
                         None => return Ok(None),
                     }
@@ -243,7 +247,7 @@ impl ReadTransaction {
         Ok(Some(messages))
     }
 
-    fn join(
+    fn read_large_message(
         &self,
         key: ChunkKey,
         length: u64,
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn reader_is_send_sync_and_clone() {
-        fn check<T: Send + Sync + Clone>() {}
-        check::<Reader>();
+        fn assert_send_sync_clone<T: Send + Sync + Clone>() {}
+        assert_send_sync_clone::<Reader>();
     }
 }

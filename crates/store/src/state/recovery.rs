@@ -125,15 +125,15 @@ fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<S
         while let Some(row) = tree.range(from.clone()..).next() {
             let sub_queue = chunk_key(&row?.0)?.sub_queue;
             let queue = sub_queue.queue;
-            let known =
+            let next_sequence =
                 queues.binary_search_by_key(&queue, |record| record.id).map(|at| queues[at].next_sequence);
-            let orphans = match known {
+            let orphans_from = match next_sequence {
                 Ok(next) => Some(next),
                 Err(_) if sweeps.iter().any(|sweep| sweep.is_all_of(queue)) => None,
                 Err(_) => Some(Sequence(0)),
             };
-            if let Some(orphans) = orphans {
-                removed += remove_from(state, tree, sub_queue, orphans)?;
+            if let Some(orphans_from) = orphans_from {
+                removed += remove_from(state, tree, sub_queue, orphans_from)?;
             }
             from = rows::end_key(sub_queue).to_vec();
         }

@@ -1,7 +1,9 @@
-//! Sweeps: incremental background removal of large numbers of dead chunks, resumed after a restart.
+//! Sweeps: incremental background removal of large numbers of dead chunks, which are chunks without a live
+//! message. A sweep resumes after a restart.
 //!
-//! A sweep covers a range of a sub-queue before its cursor and skips chunks that have a delivery record, so
-//! it is idempotent and safe at any time. A sweep of a whole queue follows the queue's deletion.
+//! A sweep covers a range of a sub-queue (a queue's messages of one priority) that delivery has already
+//! passed. Every live message there is listed in a delivery record, and the sweep skips chunks that have such
+//! a record, so it is idempotent and safe at any time. A whole queue is swept after the queue is deleted.
 //!
 //! Invariant: a sweep's row in the `sweeps` tree is removed only after its removals are durable.
 
@@ -13,29 +15,29 @@ use crate::ReadError;
 use crate::encoding::rows::{self, ChunkKey};
 use crate::env::tree;
 
-const END: Sequence = Sequence(u64::MAX);
+const WHOLE_QUEUE: Sequence = Sequence(u64::MAX);
 
-/// A range of a sub-queue to remove. If `until` is `END`, the whole queue is removed.
+/// A range of a sub-queue to remove. If `until` is `WHOLE_QUEUE`, the whole queue is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Sweep {
     sub_queue: SubQueueId,
     from: Sequence,
     until: Sequence,
     /// Where the next step resumes. Not persisted.
-    at: Sequence,
+    resume_at: Sequence,
 }
 
 impl Sweep {
     pub(crate) fn new(sub_queue: SubQueueId, from: Sequence, until: Sequence) -> Self {
-        Self { sub_queue, from, until, at: from }
+        Self { sub_queue, from, until, resume_at: from }
     }
 
     pub(crate) fn all_of(queue: QueueId) -> Self {
-        Self::new(queue.into(), Sequence(0), END)
+        Self::new(queue.into(), Sequence(0), WHOLE_QUEUE)
     }
 
     pub(crate) fn is_all_of(&self, queue: QueueId) -> bool {
-        self.sub_queue.queue == queue && self.until == END
+        self.sub_queue.queue == queue && self.until == WHOLE_QUEUE
     }
 
     /// Its row in the `sweeps` tree.
@@ -56,10 +58,10 @@ pub(crate) fn load_sweeps(state: &StateDb) -> Result<Vec<Sweep>, ReadError> {
     Ok(sweeps)
 }
 
-/// Adds a sweep. One with the same key is extended instead, because they would share a row.
+/// Adds a sweep. If one with the same key exists, extends that one instead, because they would share a row.
 pub(crate) fn add(sweeps: &mut Vec<Sweep>, new: Sweep) {
     match sweeps.iter_mut().find(|sweep| (sweep.sub_queue, sweep.from) == (new.sub_queue, new.from)) {
-        Some(known) => *known = Sweep::new(new.sub_queue, new.from, known.until.max(new.until)),
+        Some(existing) => *existing = Sweep::new(new.sub_queue, new.from, existing.until.max(new.until)),
         None => sweeps.push(new),
     }
 }
@@ -75,12 +77,12 @@ pub(crate) fn add_covering(sweeps: &mut Vec<Sweep>, dead: &[ChunkInfo]) {
 
 /// Removes a batch of chunks. Returns true once the sweep is complete and durable.
 pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
-    let more = if sweep.until == END {
+    let has_more = if sweep.until == WHOLE_QUEUE {
         step_queue(state, sweep.sub_queue.queue)?
     } else {
         step_range(state, sweep)?
     };
-    if more {
+    if has_more {
         return Ok(false);
     }
     state.persist()?;
@@ -89,16 +91,16 @@ pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError
 }
 
 fn step_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
-    let mut rows = 0;
-    for row in state.chunks_between(sweep.sub_queue, sweep.at, sweep.until) {
+    let mut removed_rows = 0;
+    for row in state.chunks_between(sweep.sub_queue, sweep.resume_at, sweep.until) {
         let (key, value) = row?;
         let chunk = chunk_info(key, &value)?;
-        sweep.at = key.first.next();
+        sweep.resume_at = key.first.next();
         if chunk.last < sweep.until && !state.records.contains_key(key.encode())? {
-            remove(state, chunk)?;
-            rows += 1 + usize::from(chunk.parts);
+            remove_chunk_and_parts(state, chunk)?;
+            removed_rows += 1 + usize::from(chunk.parts);
         }
-        if rows >= DRAIN_ROWS {
+        if removed_rows >= DRAIN_ROWS {
             state.drain()?;
             return Ok(true);
         }
@@ -107,14 +109,14 @@ fn step_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
 }
 
 /// Removes a chunk and its parts atomically, because no sweep would find parts without a chunk.
-fn remove(state: &StateDb, chunk: ChunkInfo) -> Result<(), ReadError> {
+fn remove_chunk_and_parts(state: &StateDb, chunk: ChunkInfo) -> Result<(), ReadError> {
     if chunk.parts == 0 {
         return state.remove(&state.chunks, &chunk.key.encode());
     }
-    let removed = tree::transaction([&state.chunks, &state.parts], |[chunks, parts]| {
+    let result = tree::transaction([&state.chunks, &state.parts], |[chunks, parts]| {
         state.remove_chunk([&chunks, &parts], chunk)
     });
-    removed.map_err(|error: TransactionError<()>| ReadError::State(format!("sweeping: {error:?}")))
+    result.map_err(|error: TransactionError<()>| ReadError::State(format!("sweeping: {error:?}")))
 }
 
 fn step_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadError> {

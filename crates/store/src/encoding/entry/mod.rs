@@ -17,10 +17,11 @@ use bbq_types::{
 };
 use bytes::Bytes;
 
-use super::settings::{put_settings, settings};
+use super::settings::{put_settings, read_settings};
 use super::{
-    Input, Malformed, consumer, flag, lease_owner, lease_refs, list, name, priority, producer, put_bytes,
-    put_consumer, put_lease_owner, put_lease_refs, put_varint, queue, to_u64, topic, transaction,
+    Input, Malformed, producer, put_bytes, put_consumer, put_lease_owner, put_lease_refs, put_varint,
+    read_consumer, read_flag, read_lease_owner, read_lease_refs, read_list, read_priority, read_queue_id,
+    read_queue_name, to_u64, topic, transaction,
 };
 
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
@@ -84,7 +85,7 @@ impl EntryBuilder {
         put_command(&mut self.buffer, command);
     }
 
-    /// The size that it will have in the journal, including the record header. 0 while empty.
+    /// The size that the entry will have in the journal, including the record header. 0 while it is empty.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.buffer.len()
@@ -126,13 +127,13 @@ pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malfo
     let now = Timestamp(input.u64()?);
     let mut commands = Vec::new();
     while !input.is_empty() {
-        commands.push(command(&mut input, payload)?);
+        commands.push(read_command(&mut input, payload)?);
     }
     Ok((now, commands))
 }
 
 fn put_command(out: &mut Vec<u8>, command: &Command) {
-    let mut start = |tag: u8, queue: Option<QueueId>| {
+    let mut put_tag = |tag: u8, queue: Option<QueueId>| {
         out.push(tag);
         if let Some(queue) = queue {
             put_varint(out, u64::from(queue.0));
@@ -140,99 +141,99 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
     };
     match command {
         Command::Publish(publication) => {
-            start(1, None);
+            put_tag(1, None);
             put_publication(out, publication);
         }
         Command::Lease { queue, terms, candidates } => {
-            start(2, Some(*queue));
+            put_tag(2, Some(*queue));
             put_varint(out, to_u64(terms.len()));
             terms.iter().for_each(|terms| put_terms(out, terms));
             put_varint(out, to_u64(candidates.len()));
             candidates.iter().for_each(|candidate| put_candidate(out, candidate));
         }
         Command::Ack { queue, lease_refs } => {
-            start(3, Some(*queue));
+            put_tag(3, Some(*queue));
             put_lease_refs(out, lease_refs);
         }
         Command::Nack { queue, lease_refs, retry, reason } => {
-            start(4, Some(*queue));
+            put_tag(4, Some(*queue));
             put_lease_refs(out, lease_refs);
             put_retry(out, *retry);
             put_bytes(out, reason.as_bytes());
         }
         Command::Extend { queue, lease_refs, duration } => {
-            start(5, Some(*queue));
+            put_tag(5, Some(*queue));
             put_lease_refs(out, lease_refs);
             put_varint(out, duration.0);
         }
         Command::Release { queue, lease_owner, counted, limit } => {
-            start(6, Some(*queue));
+            put_tag(6, Some(*queue));
             put_varint(out, lease_owner.0);
-            put_counted(out, counted);
+            put_counted_attempts(out, counted);
             put_varint(out, u64::from(*limit));
         }
         Command::Resume { queue, terms, lease_refs } => {
-            start(7, Some(*queue));
+            put_tag(7, Some(*queue));
             put_terms(out, terms);
             put_lease_refs(out, lease_refs);
         }
         Command::Move { queue, kind, messages } => {
-            start(8, Some(*queue));
+            put_tag(8, Some(*queue));
             put_moves(out, *kind, messages);
         }
         Command::Drop { queue, candidates } => {
-            start(9, Some(*queue));
+            put_tag(9, Some(*queue));
             put_message_refs(out, candidates);
         }
         Command::Expire { queue, candidates } => {
-            start(10, Some(*queue));
+            put_tag(10, Some(*queue));
             put_message_refs(out, candidates);
         }
         Command::DeleteMessages { queue, candidates } => {
-            start(16, Some(*queue));
+            put_tag(16, Some(*queue));
             put_message_refs(out, candidates);
         }
         Command::Promote { queue, sequences } => {
-            start(17, Some(*queue));
+            put_tag(17, Some(*queue));
             put_varint(out, to_u64(sequences.len()));
             sequences.iter().for_each(|sequence| put_varint(out, sequence.0));
         }
         Command::StartEpoch { limit, grace } => {
-            start(11, None);
+            put_tag(11, None);
             put_varint(out, u64::from(*limit));
             put_varint(out, grace.0);
         }
         Command::ReleaseOldStreams { limit, sessions } => {
-            start(12, None);
+            put_tag(12, None);
             put_varint(out, u64::from(*limit));
             out.push(u8::from(*sessions));
         }
         Command::FireTimers { limit } => {
-            start(13, None);
+            put_tag(13, None);
             put_varint(out, u64::from(*limit));
         }
         Command::Prune { limit } => {
-            start(14, None);
+            put_tag(14, None);
             put_varint(out, u64::from(*limit));
         }
         Command::SetClock { offset } => {
-            start(15, None);
+            put_tag(15, None);
             out.extend_from_slice(&offset.0.to_be_bytes());
         }
         Command::CreateQueue { name, settings } => {
-            start(20, None);
+            put_tag(20, None);
             put_bytes(out, name.as_str().as_bytes());
             put_settings(out, settings);
         }
         Command::UpdateQueue { queue, settings } => {
-            start(21, Some(*queue));
+            put_tag(21, Some(*queue));
             put_settings(out, settings);
         }
-        Command::DeleteQueue { queue } => start(22, Some(*queue)),
-        Command::PurgeQueue { queue } => start(23, Some(*queue)),
-        Command::PurgeUntracked { queue } => start(24, Some(*queue)),
+        Command::DeleteQueue { queue } => put_tag(22, Some(*queue)),
+        Command::PurgeQueue { queue } => put_tag(23, Some(*queue)),
+        Command::PurgeUntracked { queue } => put_tag(24, Some(*queue)),
         Command::PurgeTracked { queue, from, until, limit } => {
-            start(25, Some(*queue));
+            put_tag(25, Some(*queue));
             put_varint(out, from.0);
             put_varint(out, until.0);
             put_varint(out, u64::from(*limit));
@@ -241,99 +242,109 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
     }
 }
 
-fn command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed> {
+fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed> {
     Ok(match input.u8()? {
-        1 => Command::Publish(publication(input, payload)?),
+        1 => Command::Publish(read_publication(input, payload)?),
         2 => {
-            let queue = queue(input)?;
-            let terms = list(input, 5, lease_terms)?;
-            let candidates = list(input, 4, candidate)?;
+            let queue = read_queue_id(input)?;
+            let terms = read_list(input, 5, read_lease_terms)?;
+            let candidates = read_list(input, 4, read_candidate)?;
             Command::Lease { queue, terms, candidates }
         }
-        3 => Command::Ack { queue: queue(input)?, lease_refs: lease_refs(input)? },
+        3 => Command::Ack { queue: read_queue_id(input)?, lease_refs: read_lease_refs(input)? },
         4 => Command::Nack {
-            queue: queue(input)?,
-            lease_refs: lease_refs(input)?,
-            retry: retry(input)?,
+            queue: read_queue_id(input)?,
+            lease_refs: read_lease_refs(input)?,
+            retry: read_retry(input)?,
             reason: input.text()?.into(),
         },
         5 => Command::Extend {
-            queue: queue(input)?,
-            lease_refs: lease_refs(input)?,
+            queue: read_queue_id(input)?,
+            lease_refs: read_lease_refs(input)?,
             duration: Duration(input.varint()?),
         },
         6 => Command::Release {
-            queue: queue(input)?,
+            queue: read_queue_id(input)?,
             lease_owner: LeaseOwnerId(input.varint()?),
-            counted: counted_attempts(input)?,
+            counted: read_counted_attempts(input)?,
             limit: input.varint_u32()?,
         },
         7 => Command::Resume {
-            queue: queue(input)?,
-            terms: lease_terms(input)?,
-            lease_refs: lease_refs(input)?,
+            queue: read_queue_id(input)?,
+            terms: read_lease_terms(input)?,
+            lease_refs: read_lease_refs(input)?,
         },
         8 => {
-            let (queue, (kind, messages)) = (queue(input)?, moves(input, payload)?);
+            let (queue, (kind, messages)) = (read_queue_id(input)?, read_moves(input, payload)?);
             Command::Move { queue, kind, messages }
         }
-        9 => Command::Drop { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
-        10 => Command::Expire { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
+        9 => {
+            Command::Drop { queue: read_queue_id(input)?, candidates: read_list(input, 3, read_message_ref)? }
+        }
+        10 => Command::Expire {
+            queue: read_queue_id(input)?,
+            candidates: read_list(input, 3, read_message_ref)?,
+        },
         11 => Command::StartEpoch { limit: input.varint_u32()?, grace: Duration(input.varint()?) },
-        12 => Command::ReleaseOldStreams { limit: input.varint_u32()?, sessions: flag(input)? },
+        12 => Command::ReleaseOldStreams { limit: input.varint_u32()?, sessions: read_flag(input)? },
         13 => Command::FireTimers { limit: input.varint_u32()? },
         14 => Command::Prune { limit: input.varint_u32()? },
         15 => Command::SetClock { offset: ClockOffset(input.u64()?.cast_signed()) },
-        16 => Command::DeleteMessages { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
-        17 => Command::Promote {
-            queue: queue(input)?,
-            sequences: list(input, 1, |input| input.varint().map(Sequence))?,
+        16 => Command::DeleteMessages {
+            queue: read_queue_id(input)?,
+            candidates: read_list(input, 3, read_message_ref)?,
         },
-        20 => Command::CreateQueue { name: name(input)?, settings: settings(input)? },
-        21 => Command::UpdateQueue { queue: queue(input)?, settings: settings(input)? },
-        22 => Command::DeleteQueue { queue: queue(input)? },
-        23 => Command::PurgeQueue { queue: queue(input)? },
-        24 => Command::PurgeUntracked { queue: queue(input)? },
+        17 => Command::Promote {
+            queue: read_queue_id(input)?,
+            sequences: read_list(input, 1, |input| input.varint().map(Sequence))?,
+        },
+        20 => Command::CreateQueue { name: read_queue_name(input)?, settings: read_settings(input)? },
+        21 => Command::UpdateQueue { queue: read_queue_id(input)?, settings: read_settings(input)? },
+        22 => Command::DeleteQueue { queue: read_queue_id(input)? },
+        23 => Command::PurgeQueue { queue: read_queue_id(input)? },
+        24 => Command::PurgeUntracked { queue: read_queue_id(input)? },
         25 => Command::PurgeTracked {
-            queue: queue(input)?,
+            queue: read_queue_id(input)?,
             from: Sequence(input.varint()?),
             until: Sequence(input.varint()?),
             limit: input.varint_u32()?,
         },
-        tag @ 30..=33 => Command::Topic(topic::command(tag, input)?),
+        tag @ 30..=33 => Command::Topic(topic::read_command(tag, input)?),
         _ => return Err(Malformed("unknown command tag")),
     })
 }
 
-/// Encodes which attempts count: 0 for none, 1 for all, or 2 and a list of delta-encoded sequences.
-fn put_counted(out: &mut Vec<u8>, counted: &CountedAttempts) {
+/// Encodes which delivery attempts count towards `max_attempts`: 0 for none, 1 for all, or 2 followed by a
+/// list of delta-encoded sequences.
+fn put_counted_attempts(out: &mut Vec<u8>, counted: &CountedAttempts) {
     match counted {
         CountedAttempts::None => out.push(0),
         CountedAttempts::All => out.push(1),
         CountedAttempts::Only(sequences) => {
             out.push(2);
             put_varint(out, to_u64(sequences.len()));
-            let mut last = 0;
+            let mut previous = 0;
             for sequence in sequences.iter() {
-                put_varint(out, sequence.0 - last);
-                last = sequence.0;
+                put_varint(out, sequence.0 - previous);
+                previous = sequence.0;
             }
         }
     }
 }
 
-fn counted_attempts(input: &mut Input<'_>) -> Result<CountedAttempts, Malformed> {
+fn read_counted_attempts(input: &mut Input<'_>) -> Result<CountedAttempts, Malformed> {
     match input.u8()? {
         0 => Ok(CountedAttempts::None),
         1 => Ok(CountedAttempts::All),
         2 => {
-            let (count, mut last) = (input.count(1)?, 0_u64);
-            let next = |_| {
-                last = last.checked_add(input.varint()?).ok_or(Malformed("a sequence is too large"))?;
-                Ok(Sequence(last))
+            let (count, mut previous) = (input.count(1)?, 0_u64);
+            let read_next = |_| {
+                previous =
+                    previous.checked_add(input.varint()?).ok_or(Malformed("a sequence is too large"))?;
+                Ok(Sequence(previous))
             };
             (0..count)
-                .map(next)
+                .map(read_next)
                 .collect::<Result<Vec<_>, _>>()
                 .map(|sequences| CountedAttempts::Only(sequences.into()))
         }
@@ -347,9 +358,9 @@ fn put_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: 
     put_consumer(out, consumer);
 }
 
-fn lease_terms(input: &mut Input<'_>) -> Result<LeaseTerms, Malformed> {
-    let (lease_owner, duration) = (lease_owner(input)?, Duration(input.varint()?));
-    Ok(LeaseTerms { lease_owner, duration, consumer: Arc::new(consumer(input)?) })
+fn read_lease_terms(input: &mut Input<'_>) -> Result<LeaseTerms, Malformed> {
+    let (lease_owner, duration) = (read_lease_owner(input)?, Duration(input.varint()?));
+    Ok(LeaseTerms { lease_owner, duration, consumer: Arc::new(read_consumer(input)?) })
 }
 
 fn put_message_refs(out: &mut Vec<u8>, candidates: &[MessageRef]) {
@@ -361,11 +372,11 @@ fn put_message_refs(out: &mut Vec<u8>, candidates: &[MessageRef]) {
     }
 }
 
-fn message_ref(input: &mut Input<'_>) -> Result<MessageRef, Malformed> {
+fn read_message_ref(input: &mut Input<'_>) -> Result<MessageRef, Malformed> {
     Ok(MessageRef {
         sequence: Sequence(input.varint()?),
         size: input.varint_u32()?,
-        priority: priority(input)?,
+        priority: read_priority(input)?,
     })
 }
 
@@ -382,7 +393,7 @@ fn put_retry(out: &mut Vec<u8>, retry: Retry) {
     }
 }
 
-fn retry(input: &mut Input<'_>) -> Result<Retry, Malformed> {
+fn read_retry(input: &mut Input<'_>) -> Result<Retry, Malformed> {
     Ok(match input.u8()? {
         0 => Retry::Backoff,
         1 => Retry::After(Duration(input.varint()?)),
@@ -403,6 +414,7 @@ fn contents_bytes(messages: &[Content]) -> usize {
 /// Encodes a `Publish` command.
 ///
 /// ```text
+/// field     encoding
 /// id        0 for none, 1 and a producer request, or 2 and a transaction id
 /// acks      a list of: queue, list of lease references
 /// fanouts   a list of: queue, index of its first content, number of contents
@@ -437,24 +449,25 @@ fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts 
     messages.iter().for_each(|Content(content)| put_bytes(out, content));
 }
 
-/// The contents are slices of `payload`.
-pub(crate) fn publication(input: &mut Input<'_>, payload: &Bytes) -> Result<Publication, Malformed> {
+/// Decodes a `Publish` command. The message contents are slices of `payload`.
+pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result<Publication, Malformed> {
     let id = match input.u8()? {
         0 => None,
-        1 => Some(IdempotencyKey::Producer(producer::request(input)?)),
-        2 => Some(IdempotencyKey::Transaction(transaction::id(input)?)),
+        1 => Some(IdempotencyKey::Producer(producer::read_request(input)?)),
+        2 => Some(IdempotencyKey::Transaction(transaction::read_id(input)?)),
         _ => return Err(Malformed("unknown kind of publish id")),
     };
-    let acks = list(input, 2, |input| Ok((queue(input)?, lease_refs(input)?)))?;
-    let fanouts = list(input, 3, |input| {
+    let acks = read_list(input, 2, |input| Ok((read_queue_id(input)?, read_lease_refs(input)?)))?;
+    let fanouts = read_list(input, 3, |input| {
         let queue = QueueId(input.varint_u32()?);
         Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
     })?;
-    let messages = list(input, 1, |input| Ok(Content(payload.slice(input.byte_string()?))))?;
+    let messages = read_list(input, 1, |input| Ok(Content(payload.slice(input.byte_string()?))))?;
     Ok(Publication { id, acks, messages, fanouts })
 }
 
-/// Encodes the kind of a move (0 dead letters, 1 ready messages in order, 2 selected messages) and a list of:
+/// Encodes a `Move` command. The first byte is its kind: 0 for dead letters, 1 for ready messages in order,
+/// or 2 for selected messages. A list follows, with this item for each message:
 ///
 /// ```text
 /// | sequence | size | priority and key | 0, or 1 and the target queue and the new content |
@@ -478,20 +491,20 @@ fn put_moves(out: &mut Vec<u8>, kind: MoveKind, messages: &[MoveEntry]) {
     }
 }
 
-/// The contents are slices of `payload`.
-fn moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<MoveEntry>), Malformed> {
+/// Decodes a `Move` command. The message contents are slices of `payload`.
+fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<MoveEntry>), Malformed> {
     let kind = match input.u8()? {
         0 => MoveKind::Dead,
         1 => MoveKind::Ready,
         2 => MoveKind::Selected,
         _ => return Err(Malformed("unknown kind of move")),
     };
-    let messages = list(input, 4, |input| {
+    let messages = read_list(input, 4, |input| {
         let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
-        let (priority, key) = priority_and_key(input)?;
-        let target = match flag(input)? {
+        let (priority, key) = read_priority_and_key(input)?;
+        let target = match read_flag(input)? {
             true => Some(MoveTarget {
-                queue: queue(input)?,
+                queue: read_queue_id(input)?,
                 content: Content(payload.slice(input.byte_string()?)),
             }),
             false => None,
@@ -517,10 +530,10 @@ fn put_candidate(out: &mut Vec<u8>, candidate: &LeaseCandidate) {
     put_priority_and_key(out, *priority, *key);
 }
 
-pub(crate) fn candidate(input: &mut Input<'_>) -> Result<LeaseCandidate, Malformed> {
+pub(crate) fn read_candidate(input: &mut Input<'_>) -> Result<LeaseCandidate, Malformed> {
     let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
     let terms_index = input.varint_u32()?.checked_sub(1);
-    let (priority, key) = priority_and_key(input)?;
+    let (priority, key) = read_priority_and_key(input)?;
     Ok(LeaseCandidate { sequence, size, terms_index, priority, key })
 }
 
@@ -532,7 +545,7 @@ fn put_priority_and_key(out: &mut Vec<u8>, priority: Priority, key: Option<Order
     }
 }
 
-fn priority_and_key(input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
+fn read_priority_and_key(input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
     let byte = input.u8()?;
     let has_key = byte & HAS_KEY != 0;
     let priority = Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("priority above 9"))?;
