@@ -98,13 +98,13 @@ impl Usage {
     pub(crate) fn add_existing_queue(&mut self, engine: &Engine, queue: &Queue) {
         let record = queue.record();
         self.totals.mark_changed(record.id);
-        self.namespaces.delivery_state(engine, record.id, &record.name);
+        self.namespaces.add_queue(engine, record.id, &record.name);
     }
 
     /// Starts counting a queue that `caller` has just created.
     pub(crate) fn add_queue(&mut self, engine: &Engine, id: QueueId, name: &QueueName, caller: &CallerName) {
         self.callers.queues.set(id, 1, || caller.clone());
-        self.namespaces.delivery_state(engine, id, name);
+        self.namespaces.add_queue(engine, id, name);
     }
 
     pub(crate) fn remove_queue(&mut self, id: QueueId) {

@@ -1,9 +1,12 @@
 //! Limits on resources that several callers share.
 //!
-//! All of them except quotas follow the rule of [`bbq_types::FairShare`]: an owner may hold at most as much
-//! as it leaves free. `semaphore` applies it to requests and bytes in flight, and `slots` to connections
-//! and unauthenticated calls, which can be evicted. `usage` counts what each caller keeps in the broker's
-//! memory. `quotas` enforces the fixed limits that an operator sets for a namespace.
+//! Usage is charged to an *owner*, usually the caller's token name. Every limit except the quotas follows
+//! the rule of [`bbq_types::FairShare`]: an owner may hold at most as much of a resource as remains free.
+//!
+//! - `semaphore` applies the rule to requests and bytes in flight.
+//! - `slots` applies it to connections and unauthenticated calls, which can be evicted.
+//! - `usage` counts what each caller keeps in the broker's memory.
+//! - `quotas` enforces the fixed limits that an operator sets for a namespace.
 
 mod quotas;
 mod semaphore;

@@ -2,28 +2,28 @@
 //!
 //! The leader computes the usage; it is not part of the replicated state. Namespaces without a quota are
 //! not counted. In a full namespace, a transaction still succeeds if it publishes no more than it acks, so
-//! that workers can drain it.
+//! that workers can drain the namespace.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bbq_engine::{Engine, Queue};
 use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueId, QueueName};
 
-/// Queues, messages and bytes. Signed, so that it can also hold a difference.
+/// `[queues, messages, bytes]`. The values are signed, so that the type can also hold a difference.
 type Amounts = [i128; 3];
-const UNITS: [&str; 3] = ["queues", "messages", "bytes"];
+const UNIT_NAMES: [&str; 3] = ["queues", "messages", "bytes"];
 
 /// A request would take a namespace over its quota.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "namespace {namespace:?} would have {wanted} {unit}, its quota is {limit} (quotas.namespaces); \
+    "namespace {namespace:?} would have {projected} {unit}, its quota is {limit} (quotas.namespaces); \
      free some of them, or ask for a larger quota"
 )]
 pub struct QuotaExceeded {
     /// Empty for the default namespace.
     pub namespace: String,
     unit: &'static str,
-    wanted: u64,
+    projected: u64,
     limit: u64,
 }
 
@@ -35,15 +35,17 @@ pub(crate) struct NamespaceChange<'a> {
     removed: Amounts,
 }
 
+/// The quota and current usage of each namespace.
 pub(crate) struct NamespaceUsage {
     quotas: BTreeMap<String, NamespaceQuota>,
-    /// Only namespaces with a quota and at least one queue.
-    used: HashMap<String, Amounts>,
-    counted: HashMap<QueueId, (QueueName, Amounts)>,
+    /// The usage of each namespace that has a quota and at least one queue.
+    by_namespace: HashMap<String, Amounts>,
+    /// Each queue's contribution to `by_namespace`, as of its last [`Self::refresh`].
+    by_queue: HashMap<QueueId, (QueueName, Amounts)>,
 }
 
-fn accumulate(to: &mut Amounts, more: Amounts) {
-    to.iter_mut().zip(more).for_each(|(to, more)| *to += more);
+fn accumulate(totals: &mut Amounts, amounts: Amounts) {
+    totals.iter_mut().zip(amounts).for_each(|(total, amount)| *total += amount);
 }
 
 impl<'a> NamespaceChange<'a> {
@@ -63,54 +65,56 @@ impl<'a> NamespaceChange<'a> {
 
 impl NamespaceUsage {
     pub(crate) fn new(quotas: BTreeMap<String, NamespaceQuota>) -> Self {
-        Self { quotas, used: HashMap::new(), counted: HashMap::new() }
+        Self { quotas, by_namespace: HashMap::new(), by_queue: HashMap::new() }
     }
 
     /// Whether a quota applies to `queue`.
     pub(crate) fn covers(&self, queue: QueueId) -> bool {
-        self.counted.contains_key(&queue)
+        self.by_queue.contains_key(&queue)
     }
 
     /// Starts counting a queue that was just created, or that existed when this node became leader.
-    pub(crate) fn delivery_state(&mut self, engine: &Engine, id: QueueId, name: &QueueName) {
+    pub(crate) fn add_queue(&mut self, engine: &Engine, id: QueueId, name: &QueueName) {
         if self.quota(name.namespace()).is_some() {
-            self.used.entry(name.namespace().to_owned()).or_default();
-            self.counted.entry(id).or_insert_with(|| (name.clone(), Amounts::default()));
+            self.by_namespace.entry(name.namespace().to_owned()).or_default();
+            self.by_queue.entry(id).or_insert_with(|| (name.clone(), Amounts::default()));
             self.refresh(engine, id);
         }
     }
 
     /// Recounts a queue after it changed or was deleted.
     pub(crate) fn refresh(&mut self, engine: &Engine, id: QueueId) {
-        let Some((name, counted)) = self.counted.get_mut(&id) else { return };
-        let Some(used) = self.used.get_mut(name.namespace()) else { return };
+        let Some((name, counted)) = self.by_queue.get_mut(&id) else { return };
+        let Some(used) = self.by_namespace.get_mut(name.namespace()) else { return };
         let depth = engine.queue(id).map(Queue::depth);
         accumulate(used, counted.map(|amount| -amount));
         *counted = depth.map_or([0; 3], |depth| [1, depth.messages().into(), depth.bytes.into()]);
         accumulate(used, *counted);
         if *used == [0; 3] {
-            self.used.remove(name.namespace());
+            self.by_namespace.remove(name.namespace());
         }
         if depth.is_none() {
-            self.counted.remove(&id);
+            self.by_queue.remove(&id);
         }
     }
 
     pub(crate) fn check(&self, change: &NamespaceChange<'_>) -> Result<(), QuotaExceeded> {
         let &NamespaceChange { namespace, added, removed } = change;
         let Some(quota) = self.quota(namespace) else { return Ok(()) };
-        let used = self.used.get(namespace).copied().unwrap_or_default();
+        let used = self.by_namespace.get(namespace).copied().unwrap_or_default();
         for (index, limit) in [quota.queues, quota.messages, quota.bytes].into_iter().enumerate() {
             let Some(limit) = limit.filter(|_| added[index] > 0) else { continue };
-            let wanted = u64::try_from(used[index] + added[index] - removed[index]).unwrap_or(u64::MAX);
-            // Dead-lettering adds a reason to a message and is exempt from the quota. A request that does
-            // not grow the usage is still capped at twice the quota; otherwise a caller could repeatedly
-            // trade those extra bytes for larger bodies.
-            if wanted > if added[index] > removed[index] { limit } else { limit.saturating_mul(2) } {
+            let projected = u64::try_from(used[index] + added[index] - removed[index]).unwrap_or(u64::MAX);
+            // A request that does not grow the usage may exceed the quota, but only up to twice the quota.
+            // The cap is needed because dead-lettering is exempt from the quota and makes a message larger by
+            // adding a reason. A caller could otherwise ack that message, publish a body of the larger size,
+            // and repeat this without bound.
+            let allowed = if added[index] > removed[index] { limit } else { limit.saturating_mul(2) };
+            if projected > allowed {
                 return Err(QuotaExceeded {
                     namespace: namespace.to_owned(),
-                    unit: UNITS[index],
-                    wanted,
+                    unit: UNIT_NAMES[index],
+                    projected,
                     limit,
                 });
             }

@@ -1,4 +1,5 @@
-//! A semaphore that keeps a fair share of its permits for each owner; see [`FairShare`] for the rule.
+//! A semaphore that keeps a fair share of its permits for each *owner*, the caller that a permit is charged
+//! to. See [`FairShare`] for the rule.
 //!
 //! Invariants:
 //! - Dropping a [`Permit`] releases everything it holds.
@@ -16,7 +17,7 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub struct FairSemaphore<K: Eq + Hash + Clone>(Arc<Mutex<State<K>>>);
 
-/// An amount that one owner holds of a [`FairSemaphore`]. Released on drop.
+/// An amount that one owner has acquired from a [`FairSemaphore`]. Released on drop.
 #[derive(Debug)]
 pub struct Permit<K: Eq + Hash + Clone> {
     semaphore: FairSemaphore<K>,
@@ -179,7 +180,8 @@ impl<K: Eq + Hash + Clone> Drop for Permit<K> {
         let mut state = self.semaphore.lock();
         state.shares.release(&self.owner, self.amount);
         while let Some((owner, Waiter { amount, sender })) = state.admit_next_waiter() {
-            // If the waiter was cancelled just now, `send` drops the new permit, which takes the lock.
+            // Unlock before sending: if the waiter was cancelled just now, the new permit is dropped here,
+            // and dropping it takes the lock.
             drop(state);
             let _ = sender.send(self.semaphore.permit(owner, amount));
             state = self.semaphore.lock();
@@ -219,10 +221,10 @@ mod tests {
             held.push(permit.unwrap());
         }
         assert_eq!(held.len(), 5);
-        let honest = semaphore.acquire(&"honest", 50).now_or_never().expect("half is still free").unwrap();
+        let modest = semaphore.acquire(&"modest", 50).now_or_never().expect("half is still free").unwrap();
         let mut next = Box::pin(semaphore.acquire(&"greedy", 10));
         assert!((&mut next).now_or_never().is_none());
-        drop(honest);
+        drop(modest);
         held.clear();
         assert!(next.await.is_ok(), "the waiter is admitted once permits are released");
         assert_eq!(semaphore.lock().shares.held(), 0, "permits leaked");

@@ -1,11 +1,15 @@
 //! A fixed number of slots whose occupants, such as connections, can be evicted to admit new ones.
 //!
-//! A slot starts out evictable and can be pinned. Methods return the evicted occupant; the caller closes it.
+//! Each slot is charged to an *owner*, such as a peer address or a token name. A slot starts out evictable.
+//! *Pinning* it protects it from eviction by newcomers. A method that evicts an occupant returns it, and the
+//! caller must close it.
 //!
 //! Invariants:
-//! - When all slots are taken, a newcomer evicts the oldest evictable occupant of the owner with the most.
+//! - When all slots are taken, a newcomer evicts from the owner that has the most evictable slots. That
+//!   owner loses its oldest evictable slot.
 //! - A sixteenth of the slots is never pinned, so that newcomers can always get in.
-//! - An owner can pin its fair share. To reach `minimum`, it can evict from the owner with the most pins.
+//! - An owner can pin its fair share of the slots. An owner with fewer than `minimum` pinned slots can also
+//!   evict a pinned slot of the owner that has the most pinned slots.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -24,12 +28,12 @@ pub struct Slots<K, T>(Arc<Mutex<SlotTable<K, T>>>);
 pub struct Slot<K: Eq + Hash, T> {
     slots: Slots<K, T>,
     id: u64,
-    eviction: Mutex<Eviction<K>>,
+    state: Mutex<SlotState<K>>,
 }
 
 /// Whether a slot can be evicted, and the owner that it is charged to.
 #[derive(Debug)]
-enum Eviction<K> {
+enum SlotState<K> {
     Evictable(K),
     Pinned(K),
 }
@@ -41,7 +45,7 @@ struct SlotTable<K, T> {
     minimum: u64,
     evictable: Occupants<K, T>,
     pinned: Occupants<K, T>,
-    next: u64,
+    next_id: u64,
 }
 
 /// Occupants by owner, oldest first.
@@ -66,7 +70,7 @@ impl<K: Eq + Hash + Clone, T> Slots<K, T> {
             minimum,
             evictable: Occupants::default(),
             pinned: Occupants::default(),
-            next: 0,
+            next_id: 0,
         };
         Self(Arc::new(Mutex::new(table)))
     }
@@ -84,12 +88,12 @@ impl<K: Eq + Hash + Clone, T> Slots<K, T> {
                 return Err(ShareExhausted { held: 0, limit: table.limit });
             }
         }
-        let id = table.next;
-        table.next += 1;
+        let id = table.next_id;
+        table.next_id += 1;
         table.evictable.insert(owner.clone(), id, occupant);
         drop(table);
-        let eviction = Mutex::new(Eviction::Evictable(owner.clone()));
-        Ok((Slot { slots: self.clone(), id, eviction }, victim))
+        let state = Mutex::new(SlotState::Evictable(owner.clone()));
+        Ok((Slot { slots: self.clone(), id, state }, victim))
     }
 }
 
@@ -125,16 +129,17 @@ impl<K: Eq + Hash, T> Occupants<K, T> {
         Some(occupant)
     }
 
-    /// The owner with the most occupants. In a tie it is `newcomer`, which then evicts one of its own.
-    fn largest(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, T>)> {
+    /// The owner with the most occupants. If `newcomer` ties for the most, it is chosen, so that it evicts
+    /// one of its own occupants.
+    fn largest_owner(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, T>)> {
         self.by_owner.iter().max_by_key(|(owner, occupants)| (occupants.len(), *owner == newcomer))
     }
 }
 
 impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
-    /// Removes the oldest occupant of the owner that has the most.
+    /// Finds the owner with the most occupants, and removes that owner's oldest occupant.
     fn evict_oldest(&mut self, newcomer: &K) -> Option<T> {
-        let (owner, occupants) = self.largest(newcomer)?;
+        let (owner, occupants) = self.largest_owner(newcomer)?;
         let (owner, id) = (owner.clone(), *occupants.keys().next()?);
         self.remove(&owner, id)
     }
@@ -143,18 +148,18 @@ impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
 impl<K: Eq + Hash + Clone, T> SlotTable<K, T> {
     /// Checks that `owner` may pin another slot. Returns the occupant that was evicted for it, if any.
     fn reserve_pin(&mut self, owner: &K) -> Result<Option<T>, ShareExhausted> {
-        let (own, pinned_max) = (self.pinned.count_of(owner), self.limit - self.limit / 16);
-        if remaining_share(pinned_max, self.pinned.count, own) > 0
-            || (own < self.minimum && self.pinned.count < pinned_max)
+        let (owner_pins, pinned_max) = (self.pinned.count_of(owner), self.limit - self.limit / 16);
+        if remaining_share(pinned_max, self.pinned.count, owner_pins) > 0
+            || (owner_pins < self.minimum && self.pinned.count < pinned_max)
         {
             return Ok(None);
         }
-        let largest = self.pinned.largest(owner).map_or(0, |(_, occupants)| occupants.len() as u64);
-        // Require a lead of two, or two owners would keep evicting each other.
-        if own < self.minimum && own + 1 < largest {
+        let most_pins = self.pinned.largest_owner(owner).map_or(0, |(_, occupants)| occupants.len() as u64);
+        // The other owner must have at least two more pins, or the two would keep evicting each other.
+        if owner_pins < self.minimum && owner_pins + 1 < most_pins {
             return Ok(self.pinned.evict_oldest(owner));
         }
-        Err(ShareExhausted { held: own, limit: self.limit })
+        Err(ShareExhausted { held: owner_pins, limit: self.limit })
     }
 }
 
@@ -165,50 +170,50 @@ impl<K: Eq + Hash + Clone, T> Slot<K, T> {
     /// # Errors
     /// If `owner` has already pinned its share.
     pub fn pin(&self, owner: &K) -> Result<Option<T>, ShareExhausted> {
-        let mut eviction = self.lock();
-        let Eviction::Evictable(previous_owner) = &*eviction else { return Ok(None) };
+        let mut state = self.lock();
+        let SlotState::Evictable(previous_owner) = &*state else { return Ok(None) };
         let mut table = self.slots.lock();
-        // An occupant that is missing has been evicted and is about to close.
+        // If the occupant is not in the table, it has been evicted and is about to close.
         let Some(occupant) = table.evictable.remove(previous_owner, self.id) else { return Ok(None) };
-        let reserved = table.reserve_pin(owner);
-        if reserved.is_err() {
+        let reservation = table.reserve_pin(owner);
+        if reservation.is_err() {
             table.evictable.insert(previous_owner.clone(), self.id, occupant);
-            return reserved;
+            return reservation;
         }
         table.pinned.insert(owner.clone(), self.id, occupant);
         drop(table);
-        *eviction = Eviction::Pinned(owner.clone());
-        reserved
+        *state = SlotState::Pinned(owner.clone());
+        reservation
     }
 
     /// Makes the slot evictable again.
     pub fn unpin(&self) {
-        let mut eviction = self.lock();
-        if let Eviction::Pinned(owner) = &*eviction {
+        let mut state = self.lock();
+        if let SlotState::Pinned(owner) = &*state {
             let owner = owner.clone();
             let mut table = self.slots.lock();
             if let Some(occupant) = table.pinned.remove(&owner, self.id) {
                 table.evictable.insert(owner.clone(), self.id, occupant);
             }
-            *eviction = Eviction::Evictable(owner);
+            *state = SlotState::Evictable(owner);
         }
     }
 }
 
 impl<K: Eq + Hash, T> Slot<K, T> {
-    fn lock(&self) -> MutexGuard<'_, Eviction<K>> {
-        self.eviction.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, SlotState<K>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl<K: Eq + Hash, T> Drop for Slot<K, T> {
     fn drop(&mut self) {
-        let eviction = self.eviction.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         let mut table = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
         // An evicted occupant is no longer in the table.
-        let occupant = match eviction {
-            Eviction::Evictable(owner) => table.evictable.remove(owner, self.id),
-            Eviction::Pinned(owner) => table.pinned.remove(owner, self.id),
+        let occupant = match state {
+            SlotState::Evictable(owner) => table.evictable.remove(owner, self.id),
+            SlotState::Pinned(owner) => table.pinned.remove(owner, self.id),
         };
         drop(table);
         // Dropping an occupant can run arbitrary code, so do it outside the lock.
@@ -220,21 +225,21 @@ impl<K: Eq + Hash, T> Drop for Slot<K, T> {
 mod tests {
     use super::*;
 
-    type Held = Vec<Slot<&'static str, u32>>;
+    type HeldSlots = Vec<Slot<&'static str, u32>>;
 
     /// Admits `occupants`, and returns their slots and the evicted occupants.
     fn fill(
         slots: &Slots<&'static str, u32>,
         owner: &'static str,
         occupants: std::ops::Range<u32>,
-    ) -> (Held, Vec<u32>) {
-        let entered = occupants.map(|occupant| slots.admit(&owner, occupant).unwrap());
-        let (held, victims): (Vec<_>, Vec<_>) = entered.unzip();
+    ) -> (HeldSlots, Vec<u32>) {
+        let admissions = occupants.map(|occupant| slots.admit(&owner, occupant).unwrap());
+        let (held, victims): (Vec<_>, Vec<_>) = admissions.unzip();
         (held, victims.into_iter().flatten().collect())
     }
 
     /// The number of evictable and of pinned slots.
-    fn taken<K>(slots: &Slots<K, u32>) -> (u64, u64) {
+    fn slot_counts<K>(slots: &Slots<K, u32>) -> (u64, u64) {
         let table = slots.lock();
         (table.evictable.count, table.pinned.count)
     }
@@ -244,10 +249,14 @@ mod tests {
         let slots = Slots::new(10, 0);
         let (honest, _) = fill(&slots, "honest", 0..1);
         let (flood, victims) = fill(&slots, "flood", 100..200);
-        assert_eq!(victims, (100..191).collect::<Vec<_>>(), "the flood evicts its own oldest");
+        assert_eq!(
+            victims,
+            (100..191).collect::<Vec<_>>(),
+            "the flooding address evicts its own oldest occupants"
+        );
         let (newcomer, victims) = fill(&slots, "newcomer", 1..4);
         assert!(victims.len() == 3 && victims.iter().all(|&victim| victim >= 191), "{victims:?}");
-        assert_eq!(taken(&slots), (10, 0));
+        assert_eq!(slot_counts(&slots), (10, 0));
         drop((honest, flood, newcomer));
         let table = slots.lock();
         assert_eq!((table.evictable.count, table.evictable.by_owner.len()), (0, 0));
@@ -269,7 +278,7 @@ mod tests {
         let (occupants, victims) = fill(&slots, "address", 5..50);
         assert_eq!(victims.len(), 45 - 3, "pinned slots stay: {victims:?}");
         drop((pinned, fifth, occupants));
-        assert_eq!(taken(&slots), (0, 0));
+        assert_eq!(slot_counts(&slots), (0, 0));
     }
 
     #[test]
@@ -281,14 +290,14 @@ mod tests {
         only.unpin();
         let (second, victim) = slots.admit(&"b", 2).unwrap();
         assert_eq!(victim, Some(1));
-        assert_eq!(only.pin(&"token"), Ok(None), "it has been evicted");
+        assert_eq!(only.pin(&"token"), Ok(None), "pinning an evicted slot does nothing");
         drop((only, second));
-        assert_eq!(taken(&slots), (0, 0));
+        assert_eq!(slot_counts(&slots), (0, 0));
     }
 
     /// Admits an occupant and tries to pin its slot. Drops the slots of evicted occupants.
     fn admit_and_pin(slots: &Slots<u32, u32>, held: &mut HashMap<u32, Slot<u32, u32>>, owner: u32) -> bool {
-        let occupant = u32::try_from(slots.lock().next).unwrap();
+        let occupant = u32::try_from(slots.lock().next_id).unwrap();
         let (slot, victim) = slots.admit(&owner, occupant).unwrap();
         victim.map(|victim| held.remove(&victim));
         let result = slot.pin(&owner);
@@ -304,11 +313,14 @@ mod tests {
         let (slots, mut held) = (Slots::new(64, 2), HashMap::new());
         for owner in 0..20 {
             while admit_and_pin(&slots, &mut held, owner) {}
-            assert!(taken(&slots).1 <= 60, "some slots stay unpinned");
+            assert!(slot_counts(&slots).1 <= 60, "some slots stay unpinned");
         }
         assert!(admit_and_pin(&slots, &mut held, 99) && admit_and_pin(&slots, &mut held, 99));
-        let all = slots.lock().pinned.by_owner.values().map(BTreeMap::len).collect::<Vec<_>>();
-        assert!(all.len() == 21 && all.iter().all(|&count| count >= 2), "{all:?}");
+        let pins_per_owner = slots.lock().pinned.by_owner.values().map(BTreeMap::len).collect::<Vec<_>>();
+        assert!(
+            pins_per_owner.len() == 21 && pins_per_owner.iter().all(|&count| count >= 2),
+            "{pins_per_owner:?}"
+        );
     }
 
     #[test]
@@ -318,8 +330,9 @@ mod tests {
             while admit_and_pin(&slots, &mut held, owner) {}
         }
         assert_eq!(held.len(), 15);
-        let before = slots.lock().pinned.by_owner.keys().copied().collect::<std::collections::BTreeSet<_>>();
-        assert_eq!(before.len(), 15, "one slot each");
+        let pin_owners =
+            slots.lock().pinned.by_owner.keys().copied().collect::<std::collections::BTreeSet<_>>();
+        assert_eq!(pin_owners.len(), 15, "one slot each");
         assert!(!admit_and_pin(&slots, &mut held, 99));
     }
 }

@@ -19,7 +19,7 @@ use super::CallerName;
 
 #[derive(Debug, Default)]
 pub(crate) struct CallerUsage {
-    /// Tracked messages, excluding those published with a delay.
+    /// Messages whose delivery state the engine keeps in memory, excluding those published with a delay.
     pub(crate) tracked: ResourceUsage<QueueId>,
     /// Messages blocked behind others with the same ordering key.
     pub(crate) blocked: ResourceUsage<QueueId>,
@@ -27,7 +27,7 @@ pub(crate) struct CallerUsage {
     pub(crate) scheduled: PublisherUsage,
     pub(crate) deduplication_ids: PublisherUsage,
     pub(crate) queues: ResourceUsage<QueueId>,
-    /// Each topic counts as one, plus one per binding.
+    /// Topics and bindings: each topic counts as one, plus one for each of its bindings.
     pub(crate) topics: ResourceUsage<TopicName>,
 }
 
@@ -36,9 +36,9 @@ impl CallerUsage {
     pub(crate) fn record_change(&mut self, change: &Change, publisher: &CallerName) {
         match change {
             Change::Stored { queue, first, sub_queues, .. } => {
-                let delayed = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed()).count();
-                if delayed > 0 {
-                    self.scheduled.add(*queue, publisher, *first, delayed as u64);
+                let delayed_count = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed()).count();
+                if delayed_count > 0 {
+                    self.scheduled.add(*queue, publisher, *first, delayed_count as u64);
                 }
             }
             Change::DeduplicationIdAdded { queue, sequence, .. } => {
@@ -61,7 +61,7 @@ impl CallerUsage {
     /// Accounts for the deduplication ids that `queue` has pruned.
     pub(crate) fn record_pruning(&mut self, engine: &Engine, queue: QueueId) {
         let remaining = engine.queue(queue).map_or(0, Queue::deduplication_ids);
-        self.deduplication_ids.keep_last(queue, remaining as u64);
+        self.deduplication_ids.keep_newest(queue, remaining as u64);
     }
 
     /// Whether every count is at most the engine's total.
@@ -84,9 +84,10 @@ pub(crate) fn tracked_unscheduled(queue: &Queue) -> u64 {
 /// the one that raised it from zero.
 #[derive(Debug)]
 pub(crate) struct ResourceUsage<K> {
-    /// Has no limit. Limits are checked against the engine's totals, which include uncharged usage.
+    /// The usage by caller. This only counts and has no limit: limits are checked against the engine's
+    /// totals, which also include usage that is charged to nobody.
     callers: FairShare<CallerName>,
-    /// Only resources with nonzero usage.
+    /// The charged caller and the usage of each resource whose usage is not zero.
     resources: HashMap<K, (CallerName, u64)>,
 }
 
@@ -107,13 +108,13 @@ impl<K: Eq + Hash> ResourceUsage<K> {
                 self.callers.add(caller, held);
             }
             Entry::Occupied(mut entry) => {
-                let (caller, before) = entry.get_mut();
-                if held > *before {
-                    self.callers.add(Arc::clone(caller), held - *before);
+                let (caller, previous) = entry.get_mut();
+                if held > *previous {
+                    self.callers.add(Arc::clone(caller), held - *previous);
                 } else {
-                    self.callers.release(caller, *before - held);
+                    self.callers.release(caller, *previous - held);
                 }
-                *before = held;
+                *previous = held;
                 if held == 0 {
                     entry.remove();
                 }
@@ -137,7 +138,7 @@ impl<K: Eq + Hash> ResourceUsage<K> {
     }
 }
 
-/// Usage that is charged per message to its publisher: delayed messages or deduplication ids.
+/// Usage that is charged to the publisher of each message. Used for delayed messages and deduplication ids.
 #[derive(Debug, Default)]
 pub(crate) struct PublisherUsage {
     callers: FairShare<CallerName>,
@@ -148,7 +149,8 @@ pub(crate) struct PublisherUsage {
 /// The publishers of one queue's charged messages.
 #[derive(Debug, Default)]
 pub(crate) struct QueuePublishers {
-    /// Runs of messages from one publisher, by first sequence, with the number that remain.
+    /// Runs of consecutive charged messages from one publisher. The key is the run's first sequence; the
+    /// value is the publisher and the number of messages that are still charged.
     runs: BTreeMap<Sequence, (CallerName, u64)>,
     callers: FairShare<CallerName>,
 }
@@ -166,14 +168,14 @@ impl PublisherUsage {
 
     /// The usage in `queue` that is charged to any caller.
     pub(crate) fn held_in(&self, queue: QueueId) -> u64 {
-        self.queues.get(&queue).map_or(0, |published| published.callers.held())
+        self.queues.get(&queue).map_or(0, |publishers| publishers.callers.held())
     }
 
     /// Charges `count` messages of a publish that starts at `first`. Must be called in sequence order.
     pub(crate) fn add(&mut self, queue: QueueId, caller: &CallerName, first: Sequence, count: u64) {
         let QueuePublishers { runs, callers } = self.queues.entry(queue).or_default();
         match runs.values_mut().next_back() {
-            Some((last, held)) if last == caller => *held += count,
+            Some((last_caller, held)) if last_caller == caller => *held += count,
             Some(_) | None => _ = runs.insert(first, (Arc::clone(caller), count)),
         }
         callers.add(Arc::clone(caller), count);
@@ -182,7 +184,7 @@ impl PublisherUsage {
 
     /// Releases the charge for one message.
     pub(crate) fn remove(&mut self, queue: QueueId, sequence: Sequence) {
-        let runs = self.queues.get(&queue).map(|published| &published.runs);
+        let runs = self.queues.get(&queue).map(|publishers| &publishers.runs);
         let first = runs.and_then(|runs| runs.range(..=sequence).next_back()).map(|(&first, _)| first);
         if let Some(first) = first {
             self.release_run(queue, first, 1);
@@ -190,7 +192,7 @@ impl PublisherUsage {
     }
 
     /// Releases the oldest charges in `queue` until at most `remaining` are left.
-    pub(crate) fn keep_last(&mut self, queue: QueueId, remaining: u64) {
+    pub(crate) fn keep_newest(&mut self, queue: QueueId, remaining: u64) {
         while let Some(QueuePublishers { runs, callers }) = self.queues.get(&queue)
             && callers.held() > remaining
             && let Some((&first, &(_, held))) = runs.first_key_value()
@@ -277,7 +279,7 @@ mod tests {
     const QUEUE: QueueId = QueueId(1);
 
     /// Two callers take turns publishing three messages each, starting at sequence 10.
-    fn published() -> (PublisherUsage, [CallerName; 2]) {
+    fn interleaved_publishes() -> (PublisherUsage, [CallerName; 2]) {
         let (mut usage, callers) = (PublisherUsage::default(), ["a", "b"].map(CallerName::from));
         for (turn, caller) in callers.iter().cycle().take(4).enumerate() {
             usage.add(QUEUE, caller, Sequence(10 + 3 * turn as u64), 3);
@@ -287,7 +289,7 @@ mod tests {
 
     #[test]
     fn each_caller_is_charged_for_its_own_messages_in_any_removal_order() {
-        let (mut usage, [a, b]) = published();
+        let (mut usage, [a, b]) = interleaved_publishes();
         assert_eq!((usage.held_by(&a), usage.held_by(&b)), (6, 6));
         // Remove all of b's second publish, then one message of its first.
         for sequence in [20, 19, 21, 13] {
@@ -304,10 +306,10 @@ mod tests {
 
     #[test]
     fn pruning_releases_the_oldest_charges_first() {
-        let (mut usage, [a, b]) = published();
-        usage.keep_last(QUEUE, 20);
+        let (mut usage, [a, b]) = interleaved_publishes();
+        usage.keep_newest(QUEUE, 20);
         assert_eq!(usage.held(), 12, "only uncharged ids were pruned");
-        usage.keep_last(QUEUE, 7);
+        usage.keep_newest(QUEUE, 7);
         assert_eq!((usage.held_by(&a), usage.held_by(&b)), (3, 4));
         assert!(usage.remove_queue(QUEUE).is_some() && usage.remove_queue(QUEUE).is_none());
         assert_eq!((usage.held(), usage.queues.len()), (0, 0));

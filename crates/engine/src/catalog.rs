@@ -9,20 +9,26 @@ use bbq_types::{Change, QueueId, QueueName, QueueRecord, QueueSettings, Timestam
 use super::outcome::{Created, Effects, Outcome, Updated};
 use super::{Engine, Queue};
 
-/// A deleted queue with more tracked messages than this is handed to the caller as [`crate::Garbage`].
+/// A deleted queue with more tracked messages than this is slow to drop, so it is handed to the caller as
+/// [`crate::Garbage`].
 const GARBAGE_TRACKED_MIN: usize = 10_000;
 
 impl Engine {
-    pub(super) fn create(&mut self, name: QueueName, settings: QueueSettings, now: Timestamp) -> Outcome {
-        if let Some(unchanged) = self.check_create(&name, &settings) {
-            return Outcome::Created(unchanged);
+    pub(super) fn create_queue(
+        &mut self,
+        name: QueueName,
+        settings: QueueSettings,
+        now: Timestamp,
+    ) -> Outcome {
+        if let Some(result) = self.check_create(&name, &settings) {
+            return Outcome::Created(result);
         }
         let id = self.record.next_queue;
         self.record.next_queue = QueueId(id.0.checked_add(1).expect("fewer than 2^32 queues were created"));
         self.names.insert(name.clone(), id);
         self.update_dead_letter_index(id, None, settings.dead_letter_queue.clone());
         self.queues.insert(id, Queue::new(QueueRecord::new(id, name, settings, now)));
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::Created(Created::New(id))
     }
 
@@ -47,7 +53,7 @@ impl Engine {
         self.find_cycle(&queue.record().name, settings).map(Updated::Cycle)
     }
 
-    pub(super) fn update(&mut self, id: QueueId, settings: QueueSettings) -> Outcome {
+    pub(super) fn update_queue(&mut self, id: QueueId, settings: QueueSettings) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
         if let Some(rejection) = self.check_update(queue, &settings) {
             return Outcome::Updated(rejection);
@@ -56,11 +62,11 @@ impl Engine {
         self.update_dead_letter_index(id, old, new);
         self.queues.entry(id).and_modify(|queue| queue.set_settings(settings));
         self.schedule_pruning(id);
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::Updated(Updated::Done)
     }
 
-    pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
+    pub(super) fn delete_queue(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
         if let Some((topic, binding)) = self.topics.binding_of(id) {
             return Outcome::QueueBound { topic, binding };
@@ -71,13 +77,13 @@ impl Engine {
         let Some(queue) = self.queues.remove(&id) else { return Outcome::NoQueue };
         self.names.remove(&queue.record().name);
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
-        self.dirty.remove(&id);
+        self.dirty_queues.remove(&id);
         self.deduplication_ids -= queue.deduplication.len();
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
         self.blocked -= queue.blocked_count();
         self.tracked -= queue.tracked_count();
         self.scheduled -= queue.scheduled_count();
-        self.lease_owners.delete(id);
+        self.lease_owners.schedule_removal(id);
         effects.changes.push(Change::Deleted { queue: id });
         let messages = queue.depth().messages();
         let timers = self.timers.take(id);

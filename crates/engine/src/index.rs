@@ -1,6 +1,8 @@
-//! Secondary indexes over tracked messages: leases by owner, and timers by deadline.
+//! Secondary indexes over leased and delayed messages: leases by owner, and timers by deadline.
 //!
-//! Owner ids restart in each epoch and leases can outlive their epoch, so an owner's key includes the epoch.
+//! The *owner* of a lease is the `Subscribe` stream or `Receive` call that holds it. Owner ids are reused
+//! after each restart or leader change, which begins a new *epoch*. A lease can outlive its epoch, so an
+//! owner's key includes the epoch.
 //!
 //! Invariants:
 //! - An owner is indexed exactly while it holds a lease. Owners in deleted queues are removed lazily.
@@ -24,14 +26,14 @@ type LeasesByOwner = BTreeMap<OwnerKey, BTreeSet<Sequence>>;
 /// Sorts owners by queue and then by kind, so that the owners of one session are adjacent.
 type QueueOwnerKey = (QueueId, OwnerKind, Epoch, LeaseOwnerId);
 
-/// What ends an owner's leases before their deadline.
+/// The kind of a lease owner, which decides what ends its leases before their deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum OwnerKind {
-    /// The end of the stream.
+    /// A stream without a session. Its leases end when the stream ends.
     Stream,
-    /// Nothing.
+    /// A `Receive` call. Its leases last until their deadline.
     Receive,
-    /// The end of a grace period after the stream, unless the consumer resumes.
+    /// A stream with a session. Its leases end a grace period after the stream, unless the consumer resumes.
     Session(SessionId),
 }
 
@@ -43,7 +45,7 @@ pub(super) struct LeaseOwners {
     receives: LeasesByOwner,
     by_queue: BTreeSet<QueueOwnerKey>,
     /// Deleted queues whose owners have not all been removed yet.
-    deleted: VecDeque<QueueId>,
+    deleted_queues: VecDeque<QueueId>,
 }
 
 impl OwnerKind {
@@ -57,7 +59,7 @@ impl OwnerKind {
 }
 
 impl LeaseOwners {
-    fn of_kind(&mut self, kind: OwnerKind) -> &mut LeasesByOwner {
+    fn leases_of_kind_mut(&mut self, kind: OwnerKind) -> &mut LeasesByOwner {
         match kind {
             OwnerKind::Stream => &mut self.streams,
             OwnerKind::Receive => &mut self.receives,
@@ -67,9 +69,9 @@ impl LeaseOwners {
 
     pub(super) fn insert(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
         let (kind, lease_owner) = (OwnerKind::of(lease), lease.lease_owner.id());
-        let leased = self.of_kind(kind).entry((lease.epoch, lease_owner, queue)).or_default();
-        let is_new = leased.is_empty();
-        leased.insert(sequence);
+        let sequences = self.leases_of_kind_mut(kind).entry((lease.epoch, lease_owner, queue)).or_default();
+        let is_new = sequences.is_empty();
+        sequences.insert(sequence);
         if is_new {
             self.by_queue.insert((queue, kind, lease.epoch, lease_owner));
         }
@@ -77,11 +79,11 @@ impl LeaseOwners {
 
     pub(super) fn remove(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
         let (kind, key) = (OwnerKind::of(lease), (lease.epoch, lease.lease_owner.id(), queue));
-        let Entry::Occupied(mut leased) = self.of_kind(kind).entry(key) else { return };
-        if leased.get().len() > 1 {
-            leased.get_mut().remove(&sequence);
-        } else if leased.get().contains(&sequence) {
-            leased.remove();
+        let Entry::Occupied(mut sequences) = self.leases_of_kind_mut(kind).entry(key) else { return };
+        if sequences.get().len() > 1 {
+            sequences.get_mut().remove(&sequence);
+        } else if sequences.get().contains(&sequence) {
+            sequences.remove();
             self.by_queue.remove(&(queue, kind, key.0, key.1));
         }
     }
@@ -89,11 +91,11 @@ impl LeaseOwners {
     /// The queue in which an owner holds leases, and the kind of owner.
     pub(super) fn find(&self, epoch: Epoch, lease_owner: LeaseOwnerId) -> Option<(QueueId, LeaseOwner)> {
         let range = (epoch, lease_owner, QueueId(0))..=(epoch, lease_owner, QueueId(u32::MAX));
-        let first =
-            |of_kind: &LeasesByOwner| of_kind.range(range.clone()).map(|(&(.., queue), _)| queue).next();
-        let stream = first(&self.streams).or_else(|| first(&self.sessions));
+        let find_queue =
+            |leases: &LeasesByOwner| leases.range(range.clone()).map(|(&(.., queue), _)| queue).next();
+        let stream = find_queue(&self.streams).or_else(|| find_queue(&self.sessions));
         let stream = stream.map(|queue| (queue, LeaseOwner::Stream(lease_owner)));
-        stream.or_else(|| Some((first(&self.receives)?, LeaseOwner::Receive(lease_owner))))
+        stream.or_else(|| Some((find_queue(&self.receives)?, LeaseOwner::Receive(lease_owner))))
     }
 
     /// The messages that an owner has leased from a queue, in sequence order.
@@ -123,14 +125,15 @@ impl LeaseOwners {
     /// Any owner that holds session leases in `queue`.
     pub(super) fn any_session(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
         let before_sessions = (queue, OwnerKind::Receive, Epoch(u32::MAX), LeaseOwnerId(u64::MAX));
-        let &(other, _, epoch, lease_owner) = self.by_queue.range(before_sessions..).next()?;
-        (other == queue).then_some((epoch, lease_owner))
+        let &(owner_queue, _, epoch, lease_owner) = self.by_queue.range(before_sessions..).next()?;
+        (owner_queue == queue).then_some((epoch, lease_owner))
     }
 
-    /// A stream from before `epoch` that still holds leases. `session` selects streams with or without one.
-    pub(super) fn stream_before(&self, epoch: Epoch, session: bool) -> Option<OwnerKey> {
-        let of_kind = if session { &self.sessions } else { &self.streams };
-        of_kind.first_key_value().map(|(&key, _)| key).filter(|&(other, ..)| other < epoch)
+    /// A stream from before `epoch` that still holds leases. `with_session` selects whether to search the
+    /// streams that have a session or those that have none.
+    pub(super) fn any_old_stream(&self, epoch: Epoch, with_session: bool) -> Option<OwnerKey> {
+        let leases = if with_session { &self.sessions } else { &self.streams };
+        leases.first_key_value().map(|(&key, _)| key).filter(|&(stream_epoch, ..)| stream_epoch < epoch)
     }
 
     /// Removes a stream whose queue was deleted.
@@ -140,37 +143,37 @@ impl LeaseOwners {
     }
 
     /// Schedules the owners of a deleted queue for removal by [`Self::sweep`].
-    pub(super) fn delete(&mut self, queue: QueueId) {
-        self.deleted.push_back(queue);
+    pub(super) fn schedule_removal(&mut self, queue: QueueId) {
+        self.deleted_queues.push_back(queue);
     }
 
     /// Removes up to `limit` owners of deleted queues. Doing this in steps bounds the cost of one command.
     pub(super) fn sweep(&mut self, limit: usize) {
         for _ in 0..limit {
-            let Some(&queue) = self.deleted.front() else { return };
+            let Some(&queue) = self.deleted_queues.front() else { return };
             let first = self.by_queue.range((queue, OwnerKind::Stream, Epoch(0), LeaseOwnerId(0))..).next();
-            match first.copied().filter(|&(other, ..)| other == queue) {
+            match first.copied().filter(|&(owner_queue, ..)| owner_queue == queue) {
                 Some(key @ (_, kind, epoch, lease_owner)) => {
                     self.by_queue.remove(&key);
-                    self.of_kind(kind).remove(&(epoch, lease_owner, queue));
+                    self.leases_of_kind_mut(kind).remove(&(epoch, lease_owner, queue));
                 }
-                None => _ = self.deleted.pop_front(),
+                None => _ = self.deleted_queues.pop_front(),
             }
         }
     }
 
-    /// The leased messages of each owner, for the queues that `exists` accepts.
+    /// The leased messages of each owner, leaving out the queues for which `exists` returns false.
     pub(super) fn all(&self, exists: impl Fn(QueueId) -> bool) -> BTreeMap<OwnerKey, &BTreeSet<Sequence>> {
-        let all = self.streams.iter().chain(&self.sessions).chain(&self.receives);
-        all.filter(|((.., queue), _)| exists(*queue)).map(|(&key, leased)| (key, leased)).collect()
+        let owners = self.streams.iter().chain(&self.sessions).chain(&self.receives);
+        owners.filter(|((.., queue), _)| exists(*queue)).map(|(&key, leased)| (key, leased)).collect()
     }
 }
 
 /// The timers of one queue. Each queue has its own set, so that deleting a queue removes them in one step.
 type QueueTimers = BTreeSet<(Timestamp, Sequence)>;
 
-/// Empty sets are kept while there are at most this many sets. Otherwise a queue that leases one message at
-/// a time would allocate a set for each.
+/// A queue's empty timer set is kept as long as there are at most this many sets. Otherwise a queue that
+/// leases one message at a time would allocate a new set for every lease.
 const RETAINED_SETS_MAX: usize = 1024;
 
 /// The deadlines of leases and the ends of delays. Every update is O(log n).
@@ -183,11 +186,11 @@ pub(super) struct Timers {
 
 impl PartialEq for Timers {
     fn eq(&self, other: &Self) -> bool {
-        let all = |timers: &Self| {
+        let non_empty_sets = |timers: &Self| {
             let queues = timers.queues.iter().filter(|(_, timers)| !timers.is_empty());
             queues.map(|(&queue, timers)| (queue, timers.clone())).collect::<Vec<_>>()
         };
-        self.earliest == other.earliest && all(self) == all(other)
+        self.earliest == other.earliest && non_empty_sets(self) == non_empty_sets(other)
     }
 }
 
@@ -218,15 +221,15 @@ impl Timers {
         }
     }
 
-    fn update_earliest(&mut self, queue: QueueId, from: Option<Timestamp>, to: Option<Timestamp>) {
-        if let Some(from) = from {
-            self.earliest.remove(&(from, queue));
+    fn update_earliest(&mut self, queue: QueueId, old: Option<Timestamp>, new: Option<Timestamp>) {
+        if let Some(old) = old {
+            self.earliest.remove(&(old, queue));
         }
-        self.earliest.extend(to.map(|to| (to, queue)));
+        self.earliest.extend(new.map(|new| (new, queue)));
     }
 
     /// The earliest timer, if it is due at `now`. It is not removed.
-    pub(super) fn due(&self, now: Timestamp) -> Option<(QueueId, Sequence)> {
+    pub(super) fn first_due(&self, now: Timestamp) -> Option<(QueueId, Sequence)> {
         let &(_, queue) = self.earliest.first().filter(|&&(at, _)| at <= now)?;
         let &(_, sequence) = self.queues.get(&queue)?.first()?;
         Some((queue, sequence))

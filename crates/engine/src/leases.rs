@@ -3,8 +3,8 @@
 //! Invariants:
 //! - Only the receipt of the latest attempt is accepted. An ack is still accepted after the lease has
 //!   expired, as long as the message was not leased again.
-//! - In a FIFO queue or within an ordering key, requeueing a message revokes all leases after it. Their
-//!   consumer must not settle them before the earlier message is redelivered.
+//! - In a FIFO queue or within an ordering key, requeueing a message revokes the leases of all later
+//!   messages. Their consumer must not ack or nack them before the earlier message is redelivered.
 //! - After a session resumes, only its new stream holds the session's leases. Receipts stay valid.
 
 use std::cmp::{Ordering, Reverse};
@@ -21,7 +21,7 @@ use super::index::{OwnerKey, owner_key};
 use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, Resumed};
 use super::{Engine, Queue};
 
-/// The state of the lease that a receipt for the latest attempt refers to.
+/// Whether the lease of a message's latest attempt is still running.
 pub(super) enum LeaseStatus {
     Active,
     /// The lease has ended, or its deadline has passed and its timer has yet to fire.
@@ -38,14 +38,14 @@ impl Engine {
     ) -> Outcome {
         let (now, epoch) = (self.record.now, self.record.epoch);
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        let (blocked, tracked) = (queue.blocked_count(), queue.tracked_count());
+        let (blocked_before, tracked_before) = (queue.blocked_count(), queue.tracked_count());
         let mut granted = Vec::with_capacity(candidates.len());
-        let before = effects.changes.len();
+        let first_new_change = effects.changes.len();
         for &candidate in candidates {
             let sequence = candidate.sequence;
             let Some(index) = candidate.terms_index else {
-                let blocked = block(queue, candidate, effects);
-                effects.changes.extend(blocked.map(|state| Change::Tracked {
+                let blocked_state = block_candidate(queue, candidate, effects);
+                effects.changes.extend(blocked_state.map(|state| Change::Tracked {
                     queue: id,
                     sequence,
                     delivery_state: state,
@@ -68,12 +68,12 @@ impl Engine {
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
             }
         }
-        self.blocked = self.blocked + queue.blocked_count() - blocked;
-        self.tracked = self.tracked + queue.tracked_count() - tracked;
-        self.dirty.insert(id);
-        for change in &effects.changes[before..] {
+        self.blocked = self.blocked + queue.blocked_count() - blocked_before;
+        self.tracked = self.tracked + queue.tracked_count() - tracked_before;
+        self.dirty_queues.insert(id);
+        for change in &effects.changes[first_new_change..] {
             if let Change::Tracked { sequence, delivery_state: state, .. } = change {
-                self.index(id, *sequence, state);
+                self.add_to_indexes(id, *sequence, state);
             }
         }
         Outcome::Leased(granted)
@@ -94,8 +94,8 @@ impl Engine {
         reason: &Arc<str>,
         effects: &mut Effects,
     ) -> Outcome {
-        // In an ordered queue, nack from the back: requeueing a message revokes the leases after it, which
-        // would make their receipts fail.
+        // In an ordered queue, nack the last message first. Requeueing a message revokes the leases of later
+        // messages, which would make their receipts fail.
         let is_ordered = self.queues.get(&id).is_some_and(Queue::is_ordered);
         let mut indexes: Vec<_> = (0..lease_refs.len()).collect();
         if is_ordered {
@@ -145,20 +145,25 @@ impl Engine {
     }
 
     /// Releases up to `limit` leases held by streams of earlier epochs, and returns how many ended.
-    pub(super) fn release_old_streams(&mut self, limit: u32, sessions: bool, effects: &mut Effects) -> u64 {
-        let mut messages = 0;
-        while messages < u64::from(limit)
-            && let Some(key @ (.., queue)) = self.lease_owners.stream_before(self.record.epoch, sessions)
+    pub(super) fn release_old_streams(
+        &mut self,
+        limit: u32,
+        with_session: bool,
+        effects: &mut Effects,
+    ) -> u64 {
+        let mut ended_leases = 0;
+        while ended_leases < u64::from(limit)
+            && let Some(key @ (.., queue)) = self.lease_owners.any_old_stream(self.record.epoch, with_session)
         {
-            let budget = u64::from(limit) - messages;
+            let budget = u64::from(limit) - ended_leases;
             let budget = u32::try_from(budget).unwrap_or(u32::MAX);
             if self.queues.contains_key(&queue) {
-                messages += self.requeue_leases_of(key, &CountedAttempts::None, budget, effects);
+                ended_leases += self.requeue_leases_of(key, &CountedAttempts::None, budget, effects);
             } else {
                 self.lease_owners.remove_stream(key);
             }
         }
-        messages
+        ended_leases
     }
 
     /// Requeues up to `limit` of an owner's messages, and returns how many leases ended.
@@ -172,35 +177,39 @@ impl Engine {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let leased = || self.lease_owners.leased(epoch, lease_owner, id);
         if self.queues.get(&id).is_some_and(Queue::is_ordered) && leased().nth(limit).is_some() {
-            // Only some fit in `limit`. Revoke from the back, so that the remaining leases stay a prefix of
-            // the order.
-            let last: Vec<_> = leased().rev().take(limit).collect();
-            last.iter().for_each(|&sequence| self.revoke(id, sequence, effects));
-            return last.len() as u64;
+            // Not all leases fit in `limit`. Revoke the last ones, so that the messages that stay leased are
+            // still the first ones in delivery order.
+            let last_leases: Vec<_> = leased().rev().take(limit).collect();
+            last_leases.iter().for_each(|&sequence| self.revoke(id, sequence, effects));
+            return last_leases.len() as u64;
         }
         // Within an ordering group, the consumer can only have started on the first message.
         let mut started_groups = BTreeSet::new();
-        let mut messages = 0;
+        let mut ended_leases = 0;
         for sequence in leased().take(limit).collect::<Vec<_>>() {
             let group = self.queues.get(&id).and_then(|queue| queue.ordering_group(sequence));
-            let first = group.is_none_or(|group| started_groups.insert(group));
-            let cause =
-                if first && counted.counts(sequence) { RequeueCause::Release } else { RequeueCause::Server };
-            messages += self.requeue(id, sequence, cause, effects);
+            let is_first_in_group = group.is_none_or(|group| started_groups.insert(group));
+            let cause = if is_first_in_group && counted.counts(sequence) {
+                RequeueCause::Release
+            } else {
+                RequeueCause::Server
+            };
+            ended_leases += self.requeue(id, sequence, cause, effects);
         }
-        messages
+        ended_leases
     }
 
     pub(super) fn fire_timers(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
         let mut messages = 0;
         while messages < u64::from(limit)
-            && let Some((queue, sequence)) = self.timers.due(self.record.now)
+            && let Some((queue, sequence)) = self.timers.first_due(self.record.now)
         {
             messages += self.fire_timer(queue, sequence, effects);
         }
         Outcome::Requeued { messages }
     }
 
+    /// Removes a message that has been dealt with, for example by an ack.
     pub(super) fn settle(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
         self.remove(id, sequence, LeaseEnd::Settled, effects);
     }
@@ -212,7 +221,7 @@ impl Engine {
         };
         self.tracked -= 1;
         self.scheduled -= usize::from(state.sub_queue.is_delayed());
-        self.unindex(id, sequence, &state);
+        self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
         effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
     }
@@ -279,8 +288,8 @@ impl Engine {
             return Err(ReceiptFailure::Invalid);
         }
         let Some(state) = queue.delivery_state(lease_ref.sequence).filter(|state| !state.is_dead()) else {
-            let granted = lease_ref.sequence < queue.record().sub_queues.high_water_mark;
-            return Err(if granted { ReceiptFailure::Gone } else { ReceiptFailure::Invalid });
+            let may_have_been_leased = lease_ref.sequence < queue.record().sub_queues.high_water_mark;
+            return Err(if may_have_been_leased { ReceiptFailure::Gone } else { ReceiptFailure::Invalid });
         };
         match lease_ref.attempt.cmp(&state.attempt) {
             Ordering::Less if lease_ref.epoch > state.epoch => Err(ReceiptFailure::Invalid),
@@ -316,8 +325,8 @@ impl Engine {
         }
     }
 
-    /// Sets a message's delivery state, indexes it and reports it to the store. The caller must
-    /// [`Self::unindex`] the previous state first.
+    /// Sets a message's delivery state, indexes it and reports it to the store. The caller must first pass
+    /// the previous state to [`Self::remove_from_indexes`].
     pub(super) fn put(
         &mut self,
         id: QueueId,
@@ -325,16 +334,16 @@ impl Engine {
         state: DeliveryState,
         effects: &mut Effects,
     ) {
-        self.index(id, sequence, &state);
+        self.add_to_indexes(id, sequence, &state);
         if let Some(queue) = self.queues.get_mut(&id) {
-            let before = queue.tracked_count();
+            let tracked_before = queue.tracked_count();
             queue.put(sequence, state.clone());
-            self.tracked += queue.tracked_count() - before;
+            self.tracked += queue.tracked_count() - tracked_before;
         }
         effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
     }
 
-    pub(super) fn index(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
+    pub(super) fn add_to_indexes(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
         match &state.status {
             DeliveryStatus::Leased(lease) => {
                 self.timers.insert(lease.deadline, id, sequence);
@@ -348,7 +357,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn unindex(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
+    pub(super) fn remove_from_indexes(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
         let lease = match &state.status {
             DeliveryStatus::Leased(lease) => lease,
             DeliveryStatus::Delayed { until } => return self.timers.remove(*until, id, sequence),
@@ -403,7 +412,11 @@ fn start_attempt(
 }
 
 /// Moves the cursor past `candidate` and records it as blocked. `None` if it is not next in its sub-queue.
-fn block(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
+fn block_candidate(
+    queue: &mut Queue,
+    candidate: LeaseCandidate,
+    effects: &mut Effects,
+) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, .. } = candidate;
     let key = candidate.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
     if !queue.is_next(priority, sequence) || queue.is_deleted(priority, sequence) {
@@ -440,7 +453,8 @@ impl RequeueCause<'_> {
         }
     }
 
-    /// Whether the consumer started the message and never responded, which makes the message suspect.
+    /// Whether the consumer started the message and never responded. The message may have crashed the
+    /// consumer, so it is marked as `suspect`.
     fn is_abandoned(self) -> bool {
         match self {
             Self::Deadline | Self::Release => true,
@@ -475,17 +489,17 @@ impl Engine {
         let uncounted = old.uncounted + u32::from(!cause.counts());
         let attempts = old.attempt.0.saturating_sub(uncounted);
         let status = status_after_requeue(queue.settings(), attempts, cause, self.record.now);
-        let dead = matches!(status, DeliveryStatus::Dead { .. });
+        let is_dead = matches!(status, DeliveryStatus::Dead { .. });
         let suspect = old.suspect || cause.is_abandoned() && !queue.is_ordered();
-        if dead && queue.settings().dead_letter_queue.is_none() {
+        if is_dead && queue.settings().dead_letter_queue.is_none() {
             self.remove(id, sequence, cause.lease_end(), effects);
             effects.dropped += 1;
             return 1;
         }
-        self.unindex(id, sequence, &old);
+        self.remove_from_indexes(id, sequence, &old);
         self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
         self.put(id, sequence, DeliveryState { uncounted, suspect, status, ..old }, effects);
-        if dead { 1 } else { 1 + self.revoke_later_leases(id, sequence, effects) }
+        if is_dead { 1 } else { 1 + self.revoke_later_leases(id, sequence, effects) }
     }
 
     /// Revokes the leases after `sequence` in its ordering group, and returns how many there were.
@@ -500,7 +514,7 @@ impl Engine {
     pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
         let old = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
         let Some(old) = old else { return };
-        self.unindex(id, sequence, &old);
+        self.remove_from_indexes(id, sequence, &old);
         self.report_lease_end(id, sequence, &old, LeaseEnd::Revoked, effects);
         let attempt = Attempt(old.attempt.0.saturating_add(1));
         let uncounted = old.uncounted.saturating_add(2);
@@ -517,7 +531,7 @@ impl Engine {
         let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
         let Some(state) = state else { return 0 };
         let Some(lease) = state.lease() else {
-            self.unindex(id, sequence, &state);
+            self.remove_from_indexes(id, sequence, &state);
             self.put(id, sequence, DeliveryState { status: DeliveryStatus::Ready, ..state }, effects);
             return 1;
         };
@@ -544,24 +558,28 @@ fn status_after_requeue(
     cause: RequeueCause<'_>,
     now: Timestamp,
 ) -> DeliveryStatus {
-    let exhausted = settings.max_attempts > 0 && attempts >= settings.max_attempts;
-    let dead = |reason: &str, default: &str| DeliveryStatus::Dead {
+    let is_last_attempt = settings.max_attempts > 0 && attempts >= settings.max_attempts;
+    let dead_status = |reason: &str, default: &str| DeliveryStatus::Dead {
         reason: if reason.is_empty() { default.into() } else { reason.into() },
     };
-    let after = |delay| {
+    let delayed_status = |delay| {
         let until = now.after(delay);
         if until > now { DeliveryStatus::Delayed { until } } else { DeliveryStatus::Ready }
     };
-    let backoff = |backoff: Option<RetryBackoff>| {
-        backoff.map_or(DeliveryStatus::Ready, |backoff| after(backoff.delay(attempts)))
+    let backoff_status = |backoff: Option<RetryBackoff>| {
+        backoff.map_or(DeliveryStatus::Ready, |backoff| delayed_status(backoff.delay(attempts)))
     };
     match cause {
         RequeueCause::Nack(Retry::Unstarted, _) => DeliveryStatus::Ready,
-        RequeueCause::Nack(Retry::Never, reason) => dead(reason, REASON_NACK),
-        RequeueCause::Nack(_, reason) if exhausted => dead(reason, REASON_MAX_ATTEMPTS),
-        RequeueCause::Deadline | RequeueCause::Release if exhausted => dead("", REASON_MAX_ATTEMPTS),
-        RequeueCause::Nack(Retry::After(delay), _) => after(delay),
-        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Deadline => backoff(settings.retry_backoff),
+        RequeueCause::Nack(Retry::Never, reason) => dead_status(reason, REASON_NACK),
+        RequeueCause::Nack(_, reason) if is_last_attempt => dead_status(reason, REASON_MAX_ATTEMPTS),
+        RequeueCause::Deadline | RequeueCause::Release if is_last_attempt => {
+            dead_status("", REASON_MAX_ATTEMPTS)
+        }
+        RequeueCause::Nack(Retry::After(delay), _) => delayed_status(delay),
+        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Deadline => {
+            backoff_status(settings.retry_backoff)
+        }
         RequeueCause::Release | RequeueCause::Server => DeliveryStatus::Ready,
     }
 }
@@ -570,7 +588,7 @@ impl Engine {
     /// Whether sessions of earlier epochs still hold leases.
     #[must_use]
     pub fn has_old_sessions(&self) -> bool {
-        self.lease_owners.stream_before(self.record.epoch, true).is_some()
+        self.lease_owners.any_old_stream(self.record.epoch, true).is_some()
     }
 
     /// Whether `session` holds leases in `queue`.
@@ -585,7 +603,7 @@ impl Engine {
         self.lease_owners.any_session(queue)
     }
 
-    /// Transfers the listed leases of a session to its new stream, and requeues the session's others.
+    /// Transfers the listed leases of a session to its new stream, and requeues the session's other messages.
     pub(super) fn resume(
         &mut self,
         id: QueueId,
@@ -598,11 +616,11 @@ impl Engine {
         }
         let session = terms.consumer.session;
         let is_valid = |lease_ref: &&LeaseRef| self.check_lease_ref(id, **lease_ref).is_ok();
-        let mut wanted: Vec<_> =
+        let mut listed: Vec<_> =
             lease_refs.iter().filter(is_valid).map(|lease_ref| lease_ref.sequence).collect();
-        wanted.sort_unstable();
+        listed.sort_unstable();
         if let Some(session) = session {
-            self.requeue_unwanted(id, session, &wanted, effects);
+            self.requeue_unlisted(id, session, &listed, effects);
         }
         let mut resumed = Resumed::default();
         let mut seen = BTreeSet::new();
@@ -624,20 +642,21 @@ impl Engine {
         Outcome::Resumed(resumed)
     }
 
-    /// Requeues the session's messages that are not in `wanted`. The consumer never started them.
-    fn requeue_unwanted(
+    /// Requeues the session's messages that are not in `listed`. The consumer never started them.
+    fn requeue_unlisted(
         &mut self,
         id: QueueId,
         session: SessionId,
-        wanted: &[Sequence],
+        listed: &[Sequence],
         effects: &mut Effects,
     ) {
         let owners: Vec<_> = self.lease_owners.of_session(id, session).collect();
         for (epoch, lease_owner) in owners {
-            let rest = self.lease_owners.leased(epoch, lease_owner, id);
-            let rest: Vec<_> = rest.filter(|sequence| wanted.binary_search(sequence).is_err()).collect();
-            // From the back, because requeueing a message revokes the leases after it in its ordering group.
-            for sequence in rest.into_iter().rev() {
+            let unlisted = self.lease_owners.leased(epoch, lease_owner, id);
+            let unlisted: Vec<_> =
+                unlisted.filter(|sequence| listed.binary_search(sequence).is_err()).collect();
+            // Last message first, because requeueing revokes the later leases of the ordering group.
+            for sequence in unlisted.into_iter().rev() {
                 self.requeue(id, sequence, RequeueCause::Server, effects);
             }
         }
@@ -666,7 +685,7 @@ impl Engine {
             duration: terms.duration,
             consumer: terms.consumer.clone(),
         };
-        self.unindex(id, sequence, &old);
+        self.remove_from_indexes(id, sequence, &old);
         let size = old.size;
         self.put(id, sequence, DeliveryState { status: DeliveryStatus::Leased(lease), ..old }, effects);
         Ok(size)
@@ -680,7 +699,7 @@ impl Engine {
         old: &DeliveryState,
         effects: &mut Effects,
     ) {
-        self.unindex(id, sequence, old);
+        self.remove_from_indexes(id, sequence, old);
         let mut status = old.status.clone();
         if let DeliveryStatus::Leased(lease) = &mut status {
             lease.deadline = self.record.sessions_until;

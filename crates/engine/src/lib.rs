@@ -3,8 +3,12 @@
 //! The engine does no I/O, reads no clock and uses no randomness, so replaying the same commands gives the
 //! same state. It keeps no message bodies.
 //!
+//! A *sub-queue* holds a queue's messages of one priority. A message is *tracked* once the engine keeps a
+//! delivery state for it, usually from its first lease. The *untracked* messages of a sub-queue are only
+//! counted; they start at the sub-queue's *cursor*.
+//!
 //! Invariants, checked by [`Engine::verify`]:
-//! - A message is either untracked (at or after its sub-queue's cursor) or has exactly one delivery status.
+//! - A message is either untracked or has exactly one delivery status.
 //! - Memory grows with the number of tracked messages, not with the backlog.
 
 mod catalog;
@@ -56,13 +60,17 @@ pub struct Engine {
     topics: Topics,
     transactions: Transactions,
     producers: Producers,
-    dirty: BTreeSet<QueueId>,
-    /// The number of deduplication ids in all queues. `prune_schedule` has each queue's next expiry.
+    /// The queues whose record changed since the last [`Self::take_dirty`].
+    dirty_queues: BTreeSet<QueueId>,
+    /// The number of deduplication ids in all queues.
     deduplication_ids: usize,
+    /// When the oldest deduplication id of each queue expires.
     prune_schedule: BTreeSet<(Timestamp, QueueId)>,
     /// See [`Self::scheduled_count`].
     scheduled: usize,
+    /// See [`Self::blocked_count`].
     blocked: u64,
+    /// See [`Self::tracked_count`].
     tracked: usize,
     garbage: Vec<Garbage>,
 }
@@ -86,7 +94,7 @@ impl Engine {
         }
         for (id, sequence, state) in tracked {
             if engine.queues.contains_key(&id) {
-                engine.index(id, sequence, &state);
+                engine.add_to_indexes(id, sequence, &state);
                 engine.scheduled += usize::from(state.sub_queue.is_delayed());
                 engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
@@ -114,11 +122,11 @@ impl Engine {
 
     /// The queues whose name is `first` or sorts after it, in name order.
     pub fn queues_from(&self, first: &str) -> impl Iterator<Item = &Queue> {
-        let named = self.names.range::<str, _>((Bound::Included(first), Bound::Unbounded));
-        named.filter_map(|(_, id)| self.queues.get(id))
+        let names = self.names.range::<str, _>((Bound::Included(first), Bound::Unbounded));
+        names.filter_map(|(_, id)| self.queues.get(id))
     }
 
-    /// The number of blocked messages in all queues.
+    /// The number of messages in all queues that wait behind an earlier message with the same ordering key.
     #[must_use]
     pub fn blocked_count(&self) -> u64 {
         self.blocked
@@ -144,7 +152,7 @@ impl Engine {
     /// Whether sessionless streams of earlier epochs still hold leases; see [`Command::ReleaseOldStreams`].
     #[must_use]
     pub fn has_old_streams(&self) -> bool {
-        self.lease_owners.stream_before(self.record.epoch, false).is_some()
+        self.lease_owners.any_old_stream(self.record.epoch, false).is_some()
     }
 
     /// Takes the memory of the large queues that were deleted since the last call.
@@ -184,8 +192,8 @@ impl Engine {
 
     /// Takes the records that changed since the last call.
     pub fn take_dirty(&mut self) -> DirtyRecords {
-        let dirty = std::mem::take(&mut self.dirty);
-        let queues = dirty.iter().filter_map(|id| self.queues.get(id));
+        let dirty_ids = std::mem::take(&mut self.dirty_queues);
+        let queues = dirty_ids.iter().filter_map(|id| self.queues.get(id));
         let mut dirty: DirtyRecords = queues.map(|queue| queue.record().clone()).collect();
         self.topics.take_dirty(&mut dirty);
         self.transactions.take_dirty(&mut dirty);
@@ -218,8 +226,8 @@ impl Engine {
                 Outcome::Requeued { messages: self.release_old_streams(limit, sessions, effects) }
             }
             Command::Resume { queue, terms, lease_refs } => self.resume(queue, &terms, &lease_refs, effects),
-            Command::CreateQueue { name, settings } => self.create(name, settings, now),
-            Command::DeleteQueue { queue } => self.delete(queue, effects),
+            Command::CreateQueue { name, settings } => self.create_queue(name, settings, now),
+            Command::DeleteQueue { queue } => self.delete_queue(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
             Command::PurgeTracked { queue, from, until, limit } => {
@@ -249,7 +257,7 @@ impl Engine {
                 self.release(queue, lease_owner, &counted, limit, effects)
             }
             Command::FireTimers { limit } => self.fire_timers(limit, effects),
-            Command::UpdateQueue { queue, settings } => self.update(queue, settings),
+            Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings),
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
         }
@@ -279,8 +287,8 @@ impl Engine {
             assert_eq!(self.names.get(&record.name), Some(&id), "a queue is missing from the name index");
             assert!(id < self.record.next_queue, "{id:?} would be assigned again");
             queue.verify();
-            if let Some(dead) = &record.settings.dead_letter_queue {
-                sources.entry(dead.clone()).or_default().insert(id);
+            if let Some(dead_letter_queue) = &record.settings.dead_letter_queue {
+                sources.entry(dead_letter_queue.clone()).or_default().insert(id);
             }
             assert_eq!(
                 self.find_cycle(&record.name, &record.settings),
@@ -326,6 +334,9 @@ impl Engine {
             "the lease owner index is out of date"
         );
         assert_eq!(self.dead_letter_sources, sources, "the dead-letter index is out of date");
-        assert!(self.dirty.iter().all(|id| self.queues.contains_key(id)), "a deleted queue is marked dirty");
+        assert!(
+            self.dirty_queues.iter().all(|id| self.queues.contains_key(id)),
+            "a deleted queue is marked dirty"
+        );
     }
 }

@@ -109,7 +109,7 @@ pub struct Resumed {
 pub struct GrantedLease {
     pub sequence: Sequence,
     pub attempt: Attempt,
-    /// The attempt's number among those that count towards `max_attempts`.
+    /// The number of attempts that count towards `max_attempts`, including this one.
     pub counted: u32,
 }
 
@@ -130,7 +130,7 @@ pub enum LeaseEnd {
     Deleted,
 }
 
-/// A lease of the current epoch that ended, which returns credit to its owner.
+/// A lease of the current epoch that ended. Its owner regains the flow-control credit for the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EndedLease {
     pub receipt: Receipt,
@@ -147,7 +147,7 @@ pub struct Effects {
     pub changes: SmallList<Change>,
     /// Leases that ended, in order.
     pub ended_leases: SmallList<EndedLease>,
-    /// The number of messages dropped after their last attempt, for lack of a dead-letter queue.
+    /// The number of messages dropped after their last attempt because the queue has no dead-letter queue.
     pub dropped: u64,
     /// The queues that pruned deduplication ids.
     pub pruned_queues: Vec<QueueId>,
@@ -164,8 +164,8 @@ pub enum PriorResult {
     SequenceTooOld,
     /// The producer's requests were evicted early, so this one may or may not have been applied.
     OutcomeUnknown,
-    /// This is a new producer, and its token name has no memory share left. Holds the number of producers
-    /// that the name already has.
+    /// The producer is new, and its token name has used up its share of memory. The value is the number of
+    /// producers that the token name already has.
     TooManyProducers(usize),
 }
 
@@ -178,7 +178,7 @@ pub enum PublishError {
     Full(QueueId, LimitExceeded),
     /// One of the acks is invalid.
     Stale(StaleAck),
-    /// The idempotency key rules it out.
+    /// The idempotency key was already used, or cannot be accepted.
     Repeated(PriorResult),
 }
 

@@ -1,10 +1,12 @@
 //! Idempotent producers: retains the results of their requests, so that a retried publish is stored once.
 //!
+//! A producer's *owner* is the token name that it publishes with. Each owner has a fair share of the memory.
+//!
 //! Invariants:
-//! - A request is applied only if it certainly was not applied before. A rejected one leaves no trace.
-//! - An owner (a token name) that exceeds its memory share evicts only its own requests, starting with
-//!   its least recently seen producer.
-//! - One command evicts or prunes a bounded amount.
+//! - A request is applied only if it certainly was not applied before. A rejected request is not recorded.
+//! - An owner that exceeds its share evicts only its own requests, starting with those of its least
+//!   recently seen producer.
+//! - One command evicts or prunes a bounded number of entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -18,13 +20,14 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// How many requests a new one may evict, unless it needs more to cover its own size.
+/// How many old requests are evicted for one new request. More are evicted only if these do not free as
+/// many bytes as the new request takes.
 const EVICTIONS_MAX: usize = 64;
 /// How many expired producers are pruned when a new one is added.
 const PRUNED_PER_NEW_PRODUCER: usize = 2;
 /// The bytes that each owner is guaranteed, however much others use.
 const OWNER_BYTES_MIN: u64 = 64 << 10;
-/// The resolution of `Producer::last_seen`. It saves reordering the producer on every request.
+/// The resolution of `Producer::last_seen`. A coarse value avoids updating `eviction_order` on every request.
 const LAST_SEEN_RESOLUTION: Duration = Duration::seconds(1);
 
 /// The retained producers of all owners.
@@ -40,15 +43,16 @@ pub(super) struct Producers {
 #[derive(Debug, Default)]
 struct OwnerProducers {
     producers: HashMap<ProducerId, Producer>,
-    order: BTreeSet<ProducerRank>,
+    eviction_order: BTreeSet<ProducerRank>,
     /// The total number of retained requests.
-    requests: usize,
+    request_count: usize,
 }
 
-/// The eviction order: producers with retained requests first, then least recently seen first.
+/// The sort key for eviction: `(has no retained requests, last seen, id)`. Producers with retained requests
+/// come first, and among them the least recently seen.
 type ProducerRank = (bool, Timestamp, ProducerId);
 
-fn rank(id: ProducerId, producer: &Producer) -> ProducerRank {
+fn eviction_rank(id: ProducerId, producer: &Producer) -> ProducerRank {
     (producer.requests.is_empty(), producer.last_seen, id)
 }
 
@@ -69,11 +73,12 @@ impl Producers {
     pub(super) fn prior_result(&self, request: &ProducerRequest) -> Option<PriorResult> {
         let ProducerRequest { producer: ProducerName { owner, id }, request_sequence, request_hash, .. } =
             request;
-        let owned = self.owners.get(owner)?;
-        let Some(producer) = owned.producers.get(id) else {
+        let owner_producers = self.owners.get(owner)?;
+        let Some(producer) = owner_producers.producers.get(id) else {
             // The owner's share is used up, and it has too few requests left to evict.
-            let full = owned.requests <= EVICTIONS_MAX && self.shares.remaining_for(owner) == 0;
-            return full.then_some(PriorResult::TooManyProducers(owned.producers.len()));
+            let is_full =
+                owner_producers.request_count <= EVICTIONS_MAX && self.shares.remaining_for(owner) == 0;
+            return is_full.then_some(PriorResult::TooManyProducers(owner_producers.producers.len()));
         };
         match producer.requests.binary_search_by_key(request_sequence, |completed| completed.request_sequence)
         {
@@ -93,12 +98,12 @@ impl Producers {
     pub(super) fn record(&mut self, request: ProducerRequest, result: PublishResult, now: Timestamp) {
         let ProducerRequest { producer: name, request_sequence, first_unconfirmed_sequence, request_hash } =
             request;
-        let owned = self.owners.entry(Arc::clone(&name.owner)).or_default();
+        let owner_producers = self.owners.entry(Arc::clone(&name.owner)).or_default();
         let completed = CompletedRequest { request_sequence, request_hash, result };
-        let (mut added, mut removed) = (completed.bytes(), 0);
-        let is_new = !owned.producers.contains_key(&name.id);
-        let producer = owned.producers.entry(name.id).or_insert_with(|| {
-            added += PRODUCER_BYTES;
+        let (mut added_bytes, mut removed_bytes) = (completed.bytes(), 0);
+        let is_new = !owner_producers.producers.contains_key(&name.id);
+        let producer = owner_producers.producers.entry(name.id).or_insert_with(|| {
+            added_bytes += PRODUCER_BYTES;
             Producer {
                 last_seen: now,
                 first_unconfirmed_sequence,
@@ -106,32 +111,32 @@ impl Producers {
                 requests: Default::default(),
             }
         });
-        let before = rank(name.id, producer);
+        let old_rank = eviction_rank(name.id, producer);
         producer.first_unconfirmed_sequence =
             producer.first_unconfirmed_sequence.max(first_unconfirmed_sequence);
         while let Some(confirmed) = producer
             .requests
             .pop_front_if(|first| first.request_sequence < producer.first_unconfirmed_sequence)
         {
-            removed += confirmed.bytes();
-            owned.requests -= 1;
+            removed_bytes += confirmed.bytes();
+            owner_producers.request_count -= 1;
         }
-        insert(producer, completed);
-        owned.requests += 1;
+        insert_request(producer, completed);
+        owner_producers.request_count += 1;
         if now.since(producer.last_seen) >= LAST_SEEN_RESOLUTION {
             producer.last_seen = now;
         }
-        let after = rank(name.id, producer);
-        if is_new || before != after {
-            owned.order.remove(&before);
-            owned.order.insert(after);
+        let new_rank = eviction_rank(name.id, producer);
+        if is_new || old_rank != new_rank {
+            owner_producers.eviction_order.remove(&old_rank);
+            owner_producers.eviction_order.insert(new_rank);
         }
-        if added > removed {
-            self.shares.add(Arc::clone(&name.owner), added - removed);
+        if added_bytes > removed_bytes {
+            self.shares.add(Arc::clone(&name.owner), added_bytes - removed_bytes);
         } else {
-            self.shares.release(&name.owner, removed - added);
+            self.shares.release(&name.owner, removed_bytes - added_bytes);
         }
-        self.evict(&name.owner, added);
+        self.evict(&name.owner, added_bytes);
         if is_new {
             (0..PRUNED_PER_NEW_PRODUCER).for_each(|_| _ = self.prune_one(&name.owner, now));
         }
@@ -139,23 +144,28 @@ impl Producers {
     }
 
     /// Evicts the owner's oldest requests until it is within its share. Stops early once it has evicted
-    /// `EVICTIONS_MAX` requests and at least `added` bytes. Always keeps one request.
-    fn evict(&mut self, owner: &Arc<str>, added: u64) {
-        let (mut count, mut freed) = (0, 0);
-        while self.shares.remaining_for(owner) == 0 && (count < EVICTIONS_MAX || freed < added) {
-            let Some(owned) = self.owners.get_mut(owner).filter(|owned| owned.requests > 1) else { return };
-            let Some(&oldest @ (_, _, id)) = owned.order.first() else { return };
-            let Some(producer) = owned.producers.get_mut(&id) else { return };
+    /// `EVICTIONS_MAX` requests and at least `added_bytes` bytes. Always keeps one request.
+    fn evict(&mut self, owner: &Arc<str>, added_bytes: u64) {
+        let (mut evicted_count, mut freed_bytes) = (0, 0);
+        while self.shares.remaining_for(owner) == 0
+            && (evicted_count < EVICTIONS_MAX || freed_bytes < added_bytes)
+        {
+            let Some(owner_producers) = self.owners.get_mut(owner).filter(|entry| entry.request_count > 1)
+            else {
+                return;
+            };
+            let Some(&oldest @ (_, _, id)) = owner_producers.eviction_order.first() else { return };
+            let Some(producer) = owner_producers.producers.get_mut(&id) else { return };
             let Some(request) = producer.requests.pop_front() else { return };
             producer.evicted_before = producer.evicted_before.max(request.request_sequence + 1);
             if producer.requests.is_empty() {
                 producer.requests.shrink_to_fit();
-                owned.order.remove(&oldest);
-                owned.order.insert(rank(id, producer));
+                owner_producers.eviction_order.remove(&oldest);
+                owner_producers.eviction_order.insert(eviction_rank(id, producer));
             }
-            owned.requests -= 1;
-            count += 1;
-            freed += request.bytes();
+            owner_producers.request_count -= 1;
+            evicted_count += 1;
+            freed_bytes += request.bytes();
             self.shares.release(owner, request.bytes());
             self.dirty.insert(ProducerName { owner: Arc::clone(owner), id });
         }
@@ -163,17 +173,19 @@ impl Producers {
 
     /// Removes one expired producer of `owner`, and returns whether there was one.
     fn prune_one(&mut self, owner: &Arc<str>, now: Timestamp) -> bool {
-        let Some(owned) = self.owners.get_mut(owner) else { return false };
-        let Some(expired @ (_, _, id)) = owned.expired(now) else { return false };
-        owned.order.remove(&expired);
-        if let Some(producer) = owned.producers.remove(&id) {
-            owned.requests -= producer.requests.len();
-            self.shares.release(owner, bytes(&producer));
+        let Some(owner_producers) = self.owners.get_mut(owner) else { return false };
+        let Some(expired @ (_, _, id)) = owner_producers.find_expired(now) else { return false };
+        owner_producers.eviction_order.remove(&expired);
+        if let Some(producer) = owner_producers.producers.remove(&id) {
+            owner_producers.request_count -= producer.requests.len();
+            self.shares.release(owner, producer_bytes(&producer));
         }
-        if owned.producers.capacity() > 1024 && owned.producers.len() < owned.producers.capacity() / 4 {
-            owned.producers.shrink_to(owned.producers.len() * 2);
+        if owner_producers.producers.capacity() > 1024
+            && owner_producers.producers.len() < owner_producers.producers.capacity() / 4
+        {
+            owner_producers.producers.shrink_to(owner_producers.producers.len() * 2);
         }
-        if owned.producers.is_empty() {
+        if owner_producers.producers.is_empty() {
             self.owners.remove(owner);
         }
         self.dirty.insert(ProducerName { owner: Arc::clone(owner), id });
@@ -182,12 +194,12 @@ impl Producers {
 
     /// Whether any producer has expired. Scans all owners, which are few.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
-        self.owners.values().any(|owned| owned.expired(now).is_some())
+        self.owners.values().any(|entry| entry.find_expired(now).is_some())
     }
 
     /// Removes up to `limit` expired producers.
     pub(super) fn prune(&mut self, now: Timestamp, limit: usize) {
-        let has_expired = |(_, owned): &(&Arc<str>, &OwnerProducers)| owned.expired(now).is_some();
+        let has_expired = |(_, entry): &(&Arc<str>, &OwnerProducers)| entry.find_expired(now).is_some();
         let owners: Vec<_> =
             self.owners.iter().filter(has_expired).take(limit).map(|(owner, _)| Arc::clone(owner)).collect();
         let mut budget = limit;
@@ -201,19 +213,19 @@ impl Producers {
     /// Loads producers from a checkpoint.
     fn restore(&mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) {
         for (ProducerName { owner, id }, producer) in producers {
-            self.shares.add(Arc::clone(&owner), bytes(&producer));
-            let owned = self.owners.entry(owner).or_default();
-            owned.requests += producer.requests.len();
-            owned.order.insert(rank(id, &producer));
-            owned.producers.insert(id, producer);
+            self.shares.add(Arc::clone(&owner), producer_bytes(&producer));
+            let owner_producers = self.owners.entry(owner).or_default();
+            owner_producers.request_count += producer.requests.len();
+            owner_producers.eviction_order.insert(eviction_rank(id, &producer));
+            owner_producers.producers.insert(id, producer);
         }
     }
 
     /// Moves the producers that changed since the last call to `into`.
-    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
+    pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
-            let producer = self.owners.get(&name.owner).and_then(|owned| owned.producers.get(&name.id));
-            into.producers.insert(name, producer.cloned());
+            let producer = self.owners.get(&name.owner).and_then(|entry| entry.producers.get(&name.id));
+            records.producers.insert(name, producer.cloned());
         }
     }
 
@@ -224,16 +236,17 @@ impl Producers {
     }
 
     pub(super) fn verify(&self) {
-        for (owner, OwnerProducers { producers, order, requests }) in &self.owners {
-            let ranks: BTreeSet<_> = producers.iter().map(|(&id, producer)| rank(id, producer)).collect();
+        for (owner, OwnerProducers { producers, eviction_order, request_count }) in &self.owners {
+            let ranks: BTreeSet<_> =
+                producers.iter().map(|(&id, producer)| eviction_rank(id, producer)).collect();
             assert!(!producers.is_empty(), "an owner without producers is retained");
-            assert_eq!(*order, ranks, "the eviction order is out of date");
+            assert_eq!(*eviction_order, ranks, "the eviction order is out of date");
             assert_eq!(
-                *requests,
+                *request_count,
                 producers.values().map(|producer| producer.requests.len()).sum::<usize>(),
                 "wrong request count"
             );
-            let held = producers.values().map(bytes).sum::<u64>();
+            let held = producers.values().map(producer_bytes).sum::<u64>();
             assert_eq!(self.shares.held_by(owner), held, "wrong memory accounting");
             for Producer { first_unconfirmed_sequence, requests, .. } in producers.values() {
                 let sequences = || requests.iter().map(|request| request.request_sequence);
@@ -249,9 +262,9 @@ impl Producers {
 
 impl OwnerProducers {
     /// A producer that has been idle for [`PRODUCER_RETENTION`], if any.
-    fn expired(&self, now: Timestamp) -> Option<ProducerRank> {
+    fn find_expired(&self, now: Timestamp) -> Option<ProducerRank> {
         let without_requests = (true, Timestamp(0), ProducerId([0; 2]));
-        let oldest = [self.order.first(), self.order.range(without_requests..).next()];
+        let oldest = [self.eviction_order.first(), self.eviction_order.range(without_requests..).next()];
         oldest
             .into_iter()
             .flatten()
@@ -260,12 +273,12 @@ impl OwnerProducers {
     }
 }
 
-fn bytes(producer: &Producer) -> u64 {
+fn producer_bytes(producer: &Producer) -> u64 {
     PRODUCER_BYTES + producer.requests.iter().map(CompletedRequest::bytes).sum::<u64>()
 }
 
 /// Inserts a request in sequence order, which is usually at the end.
-fn insert(Producer { requests, .. }: &mut Producer, completed: CompletedRequest) {
+fn insert_request(Producer { requests, .. }: &mut Producer, completed: CompletedRequest) {
     if requests.capacity() > 64 && requests.len() < requests.capacity() / 4 {
         // Release memory after a burst.
         requests.shrink_to(2 * requests.len());
@@ -285,10 +298,10 @@ fn insert(Producer { requests, .. }: &mut Producer, completed: CompletedRequest)
 
 impl Hash for Producers {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        for (owner, owned) in &self.owners {
+        for (owner, owner_producers) in &self.owners {
             owner.hash(state);
-            for (_, _, id) in &owned.order {
-                (id, owned.producers.get(id)).hash(state);
+            for (_, _, id) in &owner_producers.eviction_order {
+                (id, owner_producers.producers.get(id)).hash(state);
             }
         }
     }
@@ -350,31 +363,31 @@ mod tests {
     #[test]
     fn new_producers_are_rejected_until_old_ones_are_pruned() {
         let mut producers = Producers::new(1 << 20);
-        let rejected =
+        let rejected_id =
             (0..).find(|&id| publish(&mut producers, request("a", id, 1, 1), id).is_some()).unwrap();
         assert!(matches!(
-            producers.prior_result(&request("a", rejected, 1, 1)),
+            producers.prior_result(&request("a", rejected_id, 1, 1)),
             Some(PriorResult::TooManyProducers(_))
         ));
         producers.verify();
-        for id in 0..rejected {
+        for id in 0..rejected_id {
             assert!(
                 producers.prior_result(&request("a", id, 1, 1)).is_some(),
                 "request 1 of producer {id} would be stored twice"
             );
         }
         assert_eq!(
-            publish(&mut producers, request("a", 0, 2, 2), rejected),
+            publish(&mut producers, request("a", 0, 2, 2), rejected_id),
             None,
             "known producers can continue"
         );
         assert_eq!(
-            publish(&mut producers, request("b", 0, 1, 1), rejected),
+            publish(&mut producers, request("b", 0, 1, 1), rejected_id),
             None,
             "other owners are not affected"
         );
-        producers.prune(Timestamp(rejected + PRODUCER_RETENTION.0), 10);
-        assert_eq!(publish(&mut producers, request("a", rejected, 1, 1), rejected), None);
+        producers.prune(Timestamp(rejected_id + PRODUCER_RETENTION.0), 10);
+        assert_eq!(publish(&mut producers, request("a", rejected_id, 1, 1), rejected_id), None);
         producers.verify();
     }
 
@@ -393,8 +406,8 @@ mod tests {
         });
         let mut dirty = DirtyRecords::default();
         producers.take_dirty(&mut dirty);
-        let kept: Vec<_> = dirty.producers.values().flatten().collect();
-        assert_eq!((kept.len(), kept[0].requests.len()), (1, 1));
+        let written: Vec<_> = dirty.producers.values().flatten().collect();
+        assert_eq!((written.len(), written[0].requests.len()), (1, 1));
         let mut dirty = DirtyRecords::default();
         producers.take_dirty(&mut dirty);
         assert_eq!(dirty, DirtyRecords::default(), "unchanged producers are not written again");
@@ -407,14 +420,15 @@ mod tests {
         (0..10).for_each(|id| _ = publish(&mut producers, request("a", id, 1, 1), 1));
         let mut dirty = DirtyRecords::default();
         producers.take_dirty(&mut dirty);
-        engine =
-            engine.with_producers(dirty.producers.into_iter().filter_map(|(name, kept)| Some((name, kept?))));
-        let late = Timestamp(1).after(PRODUCER_RETENTION);
-        assert!(!engine.needs_pruning(Timestamp(late.0 - 1)) && engine.needs_pruning(late));
-        engine.apply(late, Command::Prune { limit: 64 }, &mut Default::default());
+        engine = engine.with_producers(
+            dirty.producers.into_iter().filter_map(|(name, producer)| Some((name, producer?))),
+        );
+        let expiry = Timestamp(1).after(PRODUCER_RETENTION);
+        assert!(!engine.needs_pruning(Timestamp(expiry.0 - 1)) && engine.needs_pruning(expiry));
+        engine.apply(expiry, Command::Prune { limit: 64 }, &mut Default::default());
         assert_eq!(engine.take_dirty().producers.len(), 4, "one command prunes a bounded number");
-        engine.apply(late.after(Duration(1)), Command::Prune { limit: 1000 }, &mut Default::default());
-        assert!(!engine.needs_pruning(late));
+        engine.apply(expiry.after(Duration(1)), Command::Prune { limit: 1000 }, &mut Default::default());
+        assert!(!engine.needs_pruning(expiry));
         engine.verify();
     }
 }

@@ -47,12 +47,12 @@ impl Engine {
     pub fn removed_by_acks(&self, acks: &[(QueueId, Vec<LeaseRef>)]) -> BTreeMap<QueueId, Removals> {
         let mut removed = RemovalsByQueue::new();
         for (id, lease_refs) in acks {
-            let state = |lease_ref: &LeaseRef| {
+            let delivery_state_of = |lease_ref: &LeaseRef| {
                 self.queues.get(id).and_then(|queue: &Queue| queue.delivery_state(lease_ref.sequence))
             };
             for lease_ref in lease_refs {
                 let removals = removed.entry(*id).or_default();
-                if let Some(state) = state(lease_ref)
+                if let Some(state) = delivery_state_of(lease_ref)
                     && removals.sequences.insert(lease_ref.sequence)
                 {
                     removals.messages += 1;
@@ -86,16 +86,16 @@ impl Engine {
         publication: &Publication,
         removed: &RemovalsByQueue,
     ) -> Result<(), PublishError> {
-        let none = Removals::default();
+        let no_removals = Removals::default();
         let check_limits = |queue: &Queue, messages: u64, bytes: u64| {
             let id = queue.record().id;
-            let exceeded = queue.exceeded_limit(removed.get(&id).unwrap_or(&none), messages, bytes);
+            let exceeded = queue.exceeded_limit(removed.get(&id).unwrap_or(&no_removals), messages, bytes);
             exceeded.map_or(Ok(()), |exceeded| Err(PublishError::Full(id, exceeded)))
         };
         if !publication.is_simple() {
             let by_queue = self.deduplicate_all(publication, self.record.now)?;
-            let mut new = by_queue.iter().filter(|(_, deduplicated)| deduplicated.messages > 0);
-            return new.try_for_each(|(queue, deduplicated)| {
+            let mut receiving_queues = by_queue.iter().filter(|(_, deduplicated)| deduplicated.messages > 0);
+            return receiving_queues.try_for_each(|(queue, deduplicated)| {
                 check_limits(queue, deduplicated.messages, deduplicated.bytes)
             });
         }
@@ -178,7 +178,8 @@ pub struct Removals {
     pub sequences: BTreeSet<Sequence>,
 }
 
-/// A publish prunes this many expired ids beyond the number it adds, so that memory shrinks under load.
+/// A publish prunes as many expired deduplication ids as it adds, plus this many, so that memory shrinks
+/// even under load.
 const EXTRA_IDS_PRUNED: usize = 16;
 
 impl Queue {
@@ -186,12 +187,12 @@ impl Queue {
     #[must_use]
     pub fn may_expire(&self) -> bool {
         let QueueRecord { settings, sub_queues, message_ttl_end, .. } = self.record();
-        let before = |sequence: Sequence| sequence < *message_ttl_end;
+        let may_have_own_ttl = |sequence: Sequence| sequence < *message_ttl_end;
         settings.time_to_live > Duration::default()
             || self.deleted_count() > 0
             || (*message_ttl_end > Sequence(0)
-                && (sub_queues.min_cursor().is_some_and(before)
-                    || self.tracked().next().is_some_and(|(&first, _)| before(first))))
+                && (sub_queues.min_cursor().is_some_and(may_have_own_ttl)
+                    || self.tracked().next().is_some_and(|(&first, _)| may_have_own_ttl(first))))
     }
 
     /// How far the queue would exceed its limits after removing `removed` and adding `messages` and `bytes`.
@@ -259,9 +260,9 @@ impl Engine {
         }
         let first = queue.publish(&messages, &sub_queues);
         if let Some(index) = last_with_ttl {
-            queue.note_message_ttl(first.plus(u64::from(index)));
+            queue.record_message_ttl(first.plus(u64::from(index)));
         }
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         self.deduplication_ids += new_ids.len();
         for (sequence, deduplication) in new_ids {
             queue.deduplication.insert(sequence, now, deduplication);
@@ -299,7 +300,7 @@ fn delayed_states(
     now: Timestamp,
 ) -> Vec<(u32, DeliveryState)> {
     let mut sub_queues = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed());
-    let state = |&(index, delay): &(u32, Duration)| {
+    let initial_state = |&(index, delay): &(u32, Duration)| {
         let size = usize::try_from(index).ok().and_then(|index| messages.get(index))?.size();
         let (_, sub_queue) = *sub_queues.next().filter(|&&(other, _)| other == index)?;
         Some((
@@ -307,7 +308,7 @@ fn delayed_states(
             DeliveryState::unleased(size, sub_queue, DeliveryStatus::Delayed { until: now.after(delay) }),
         ))
     };
-    delays.iter().filter_map(state).collect()
+    delays.iter().filter_map(initial_state).collect()
 }
 
 /// Pruning a transaction or a producer costs about as much as pruning this many deduplication ids.
@@ -323,12 +324,12 @@ pub struct Deduplicated {
     pub duplicates: Vec<(u32, Sequence)>,
     /// The deduplication ids to record, each with the sequence that its message will get.
     pub new_ids: Vec<(Sequence, DeduplicationId)>,
-    /// The messages that are not in the default sub-queue. This index and the following ones count only
-    /// stored messages.
+    /// The index and sub-queue of each message that is not in the default sub-queue. Here and in the fields
+    /// below, an index counts only the stored messages, not the duplicates.
     pub sub_queues: Vec<(u32, SubQueue)>,
-    /// The delayed messages, with their delays.
+    /// The index and delay of each delayed message.
     pub delays: Vec<(u32, Duration)>,
-    /// The last message that has its own time to live.
+    /// The index of the last message that has its own time to live.
     pub last_with_ttl: Option<u32>,
 }
 
@@ -342,13 +343,13 @@ impl Queue {
             bytes: messages.iter().map(|content| u64::from(content.size())).sum(),
             ..Deduplicated::default()
         };
-        let mut in_batch: HashMap<DeduplicationId, Sequence> = HashMap::new();
+        let mut ids_in_batch: HashMap<DeduplicationId, Sequence> = HashMap::new();
         for (index, content) in (0_u32..).zip(messages) {
             let Some(envelope) = content.envelope() else { continue };
             let stored_index = index.saturating_sub(u32::try_from(result.duplicates.len()).unwrap_or(index));
             if let Some(id) = envelope.deduplication.filter(|_| window > Duration::default()) {
                 let original =
-                    self.deduplication.find(id, window, now).or_else(|| in_batch.get(&id).copied());
+                    self.deduplication.find(id, window, now).or_else(|| ids_in_batch.get(&id).copied());
                 if let Some(original) = original {
                     result.duplicates.push((index, original));
                     result.messages -= 1;
@@ -356,7 +357,7 @@ impl Queue {
                     continue;
                 }
                 let sequence = next.plus(u64::from(stored_index));
-                in_batch.insert(id, sequence);
+                ids_in_batch.insert(id, sequence);
                 result.new_ids.push((sequence, id));
             }
             if envelope.time_to_live.is_some() {
@@ -428,10 +429,10 @@ impl Engine {
         at: Timestamp,
         id: DeduplicationId,
     ) {
-        let Some(target) = self.queues.get_mut(&queue) else { return };
-        target.deduplication.insert(sequence, at, id);
+        let Some(queue_state) = self.queues.get_mut(&queue) else { return };
+        queue_state.deduplication.insert(sequence, at, id);
         self.deduplication_ids += 1;
-        if target.deduplication.len() == 1 {
+        if queue_state.deduplication.len() == 1 {
             self.schedule_pruning(queue);
         }
     }
@@ -444,7 +445,7 @@ impl Engine {
             && let Some(&(_, id)) = self.prune_schedule.first().filter(|&&(at, _)| at <= now)
         {
             let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
-            self.dirty.insert(id);
+            self.dirty_queues.insert(id);
             self.deduplication_ids -= count;
             effects.pruned_queues.push(id);
             budget -= count;

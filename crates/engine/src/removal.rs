@@ -1,7 +1,8 @@
 //! Removing and moving messages other than by an ack: purge, overflow, expiry, deletion, dead-lettering and
-//! redrive. Also promotes delayed messages.
+//! redrive (moving messages back out of a dead-letter queue). Also makes delayed messages ready on request.
 //!
-//! Each command rechecks its candidates and skips those whose state has changed.
+//! A command lists *candidates*, the messages that the broker selected before the command was logged. The
+//! engine rechecks each candidate and skips it if its state has changed since.
 //!
 //! Invariant: a move removes a message from its source and stores it in its target, or does neither.
 
@@ -28,7 +29,7 @@ impl Engine {
         }
         let deleted =
             candidates.iter().filter(|&&candidate| self.delete_message(id, candidate, effects)).count();
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::Dropped { messages: deleted as u64 }
     }
 
@@ -74,14 +75,19 @@ impl Engine {
     }
 
     /// Advances the cursor past `candidate` if it is the next untracked message, and returns whether it was.
-    pub(super) fn advance(&mut self, id: QueueId, candidate: MessageRef, effects: &mut Effects) -> bool {
+    pub(super) fn advance_cursor(
+        &mut self,
+        id: QueueId,
+        candidate: MessageRef,
+        effects: &mut Effects,
+    ) -> bool {
         let MessageRef { sequence, size, priority } = candidate;
         let is_next =
             |queue: &Queue| queue.is_next(priority, sequence) && !queue.is_deleted(priority, sequence);
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| is_next(queue)) else { return false };
-        let before = queue.deleted_count();
+        let tombstones_before = queue.deleted_count();
         effects.changes.extend(queue.advance(priority, sequence, size));
-        self.tracked -= before - queue.deleted_count();
+        self.tracked -= tombstones_before - queue.deleted_count();
         true
     }
 
@@ -98,9 +104,9 @@ impl Engine {
             return false;
         }
         if queue.is_next(priority, sequence) {
-            let before = queue.deleted_count();
+            let tombstones_before = queue.deleted_count();
             effects.changes.extend(queue.skip_tombstones(priority, sequence));
-            self.tracked -= before - queue.deleted_count();
+            self.tracked -= tombstones_before - queue.deleted_count();
         }
         true
     }
@@ -109,8 +115,8 @@ impl Engine {
         let untracked = self.purge_untracked(id, effects);
         let all = Sequence(0)..Sequence(u64::MAX);
         match (untracked, self.purge_tracked(id, all, u32::MAX, effects)) {
-            (Outcome::Purged { messages }, Outcome::PurgedPart { messages: more, .. }) => {
-                Outcome::Purged { messages: messages + more }
+            (Outcome::Purged { messages }, Outcome::PurgedPart { messages: tracked, .. }) => {
+                Outcome::Purged { messages: messages + tracked }
             }
             _ => Outcome::NoQueue,
         }
@@ -119,15 +125,15 @@ impl Engine {
     /// Removes all untracked messages. The cost does not depend on their number.
     pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        let deleted = queue.deleted_count();
-        let messages = queue.record().sub_queues.messages() - deleted as u64;
+        let tombstones = queue.deleted_count();
+        let messages = queue.record().sub_queues.messages() - tombstones as u64;
         queue.purge_untracked(effects);
-        self.tracked -= deleted;
-        self.dirty.insert(id);
+        self.tracked -= tombstones;
+        self.dirty_queues.insert(id);
         Outcome::Purged { messages }
     }
 
-    /// Scans up to `limit` tracked or blocked messages in `from..until` and removes the unleased ones.
+    /// Scans up to `limit` tracked or blocked messages in `range` and removes the unleased ones.
     pub(super) fn purge_tracked(
         &mut self,
         id: QueueId,
@@ -147,7 +153,7 @@ impl Engine {
                 self.settle(id, sequence, effects);
             }
         }
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::PurgedPart { messages: unleased.len() as u64, next }
     }
 
@@ -168,12 +174,12 @@ impl Engine {
                 messages += 1;
             }
         }
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::Dropped { messages }
     }
 
     /// Removes the candidates that are still ready, or marks them dead if the queue has a dead-letter queue.
-    /// The broker decides which have expired, because only it can read their publish times.
+    /// The broker decides which messages have expired, because the engine does not know their publish times.
     pub(super) fn expire(
         &mut self,
         id: QueueId,
@@ -198,11 +204,12 @@ impl Engine {
                 }
             }
         }
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         Outcome::Expired { messages }
     }
 
-    /// Removes a ready message and returns its state. A tombstone is cleaned up, but yields `None`.
+    /// Removes a ready message and returns its state. If the message was already deleted, this moves the
+    /// cursor past its tombstone where possible and returns `None`.
     fn take_ready(
         &mut self,
         id: QueueId,
@@ -213,7 +220,7 @@ impl Engine {
         if self.skip_tombstone(id, candidate, effects) {
             return None;
         }
-        if self.advance(id, candidate, effects) {
+        if self.advance_cursor(id, candidate, effects) {
             return Some(DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready));
         }
         let queue = self.queues.get_mut(&id)?;
@@ -238,7 +245,7 @@ impl Engine {
         if !self.queues.contains_key(&id) {
             return Outcome::NoQueue;
         }
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         let mut moved = 0;
         for MoveEntry { sequence, size, priority, key, target } in messages {
             let message = MessageRef { sequence, size, priority };
@@ -285,7 +292,7 @@ impl Engine {
             MoveKind::Selected => return self.delete_message(id, message, effects).then_some(sub_queue),
             MoveKind::Ready => {}
         }
-        if !self.advance(id, message, effects) {
+        if !self.advance_cursor(id, message, effects) {
             self.queues.get_mut(&id)?.unblock(sequence)?;
             self.blocked -= 1;
         }
@@ -306,7 +313,7 @@ impl Engine {
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content];
         let first = queue.publish(&messages, &sub_queues);
-        self.dirty.insert(id);
+        self.dirty_queues.insert(id);
         effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });
     }
 
@@ -319,7 +326,7 @@ impl Engine {
         effects: &mut Effects,
     ) {
         let MessageRef { sequence, size, priority } = message;
-        if self.advance(id, message, effects) {
+        if self.advance_cursor(id, message, effects) {
             let key = key.filter(|_| self.queues.get(&id).is_some_and(Queue::is_by_key));
             let state = DeliveryState {
                 key,

@@ -1,8 +1,9 @@
 //! The routing trie of a topic: finds the bindings that match a routing key and attributes.
 //!
-//! Each edge is one word of a pattern. Matching simulates an NFA: it keeps the set of nodes that the key's
-//! words so far lead to, and a `#` node loops to itself. Within a node, bindings are indexed by their first
-//! required attribute. Bindings that cannot match are therefore mostly never visited.
+//! Each edge is one word of a pattern: a literal, `*` (one word) or `#` (zero or more words). Matching
+//! simulates an NFA: it keeps the set of nodes that are reachable with the words read so far, and a `#` node
+//! loops to itself. Within a node, bindings are indexed by their first required attribute. Most bindings
+//! that cannot match are therefore never visited.
 //!
 //! Invariant: every node in use, except the root, has a binding or a child.
 
@@ -12,21 +13,24 @@ use bbq_types::{Attributes, PatternWord, RoutingKey, RoutingPattern};
 
 const ROOT: usize = 0;
 
-/// A trie of binding numbers.
+/// A trie that maps patterns to binding ids.
 #[derive(Debug)]
-pub(super) struct Routing {
+pub(super) struct RoutingTrie {
     nodes: Vec<PatternNode>,
     /// Unused indexes in `nodes`.
-    free: Vec<usize>,
+    free_indexes: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
 struct PatternNode {
+    /// The children for literal words. Children are indexes into `RoutingTrie::nodes`.
     literals: BTreeMap<String, usize>,
-    one: Option<usize>,
-    any: Option<usize>,
+    /// The child for `*`.
+    one_word_child: Option<usize>,
+    /// The child for `#`.
+    any_words_child: Option<usize>,
     /// Whether this is a `#` node, which can consume further words.
-    is_any: bool,
+    is_any_words: bool,
     /// The bindings that end here and require no attributes.
     unfiltered: BTreeSet<u64>,
     /// The other bindings that end here, by the key and value of their first required attribute.
@@ -38,9 +42,9 @@ pub(super) struct MatchedNodes<'a> {
     nodes: Vec<&'a PatternNode>,
 }
 
-impl Default for Routing {
+impl Default for RoutingTrie {
     fn default() -> Self {
-        Self { nodes: vec![PatternNode::default()], free: Vec::new() }
+        Self { nodes: vec![PatternNode::default()], free_indexes: Vec::new() }
     }
 }
 
@@ -48,8 +52,8 @@ impl PatternNode {
     fn child(&self, word: PatternWord<'_>) -> Option<usize> {
         match word {
             PatternWord::Literal(word) => self.literals.get(word).copied(),
-            PatternWord::One => self.one,
-            PatternWord::Any => self.any,
+            PatternWord::One => self.one_word_child,
+            PatternWord::Any => self.any_words_child,
         }
     }
 
@@ -59,35 +63,36 @@ impl PatternNode {
                 Some(child) => _ = self.literals.insert(word.to_owned(), child),
                 None => _ = self.literals.remove(word),
             },
-            PatternWord::One => self.one = child,
-            PatternWord::Any => self.any = child,
+            PatternWord::One => self.one_word_child = child,
+            PatternWord::Any => self.any_words_child = child,
         }
     }
 
     fn is_empty(&self) -> bool {
-        let leaf = self.literals.is_empty() && self.one.is_none() && self.any.is_none();
-        leaf && self.unfiltered.is_empty() && self.by_attribute.is_empty()
+        let is_leaf =
+            self.literals.is_empty() && self.one_word_child.is_none() && self.any_words_child.is_none();
+        is_leaf && self.unfiltered.is_empty() && self.by_attribute.is_empty()
     }
 
-    fn add(&mut self, attributes: &Attributes, number: u64) {
+    fn add(&mut self, attributes: &Attributes, binding_id: u64) {
         match attributes.first_key_value() {
-            None => self.unfiltered.insert(number),
+            None => self.unfiltered.insert(binding_id),
             Some((key, value)) => {
                 let values = self.by_attribute.entry(key.clone()).or_default();
-                values.entry(value.clone()).or_default().insert(number)
+                values.entry(value.clone()).or_default().insert(binding_id)
             }
         };
     }
 
-    fn remove(&mut self, attributes: &Attributes, number: u64) {
+    fn remove(&mut self, attributes: &Attributes, binding_id: u64) {
         let Some((key, value)) = attributes.first_key_value() else {
-            self.unfiltered.remove(&number);
+            self.unfiltered.remove(&binding_id);
             return;
         };
         let Some(values) = self.by_attribute.get_mut(key) else { return };
-        if let Some(numbers) = values.get_mut(value) {
-            numbers.remove(&number);
-            if numbers.is_empty() {
+        if let Some(binding_ids) = values.get_mut(value) {
+            binding_ids.remove(&binding_id);
+            if binding_ids.is_empty() {
                 values.remove(value);
             }
         }
@@ -104,28 +109,28 @@ impl PatternNode {
     }
 }
 
-impl Routing {
-    pub(super) fn insert(&mut self, pattern: &RoutingPattern, attributes: &Attributes, number: u64) {
+impl RoutingTrie {
+    pub(super) fn insert(&mut self, pattern: &RoutingPattern, attributes: &Attributes, binding_id: u64) {
         let mut index = ROOT;
         for word in pattern.words() {
             index = match self.nodes[index].child(word) {
                 Some(child) => child,
                 None => {
-                    let child = self.free.pop().unwrap_or_else(|| {
+                    let child = self.free_indexes.pop().unwrap_or_else(|| {
                         self.nodes.push(PatternNode::default());
                         self.nodes.len() - 1
                     });
-                    self.nodes[child].is_any = word == PatternWord::Any;
+                    self.nodes[child].is_any_words = word == PatternWord::Any;
                     self.nodes[index].set_child(word, Some(child));
                     child
                 }
             };
         }
-        self.nodes[index].add(attributes, number);
+        self.nodes[index].add(attributes, binding_id);
     }
 
     /// Removes a binding, and the nodes that become empty.
-    pub(super) fn remove(&mut self, pattern: &RoutingPattern, attributes: &Attributes, number: u64) {
+    pub(super) fn remove(&mut self, pattern: &RoutingPattern, attributes: &Attributes, binding_id: u64) {
         let mut path = Vec::new();
         let mut index = ROOT;
         for word in pattern.words() {
@@ -133,18 +138,18 @@ impl Routing {
             path.push((index, word));
             index = child;
         }
-        self.nodes[index].remove(attributes, number);
+        self.nodes[index].remove(attributes, binding_id);
         while let Some((parent, word)) = path.pop()
             && self.nodes[index].is_empty()
         {
             self.nodes[parent].set_child(word, None);
-            self.free.push(index);
+            self.free_indexes.push(index);
             index = parent;
         }
     }
 
-    /// The candidates for `attributes` among the bindings with exactly this pattern.
-    pub(super) fn with_pattern(
+    /// The bindings that have exactly this pattern and may match `attributes`.
+    pub(super) fn candidates_with_pattern(
         &self,
         pattern: &RoutingPattern,
         attributes: &Attributes,
@@ -153,18 +158,19 @@ impl Routing {
         end.into_iter().flat_map(|end| self.nodes[end].candidates(attributes))
     }
 
-    /// Matches `key`, subtracting each visited node from `budget`. `None` if the budget runs out.
+    /// Matches `key`, subtracting one from `budget` for each visited node. `None` if the budget runs out.
     pub(super) fn match_key(&self, key: &RoutingKey, budget: &mut u64) -> Option<MatchedNodes<'_>> {
         let mut current = BTreeSet::new();
-        self.add_state(ROOT, &mut current, budget)?;
+        self.add_epsilon_closure(ROOT, &mut current, budget)?;
         for word in key.words() {
             let mut next = BTreeSet::new();
             for &index in &current {
-                let PatternNode { literals, one, is_any, .. } = &self.nodes[index];
-                for child in
-                    [literals.get(word).copied(), *one, is_any.then_some(index)].into_iter().flatten()
+                let PatternNode { literals, one_word_child, is_any_words, .. } = &self.nodes[index];
+                for child in [literals.get(word).copied(), *one_word_child, is_any_words.then_some(index)]
+                    .into_iter()
+                    .flatten()
                 {
-                    self.add_state(child, &mut next, budget)?;
+                    self.add_epsilon_closure(child, &mut next, budget)?;
                 }
             }
             current = next;
@@ -174,13 +180,13 @@ impl Routing {
 
     /// Adds a node and its chain of `#` children, which can match zero words. If a node is already in the
     /// set, so is its chain.
-    fn add_state(&self, index: usize, nodes: &mut BTreeSet<usize>, budget: &mut u64) -> Option<()> {
+    fn add_epsilon_closure(&self, index: usize, nodes: &mut BTreeSet<usize>, budget: &mut u64) -> Option<()> {
         let mut next = Some(index);
         while let Some(index) = next
             && nodes.insert(index)
         {
             *budget = budget.checked_sub(1)?;
-            next = self.nodes[index].any;
+            next = self.nodes[index].any_words_child;
         }
         Some(())
     }
@@ -191,20 +197,20 @@ impl Routing {
         bindings: impl Iterator<Item = (u64, &'a RoutingPattern, &'a Attributes)>,
     ) {
         let mut count = 0;
-        for (number, pattern, attributes) in bindings {
+        for (binding_id, pattern, attributes) in bindings {
             assert!(
-                self.with_pattern(pattern, attributes).any(|found| found == number),
-                "binding {number} is missing from the trie"
+                self.candidates_with_pattern(pattern, attributes).any(|found| found == binding_id),
+                "binding {binding_id} is missing from the trie"
             );
             count += 1;
         }
         let by_attribute = |node: &PatternNode| {
             node.by_attribute.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum::<usize>()
         };
-        let count_in = |node: &PatternNode| node.unfiltered.len() + by_attribute(node);
-        assert_eq!(self.nodes.iter().map(count_in).sum::<usize>(), count, "the trie has a stray binding");
+        let bindings_in = |node: &PatternNode| node.unfiltered.len() + by_attribute(node);
+        assert_eq!(self.nodes.iter().map(bindings_in).sum::<usize>(), count, "the trie has a stray binding");
         let empty = self.nodes.iter().skip(1).filter(|node| node.is_empty()).count();
-        assert_eq!(empty, self.free.len(), "an empty node is not on the free list");
+        assert_eq!(empty, self.free_indexes.len(), "an empty node is not on the free list");
     }
 }
 
@@ -214,7 +220,8 @@ impl MatchedNodes<'_> {
         self.nodes.iter().any(|node| !node.by_attribute.is_empty())
     }
 
-    /// The number of each binding that may match, once. The caller must check its remaining attributes.
+    /// The id of each binding that may match, without repeats. Only a binding's first required attribute has
+    /// been checked; the caller must check the others.
     pub(super) fn candidates(&self, attributes: &Attributes) -> impl Iterator<Item = u64> {
         self.nodes.iter().flat_map(|node| node.candidates(attributes))
     }
@@ -224,10 +231,10 @@ impl MatchedNodes<'_> {
 mod tests {
     use super::*;
 
-    fn routing(patterns: &[&str]) -> Routing {
-        let mut routing = Routing::default();
-        for (number, pattern) in (0..).zip(patterns) {
-            routing.insert(&pattern.parse().expect(pattern), &Attributes::new(), number);
+    fn routing(patterns: &[&str]) -> RoutingTrie {
+        let mut routing = RoutingTrie::default();
+        for (binding_id, pattern) in (0..).zip(patterns) {
+            routing.insert(&pattern.parse().expect(pattern), &Attributes::new(), binding_id);
         }
         routing
     }
@@ -245,10 +252,10 @@ mod tests {
         }
     }
 
-    /// All patterns of up to four words, each against all keys of up to five.
+    /// Matches every pattern of up to four words against every key of up to five words.
     #[test]
     fn the_trie_agrees_with_the_reference_implementation() {
-        let texts = |words: &[&str], max_words: usize| {
+        let all_word_sequences = |words: &[&str], max_words: usize| {
             let mut texts = vec![String::new()];
             let mut last = vec![String::new()];
             for _ in 0..max_words {
@@ -261,11 +268,11 @@ mod tests {
             }
             texts
         };
-        let patterns = texts(&["a", "b", "*", "#"], 4);
+        let patterns = all_word_sequences(&["a", "b", "*", "#"], 4);
         let mut routing = routing(&patterns.iter().map(String::as_str).collect::<Vec<_>>());
-        for key in texts(&["a", "b"], 5) {
+        for key in all_word_sequences(&["a", "b"], 5) {
             let parsed: RoutingKey = key.parse().expect("a key");
-            let matched = routing.match_key(&parsed, &mut { u64::MAX }).expect("no bound");
+            let matched = routing.match_key(&parsed, &mut { u64::MAX }).expect("the budget is unlimited");
             let found: Vec<_> = matched.candidates(&Attributes::new()).collect();
             let found_once: BTreeSet<_> = found.iter().copied().collect();
             assert_eq!(found.len(), found_once.len(), "{key} finds a binding twice");
@@ -274,23 +281,23 @@ mod tests {
                 let pattern: RoutingPattern = pattern.parse().expect("a pattern");
                 matches(&pattern.words().collect::<Vec<_>>(), &words)
             });
-            assert_eq!(found_once, expected.map(|(number, _)| number).collect(), "{key}");
+            assert_eq!(found_once, expected.map(|(binding_id, _)| binding_id).collect(), "{key}");
         }
-        for (number, pattern) in (0..).zip(&patterns) {
-            routing.remove(&pattern.parse().expect("a pattern"), &Attributes::new(), number);
+        for (binding_id, pattern) in (0..).zip(&patterns) {
+            routing.remove(&pattern.parse().expect("a pattern"), &Attributes::new(), binding_id);
         }
         routing.verify(std::iter::empty());
-        assert_eq!(routing.free.len() + 1, routing.nodes.len(), "nodes leaked");
+        assert_eq!(routing.free_indexes.len() + 1, routing.nodes.len(), "nodes leaked");
     }
 
     #[test]
     fn bindings_that_cannot_match_are_not_visited() {
-        let mut routing = Routing::default();
-        for number in 0..10_000 {
-            let pattern = format!("orders.shop{number}.*").parse().expect("a pattern");
-            routing.insert(&pattern, &Attributes::new(), number);
-            let required = [("shop".to_owned(), number.to_string())].into();
-            routing.insert(&"".parse().expect("a pattern"), &required, 10_000 + number);
+        let mut routing = RoutingTrie::default();
+        for binding_id in 0..10_000 {
+            let pattern = format!("orders.shop{binding_id}.*").parse().expect("a pattern");
+            routing.insert(&pattern, &Attributes::new(), binding_id);
+            let required = [("shop".to_owned(), binding_id.to_string())].into();
+            routing.insert(&"".parse().expect("a pattern"), &required, 10_000 + binding_id);
         }
         let key = "orders.shop77.created".parse().expect("a key");
         let matched = routing.match_key(&key, &mut 19).expect("at most 19 nodes are visited");

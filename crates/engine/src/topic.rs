@@ -17,7 +17,7 @@ use bbq_types::{
 
 use super::Engine;
 use super::outcome::{Outcome, TopicOutcome};
-use super::routing::{MatchedNodes, Routing};
+use super::routing::{MatchedNodes, RoutingTrie};
 
 /// Why messages could not be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,28 +47,28 @@ pub struct RouteBudget {
 pub struct Topic {
     created_at: Timestamp,
     bindings: BTreeMap<u64, Binding>,
-    /// The hash and number of each binding, for finding duplicates.
+    /// The hash and id of each binding, for finding duplicates.
     hashes: BTreeSet<(u64, u64)>,
     bytes: usize,
-    routing: Routing,
+    routing: RoutingTrie,
 }
 
 /// All topics.
 #[derive(Debug, Default)]
 pub(super) struct Topics {
-    all: BTreeMap<TopicName, Topic>,
+    by_name: BTreeMap<TopicName, Topic>,
     /// The bindings that refer to each queue.
-    bound: BTreeMap<QueueId, BTreeSet<BindingKey>>,
+    bindings_by_queue: BTreeMap<QueueId, BTreeSet<BindingKey>>,
     /// The total number of bindings.
-    bindings: usize,
-    dirty: BTreeSet<TopicName>,
+    binding_count: usize,
+    dirty_topics: BTreeSet<TopicName>,
     dirty_bindings: BTreeSet<BindingKey>,
 }
 
 impl Topic {
     fn new(created_at: Timestamp) -> Self {
         let (bindings, hashes) = (BTreeMap::new(), BTreeSet::new());
-        Self { created_at, bindings, hashes, bytes: 0, routing: Routing::default() }
+        Self { created_at, bindings, hashes, bytes: 0, routing: RoutingTrie::default() }
     }
 
     #[must_use]
@@ -95,35 +95,36 @@ impl Topic {
 
     fn find(&self, binding: &Binding) -> Option<u64> {
         let hash = hash_of(binding);
-        let same = self.hashes.range((hash, 0)..=(hash, u64::MAX)).map(|&(_, number)| number);
-        same.into_iter().find(|number| self.bindings.get(number) == Some(binding))
+        let same_hash = self.hashes.range((hash, 0)..=(hash, u64::MAX)).map(|&(_, binding_id)| binding_id);
+        same_hash.into_iter().find(|binding_id| self.bindings.get(binding_id) == Some(binding))
     }
 
-    fn insert(&mut self, number: u64, binding: Binding) {
-        self.routing.insert(&binding.pattern, &binding.attributes, number);
-        self.hashes.insert((hash_of(&binding), number));
+    fn insert(&mut self, binding_id: u64, binding: Binding) {
+        self.routing.insert(&binding.pattern, &binding.attributes, binding_id);
+        self.hashes.insert((hash_of(&binding), binding_id));
         self.bytes += binding.bytes();
-        self.bindings.insert(number, binding);
+        self.bindings.insert(binding_id, binding);
     }
 
-    fn remove(&mut self, number: u64) {
-        if let Some(binding) = self.bindings.remove(&number) {
-            self.routing.remove(&binding.pattern, &binding.attributes, number);
-            self.hashes.remove(&(hash_of(&binding), number));
+    fn remove(&mut self, binding_id: u64) {
+        if let Some(binding) = self.bindings.remove(&binding_id) {
+            self.routing.remove(&binding.pattern, &binding.attributes, binding_id);
+            self.hashes.remove(&(hash_of(&binding), binding_id));
             self.bytes -= binding.bytes();
         }
     }
 
     /// The queues that receive a message with these `attributes`.
-    fn queues(
+    fn matching_queues(
         &self,
         matched: &MatchedNodes<'_>,
         attributes: &Attributes,
         budget: &mut u64,
     ) -> Result<BTreeSet<QueueId>, RouteError> {
         let mut queues = BTreeSet::new();
-        for binding in matched.candidates(attributes).filter_map(|number| self.bindings.get(&number)) {
-            spend(budget, binding.attributes.len() as u64).ok_or(RouteError::TooManyComparisons)?;
+        for binding in matched.candidates(attributes).filter_map(|binding_id| self.bindings.get(&binding_id))
+        {
+            spend_budget(budget, binding.attributes.len() as u64).ok_or(RouteError::TooManyComparisons)?;
             if binding.matches_attributes(attributes) {
                 queues.insert(binding.queue);
             }
@@ -131,7 +132,8 @@ impl Topic {
         Ok(queues)
     }
 
-    /// Assigns messages to queues in the longest possible runs. Fails if that exceeds the budget.
+    /// Assigns messages to queues. Consecutive messages for the same queue share one fan-out. Fails if the
+    /// work exceeds the budget.
     fn route(
         &self,
         key: &RoutingKey,
@@ -142,15 +144,16 @@ impl Topic {
         let matched = self.routing.match_key(key, comparisons).ok_or(RouteError::TooManyComparisons)?;
         if !matched.filters_by_attributes() {
             let count = u32::try_from(messages.len()).map_err(|_| RouteError::TooManyCopies)?;
-            let queues = self.queues(&matched, &Attributes::new(), comparisons)?;
-            let all = u64::from(count).checked_mul(queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
-            spend(copies, all).ok_or(RouteError::TooManyCopies)?;
+            let queues = self.matching_queues(&matched, &Attributes::new(), comparisons)?;
+            let copy_count =
+                u64::from(count).checked_mul(queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
+            spend_budget(copies, copy_count).ok_or(RouteError::TooManyCopies)?;
             return Ok(queues.into_iter().map(|queue| Fanout { queue, from: 0, count }).collect());
         }
         let mut runs: BTreeMap<QueueId, Vec<Fanout>> = BTreeMap::new();
         for (index, attributes) in (0_u32..).zip(messages) {
-            let queues = self.queues(&matched, attributes, comparisons)?;
-            spend(copies, queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
+            let queues = self.matching_queues(&matched, attributes, comparisons)?;
+            spend_budget(copies, queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
             for queue in queues {
                 let fanouts = runs.entry(queue).or_default();
                 match fanouts.last_mut() {
@@ -163,7 +166,7 @@ impl Topic {
     }
 }
 
-fn spend(budget: &mut u64, amount: u64) -> Option<()> {
+fn spend_budget(budget: &mut u64, amount: u64) -> Option<()> {
     *budget = budget.checked_sub(amount)?;
     Some(())
 }
@@ -184,112 +187,120 @@ impl Hash for Topic {
 impl Topics {
     /// The number of topics plus the number of bindings.
     pub(super) fn len(&self) -> usize {
-        self.all.len() + self.bindings
+        self.by_name.len() + self.binding_count
     }
 
     /// The first binding that refers to `queue`, if any.
     pub(super) fn binding_of(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
-        let (topic, number) = self.bound.get(&queue)?.first()?;
-        Some((topic.clone(), self.all.get(topic)?.bindings.get(number)?.clone()))
+        let (topic, binding_id) = self.bindings_by_queue.get(&queue)?.first()?;
+        Some((topic.clone(), self.by_name.get(topic)?.bindings.get(binding_id)?.clone()))
     }
 
-    fn insert(&mut self, (topic, number): BindingKey, binding: Binding) {
-        let Some(target) = self.all.get_mut(&topic) else { return };
+    fn insert(&mut self, (topic, binding_id): BindingKey, binding: Binding) {
+        let Some(target) = self.by_name.get_mut(&topic) else { return };
         let queue = binding.queue;
-        target.insert(number, binding);
-        self.bindings += 1;
-        self.bound.entry(queue).or_default().insert((topic, number));
+        target.insert(binding_id, binding);
+        self.binding_count += 1;
+        self.bindings_by_queue.entry(queue).or_default().insert((topic, binding_id));
     }
 
     fn remove_binding(&mut self, key: &BindingKey) {
-        let Some(topic) = self.all.get_mut(&key.0) else { return };
+        let Some(topic) = self.by_name.get_mut(&key.0) else { return };
         let Some(queue) = topic.bindings.get(&key.1).map(|binding| binding.queue) else { return };
         topic.remove(key.1);
-        self.bindings -= 1;
-        if let Some(bound) = self.bound.get_mut(&queue) {
-            bound.remove(key);
-            if bound.is_empty() {
-                self.bound.remove(&queue);
+        self.binding_count -= 1;
+        if let Some(keys) = self.bindings_by_queue.get_mut(&queue) {
+            keys.remove(key);
+            if keys.is_empty() {
+                self.bindings_by_queue.remove(&queue);
             }
         }
         self.dirty_bindings.insert(key.clone());
     }
 
     fn create(&mut self, name: TopicName, now: Timestamp) -> TopicOutcome {
-        if self.all.contains_key(&name) {
+        if self.by_name.contains_key(&name) {
             return TopicOutcome::Unchanged;
         }
-        self.dirty.insert(name.clone());
-        self.all.insert(name, Topic::new(now));
+        self.dirty_topics.insert(name.clone());
+        self.by_name.insert(name, Topic::new(now));
         TopicOutcome::Done
     }
 
     fn delete(&mut self, name: TopicName) -> TopicOutcome {
-        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
-        for number in topic.bindings.keys().copied().collect::<Vec<_>>() {
-            self.remove_binding(&(name.clone(), number));
+        let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
+        for binding_id in topic.bindings.keys().copied().collect::<Vec<_>>() {
+            self.remove_binding(&(name.clone(), binding_id));
         }
-        self.all.remove(&name);
-        self.dirty.insert(name);
+        self.by_name.remove(&name);
+        self.dirty_topics.insert(name);
         TopicOutcome::Done
     }
 
     fn bind(&mut self, name: TopicName, binding: Binding) -> TopicOutcome {
-        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
+        let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
         if topic.find(&binding).is_some() {
             return TopicOutcome::Unchanged;
         }
         if topic.bindings.len() >= BINDINGS_MAX {
             return TopicOutcome::Full;
         }
-        let number = topic.bindings.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.dirty_bindings.insert((name.clone(), number));
-        self.insert((name, number), binding);
+        let binding_id = topic.bindings.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.dirty_bindings.insert((name.clone(), binding_id));
+        self.insert((name, binding_id), binding);
         TopicOutcome::Done
     }
 
     fn unbind(&mut self, name: TopicName, binding: &Binding) -> TopicOutcome {
-        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
-        let Some(number) = topic.find(binding) else { return TopicOutcome::NoBinding };
-        self.remove_binding(&(name, number));
+        let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
+        let Some(binding_id) = topic.find(binding) else { return TopicOutcome::NoBinding };
+        self.remove_binding(&(name, binding_id));
         TopicOutcome::Done
     }
 
     /// Moves the topics and bindings that changed since the last call to `into`.
-    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
-        for name in std::mem::take(&mut self.dirty) {
-            let created_at = self.all.get(&name).map(Topic::created_at);
-            into.topics.insert(name, created_at);
+    pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
+        for name in std::mem::take(&mut self.dirty_topics) {
+            let created_at = self.by_name.get(&name).map(Topic::created_at);
+            records.topics.insert(name, created_at);
         }
-        for (name, number) in std::mem::take(&mut self.dirty_bindings) {
-            let binding = self.all.get(&name).and_then(|topic| topic.bindings.get(&number)).cloned();
-            into.bindings.insert((name, number), binding);
+        for (name, binding_id) in std::mem::take(&mut self.dirty_bindings) {
+            let binding = self.by_name.get(&name).and_then(|topic| topic.bindings.get(&binding_id)).cloned();
+            records.bindings.insert((name, binding_id), binding);
         }
     }
 
     pub(super) fn verify(&self, queues: &BTreeMap<QueueId, super::Queue>) {
-        let mut bound: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (name, topic) in &self.all {
-            topic.routing.verify(topic.bindings.iter().map(|(&n, b)| (n, &b.pattern, &b.attributes)));
-            for (&number, binding) in &topic.bindings {
+        let mut bindings_by_queue: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (name, topic) in &self.by_name {
+            let bindings = topic.bindings.iter();
+            topic.routing.verify(bindings.map(|(&id, binding)| (id, &binding.pattern, &binding.attributes)));
+            for (&binding_id, binding) in &topic.bindings {
                 let queue = queues.get(&binding.queue).map(|queue| queue.record().name.namespace());
                 assert_eq!(
                     queue,
                     Some(name.namespace()),
                     "a binding of {name} refers to a missing or foreign queue"
                 );
-                assert_eq!(topic.find(binding), Some(number), "{name} has the same binding twice");
-                bound.entry(binding.queue).or_default().insert((name.clone(), number));
+                assert_eq!(topic.find(binding), Some(binding_id), "{name} has the same binding twice");
+                bindings_by_queue.entry(binding.queue).or_default().insert((name.clone(), binding_id));
             }
         }
-        assert_eq!(self.bound, bound, "the index of bindings by queue is out of date");
-        assert_eq!(self.bindings, bound.values().map(BTreeSet::len).sum::<usize>(), "wrong binding count");
+        assert_eq!(
+            self.bindings_by_queue, bindings_by_queue,
+            "the index of bindings by queue is out of date"
+        );
+        assert_eq!(
+            self.binding_count,
+            bindings_by_queue.values().map(BTreeSet::len).sum::<usize>(),
+            "wrong binding count"
+        );
     }
 }
 
 impl Hash for Topics {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.all.hash(state);
+        self.by_name.hash(state);
     }
 }
 
@@ -301,19 +312,19 @@ impl Engine {
         topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
         bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
     ) -> Self {
-        self.topics.all = topics.into_iter().map(|(name, at)| (name, Topic::new(at))).collect();
+        self.topics.by_name = topics.into_iter().map(|(name, at)| (name, Topic::new(at))).collect();
         bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
         self
     }
 
     #[must_use]
     pub fn topic(&self, name: &TopicName) -> Option<&Topic> {
-        self.topics.all.get(name)
+        self.topics.by_name.get(name)
     }
 
     /// The topics whose name is `first` or sorts after it, in name order.
     pub fn topics_from(&self, first: &str) -> impl Iterator<Item = (&TopicName, &Topic)> {
-        self.topics.all.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
+        self.topics.by_name.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
     }
 
     /// Assigns messages to queues, given the attributes of each message. Subtracts the cost from `budget`.

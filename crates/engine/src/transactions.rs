@@ -1,10 +1,12 @@
 //! Retains the results of committed transactions, so that a caller can safely retry after a lost response.
 //!
+//! A transaction's *owner* is the caller's token name. Each owner has a fair share of the memory.
+//!
 //! Invariants:
-//! - An owner (a token name) that exceeds its memory share evicts only its own oldest transactions.
+//! - An owner that exceeds its share evicts only its own oldest transactions.
 //! - Each owner's latest transaction is retained, however much the others hold.
 //! - Retained transactions have distinct names.
-//! - One command evicts or prunes a bounded amount.
+//! - One command evicts or prunes a bounded number of transactions.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -17,16 +19,17 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// How many transactions a new one may prune, and how many it may evict unless it needs more to fit.
+/// Recording a transaction prunes at most this many expired ones, and evicts at most this many others. More
+/// are evicted only if these do not free as many bytes as the new transaction takes.
 const EVICTIONS_MAX: usize = 64;
 
 /// The retained transactions of all owners.
 #[derive(Debug)]
 pub(super) struct Transactions {
-    /// Oldest first.
-    order: BTreeMap<u64, Transaction>,
-    names: HashMap<Arc<TransactionName>, u64>,
-    owners: HashMap<String, BTreeSet<u64>>,
+    /// Transactions are numbered in commit order, so the oldest comes first.
+    by_number: BTreeMap<u64, Transaction>,
+    number_by_name: HashMap<Arc<TransactionName>, u64>,
+    numbers_by_owner: HashMap<String, BTreeSet<u64>>,
     /// Bytes of memory, by owner.
     shares: FairShare<String>,
     dirty: BTreeSet<u64>,
@@ -42,9 +45,9 @@ impl Transactions {
     /// Creates an empty table with a memory budget of `bytes`.
     pub(super) fn new(bytes: u64) -> Self {
         Self {
-            order: BTreeMap::new(),
-            names: HashMap::new(),
-            owners: HashMap::new(),
+            by_number: BTreeMap::new(),
+            number_by_name: HashMap::new(),
+            numbers_by_owner: HashMap::new(),
             shares: FairShare::new(bytes),
             dirty: BTreeSet::new(),
         }
@@ -52,76 +55,86 @@ impl Transactions {
 
     /// Returns why the transaction must not be applied, or `None` if its name is new.
     pub(super) fn prior_result(&self, id: &TransactionId, now: Timestamp) -> Option<PriorResult> {
-        let retained =
-            self.order.get(self.names.get(&id.name)?).filter(|retained| retained.is_retained(now))?;
-        let same = retained.id.request_hash == id.request_hash;
-        Some(if same { PriorResult::Completed(retained.result.clone()) } else { PriorResult::IdReused })
+        let retained = self
+            .by_number
+            .get(self.number_by_name.get(&id.name)?)
+            .filter(|retained| retained.is_retained(now))?;
+        let is_same_request = retained.id.request_hash == id.request_hash;
+        Some(if is_same_request {
+            PriorResult::Completed(retained.result.clone())
+        } else {
+            PriorResult::IdReused
+        })
     }
 
     pub(super) fn record(&mut self, transaction: Transaction, now: Timestamp) {
-        if let Some(&old) = self.names.get(&transaction.id.name) {
+        if let Some(&old) = self.number_by_name.get(&transaction.id.name) {
             self.remove(old);
         }
         self.prune(now, EVICTIONS_MAX);
         self.evict(&transaction);
-        let number = self.next();
+        let number = self.next_number();
         self.insert(number, transaction);
         self.dirty.insert(number);
     }
 
     /// Evicts the owner's oldest transactions until `transaction` fits. Stops early once it has evicted
-    /// `EVICTIONS_MAX` of them and at least the size of the new one.
+    /// `EVICTIONS_MAX` of them and has freed at least as many bytes as `transaction` takes.
     fn evict(&mut self, transaction: &Transaction) {
-        let (owner, needed) = (&transaction.id.name.owner, transaction.bytes());
-        let (mut count, mut freed) = (0, 0);
-        while self.shares.remaining_for(owner) < needed && (count < EVICTIONS_MAX || freed < needed) {
-            let Some(&first) = self.owners.get(owner).and_then(BTreeSet::first) else { break };
-            freed += self.remove(first);
-            count += 1;
+        let (owner, needed_bytes) = (&transaction.id.name.owner, transaction.bytes());
+        let (mut evicted_count, mut freed_bytes) = (0, 0);
+        while self.shares.remaining_for(owner) < needed_bytes
+            && (evicted_count < EVICTIONS_MAX || freed_bytes < needed_bytes)
+        {
+            let Some(&first) = self.numbers_by_owner.get(owner).and_then(BTreeSet::first) else { break };
+            freed_bytes += self.remove(first);
+            evicted_count += 1;
         }
     }
 
-    fn next(&self) -> u64 {
-        self.order.last_key_value().map_or(0, |(last, _)| last + 1)
+    fn next_number(&self) -> u64 {
+        self.by_number.last_key_value().map_or(0, |(last, _)| last + 1)
     }
 
     fn insert(&mut self, number: u64, transaction: Transaction) {
         let owner = &transaction.id.name.owner;
         self.shares.add(owner.clone(), transaction.bytes());
-        self.owners.entry(owner.clone()).or_default().insert(number);
-        self.names.insert(Arc::clone(&transaction.id.name), number);
-        self.order.insert(number, transaction);
+        self.numbers_by_owner.entry(owner.clone()).or_default().insert(number);
+        self.number_by_name.insert(Arc::clone(&transaction.id.name), number);
+        self.by_number.insert(number, transaction);
     }
 
     /// Removes a transaction and returns the memory that was charged for it.
     fn remove(&mut self, number: u64) -> u64 {
-        let Some(transaction) = self.order.remove(&number) else { return 0 };
+        let Some(transaction) = self.by_number.remove(&number) else { return 0 };
         let (name, bytes) = (&transaction.id.name, transaction.bytes());
-        self.names.remove(name);
+        self.number_by_name.remove(name);
         self.shares.release(&name.owner, bytes);
-        if let Some(numbers) = self.owners.get_mut(&name.owner) {
+        if let Some(numbers) = self.numbers_by_owner.get_mut(&name.owner) {
             numbers.remove(&number);
             if numbers.is_empty() {
-                self.owners.remove(&name.owner);
+                self.numbers_by_owner.remove(&name.owner);
             }
         }
         self.dirty.insert(number);
         // Release memory after a burst.
-        if self.names.capacity() > 1024 && self.names.len() < self.names.capacity() / 4 {
-            self.names.shrink_to(self.names.len() * 2);
+        if self.number_by_name.capacity() > 1024
+            && self.number_by_name.len() < self.number_by_name.capacity() / 4
+        {
+            self.number_by_name.shrink_to(self.number_by_name.len() * 2);
         }
         bytes
     }
 
     /// Whether the oldest transaction has expired.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
-        self.order.first_key_value().is_some_and(|(_, first)| !first.is_retained(now))
+        self.by_number.first_key_value().is_some_and(|(_, first)| !first.is_retained(now))
     }
 
     /// Removes up to `limit` expired transactions.
     pub(super) fn prune(&mut self, now: Timestamp, limit: usize) {
         for _ in 0..limit {
-            match self.order.first_key_value() {
+            match self.by_number.first_key_value() {
                 Some((&number, first)) if !first.is_retained(now) => _ = self.remove(number),
                 Some(_) | None => break,
             }
@@ -133,35 +146,41 @@ impl Transactions {
         transactions.into_iter().for_each(|(number, transaction)| self.insert(number, transaction));
     }
 
-    /// Moves the transactions that changed since the last call to `into`.
-    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
+    /// Moves the transactions that changed since the last call to `records`.
+    pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for number in std::mem::take(&mut self.dirty) {
-            into.transactions.insert(number, self.order.get(&number).cloned());
+            records.transactions.insert(number, self.by_number.get(&number).cloned());
         }
     }
 
     pub(super) fn verify(&self) {
-        let Self { order, names, owners, shares, .. } = self;
-        assert_eq!(order.len(), names.len(), "two transactions share a name");
+        let Self { by_number, number_by_name, numbers_by_owner, shares, .. } = self;
+        assert_eq!(by_number.len(), number_by_name.len(), "two transactions share a name");
         assert_eq!(
-            order.len(),
-            owners.values().map(BTreeSet::len).sum::<usize>(),
+            by_number.len(),
+            numbers_by_owner.values().map(BTreeSet::len).sum::<usize>(),
             "wrong size of the owner index"
         );
-        for (number, transaction) in order {
-            assert_eq!(names.get(&transaction.id.name), Some(number), "missing from the name index");
-            assert!(owners[&transaction.id.name.owner].contains(number), "missing from the owner index");
+        for (number, transaction) in by_number {
+            assert_eq!(number_by_name.get(&transaction.id.name), Some(number), "missing from the name index");
+            assert!(
+                numbers_by_owner[&transaction.id.name.owner].contains(number),
+                "missing from the owner index"
+            );
         }
-        let bytes = order.values().map(Transaction::bytes).sum::<u64>();
+        let bytes = by_number.values().map(Transaction::bytes).sum::<u64>();
         assert_eq!(shares.held(), bytes, "wrong memory accounting");
-        let latest = owners.values().filter_map(|numbers| order.get(numbers.last()?)).map(Transaction::bytes);
-        assert!(bytes <= shares.limit() + latest.sum::<u64>(), "the memory budget is exceeded");
+        let latest_sizes = numbers_by_owner
+            .values()
+            .filter_map(|numbers| by_number.get(numbers.last()?))
+            .map(Transaction::bytes);
+        assert!(bytes <= shares.limit() + latest_sizes.sum::<u64>(), "the memory budget is exceeded");
     }
 }
 
 impl Hash for Transactions {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.order.hash(state);
+        self.by_number.hash(state);
     }
 }
 
@@ -215,10 +234,10 @@ mod tests {
 
         /// The number of retained transactions.
         fn count(&mut self) -> usize {
-            let mut all = self.retained.clone();
-            all.extend(self.engine.take_dirty().transactions);
-            all.retain(|_, retained| retained.is_some());
-            self.retained = all;
+            let mut records = self.retained.clone();
+            records.extend(self.engine.take_dirty().transactions);
+            records.retain(|_, retained| retained.is_some());
+            self.retained = records;
             self.retained.len()
         }
     }
@@ -234,13 +253,14 @@ mod tests {
 
     #[test]
     fn other_owners_cannot_evict_a_transaction() {
-        let mut all = Transactions::new(100_000);
-        all.record(transaction("shop", 0), Timestamp(1));
+        let mut transactions = Transactions::new(100_000);
+        transactions.record(transaction("shop", 0), Timestamp(1));
         for other in ["a", "b", "c"] {
-            (0..1000).for_each(|id| all.record(transaction(other, id), Timestamp(1)));
-            all.verify();
+            (0..1000).for_each(|id| transactions.record(transaction(other, id), Timestamp(1)));
+            transactions.verify();
         }
-        let is_retained = |owner, id| all.prior_result(&transaction(owner, id).id, Timestamp(1)).is_some();
+        let is_retained =
+            |owner, id| transactions.prior_result(&transaction(owner, id).id, Timestamp(1)).is_some();
         assert!(is_retained("shop", 0), "a retry would be stored twice");
         assert!(is_retained("c", 999) && is_retained("a", 999));
         assert!(!is_retained("a", 0), "an owner evicts its own oldest transactions");
@@ -248,12 +268,12 @@ mod tests {
 
     #[test]
     fn a_single_owner_can_retain_50_000_transactions() {
-        let copies = [Fanout { queue: QueueId(1), from: 0, count: 1 }];
+        let fanouts = [Fanout { queue: QueueId(1), from: 0, count: 1 }];
         let Transaction { id, committed_at: at, .. } = transaction("a-token-with-a-name", u64::MAX);
-        let each =
-            Transaction::new(id, at, &copies, &[Published { first: Sequence(1), duplicates: Vec::new() }])
+        let bytes_each =
+            Transaction::new(id, at, &fanouts, &[Published { first: Sequence(1), duplicates: Vec::new() }])
                 .bytes();
-        assert!(TRANSACTIONS_BYTES_MAX / 2 / each >= 50_000, "{each} bytes each");
+        assert!(TRANSACTIONS_BYTES_MAX / 2 / bytes_each >= 50_000, "{bytes_each} bytes each");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Caller identities and permissions: certificate names, the patterns that match them, and the owner that a
-//! request is charged to.
+//! Caller identities and permissions: certificate names, the patterns that match them, and the [`Owner`],
+//! which is the identity whose resource limits a request counts against.
 //!
 //! A certificate name is a SPIFFE ID or a DNS name. The two syntaxes do not overlap and neither allows `*`,
 //! so a name cannot be mistaken for the other kind or for a wildcard pattern.
@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-const SPIFFE: &str = "spiffe://";
-const BYTES_MAX: usize = 512;
-/// Further names in a certificate are ignored, so that the list fits in a header of a forwarded request.
+const SPIFFE_PREFIX: &str = "spiffe://";
+const NAME_BYTES_MAX: usize = 512;
+/// A certificate's names beyond this number are ignored, so that the list fits in an HTTP header when a
+/// request is forwarded to another node.
 const NAMES_MAX: usize = 16;
 
 /// A SPIFFE ID, or a DNS name in lower case.
@@ -33,40 +34,45 @@ pub struct CertificatePattern(String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "give a SPIFFE ID such as spiffe://prod/ns/mail/sa/sender, a DNS name such as mail.example.com, \
-     or a wildcard: spiffe://prod/ns/mail/* or *.example.com; at most {BYTES_MAX} bytes"
+     or a wildcard: spiffe://prod/ns/mail/* or *.example.com; at most {NAME_BYTES_MAX} bytes"
 )]
 pub struct InvalidCertificatePattern;
 
 impl CertificateName {
-    fn spiffe(uri: &str) -> Option<Self> {
-        let is_valid = uri.len() <= BYTES_MAX && uri.strip_prefix(SPIFFE)?.split('/').all(is_valid_segment);
+    fn parse_spiffe_id(uri: &str) -> Option<Self> {
+        let is_valid =
+            uri.len() <= NAME_BYTES_MAX && uri.strip_prefix(SPIFFE_PREFIX)?.split('/').all(is_valid_segment);
         is_valid.then(|| Self(uri.to_owned()))
     }
 
-    fn dns(name: &str) -> Option<Self> {
-        (name.len() <= BYTES_MAX && name.split('.').all(is_valid_segment))
+    fn parse_dns_name(name: &str) -> Option<Self> {
+        (name.len() <= NAME_BYTES_MAX && name.split('.').all(is_valid_segment))
             .then(|| Self(name.to_ascii_lowercase()))
     }
 
     /// All patterns that match this name, most specific first.
     fn patterns(&self) -> impl Iterator<Item = CertificatePattern> {
-        let id = self.0.strip_prefix(SPIFFE);
-        let paths = id.into_iter().flat_map(|id| id.rmatch_indices('/').map(|(at, _)| &id[..at]));
-        let paths = paths.map(|path| format!("{SPIFFE}{path}/*"));
-        let domain = self.0.split_once('.').filter(|_| id.is_none()).map(|(_, domain)| format!("*.{domain}"));
+        let spiffe_id = self.0.strip_prefix(SPIFFE_PREFIX);
+        let paths = spiffe_id
+            .into_iter()
+            .flat_map(|spiffe_id| spiffe_id.rmatch_indices('/').map(|(slash, _)| &spiffe_id[..slash]));
+        let paths = paths.map(|path| format!("{SPIFFE_PREFIX}{path}/*"));
+        let domain =
+            self.0.split_once('.').filter(|_| spiffe_id.is_none()).map(|(_, domain)| format!("*.{domain}"));
         std::iter::once(self.0.clone()).chain(paths).chain(domain).map(CertificatePattern)
     }
 }
 
-fn is_valid_segment(part: &str) -> bool {
-    !["", ".", ".."].contains(&part) && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+fn is_valid_segment(segment: &str) -> bool {
+    !["", ".", ".."].contains(&segment)
+        && segment.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
 impl CertificateNames {
     /// Skips malformed names, and URIs that are not SPIFFE IDs.
     pub fn new<'a>(uris: impl IntoIterator<Item = &'a str>, dns: impl IntoIterator<Item = &'a str>) -> Self {
-        let ids = uris.into_iter().filter_map(CertificateName::spiffe).take(1);
-        Self(ids.chain(dns.into_iter().filter_map(CertificateName::dns)).take(NAMES_MAX).collect())
+        let ids = uris.into_iter().filter_map(CertificateName::parse_spiffe_id).take(1);
+        Self(ids.chain(dns.into_iter().filter_map(CertificateName::parse_dns_name)).take(NAMES_MAX).collect())
     }
 
     /// Parses the space-separated form that `Display` writes.
@@ -81,7 +87,7 @@ impl CertificateNames {
         self.0.first().map(|name| name.0.as_str())
     }
 
-    /// All patterns that match any of the names: in name order, most specific first.
+    /// All patterns that match any of the names. The patterns of each name are listed most specific first.
     pub fn patterns(&self) -> impl Iterator<Item = CertificatePattern> {
         self.0.iter().flat_map(CertificateName::patterns)
     }
@@ -97,10 +103,11 @@ impl FromStr for CertificatePattern {
     type Err = InvalidCertificatePattern;
 
     fn from_str(text: &str) -> Result<Self, InvalidCertificatePattern> {
-        if CertificateName::spiffe(text.strip_suffix("/*").unwrap_or(text)).is_some() {
+        if CertificateName::parse_spiffe_id(text.strip_suffix("/*").unwrap_or(text)).is_some() {
             return Ok(Self(text.to_owned()));
         }
-        CertificateName::dns(text.strip_prefix("*.").unwrap_or(text)).ok_or(InvalidCertificatePattern)?;
+        CertificateName::parse_dns_name(text.strip_prefix("*.").unwrap_or(text))
+            .ok_or(InvalidCertificatePattern)?;
         Ok(Self(text.to_ascii_lowercase()))
     }
 }

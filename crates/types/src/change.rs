@@ -2,6 +2,9 @@
 //!
 //! Message changes are reported after each command, as [`Change`]s. All other records are collected when a
 //! checkpoint begins, as [`DirtyRecords`] and one [`EngineRecord`].
+//!
+//! A *sub-queue* holds a queue's messages of one priority. A message is *tracked* once it has its own
+//! [`DeliveryState`], usually from its first lease; until then it is *untracked*.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +67,8 @@ pub struct EngineRecord {
     /// The timestamp of the last applied log entry.
     pub now: Timestamp,
     pub clock_offset: ClockOffset,
-    /// The end of the grace period. Until then, session leases from earlier epochs do not expire.
+    /// The end of the grace period in which consumers can resume their sessions after a restart or leader
+    /// change. Until then, session leases from earlier epochs do not expire.
     pub sessions_until: Timestamp,
 }
 

@@ -3,6 +3,9 @@
 //! The engine never reads message bodies, so a command carries every fact about its messages that
 //! `Engine::apply` needs, such as size and priority. `apply` validates each command against the current
 //! state and skips the parts that are out of date.
+//!
+//! A message is *tracked* once the engine keeps a delivery state for it, usually from its first lease. Of the
+//! *untracked* messages, the engine knows only their number and total size.
 
 use std::sync::Arc;
 
@@ -48,7 +51,8 @@ pub enum CountedAttempts {
     All,
     /// The server closed the stream, so the consumer is not at fault.
     None,
-    /// Only these messages, sorted by sequence. The consumer had not started on the others.
+    /// Only the attempts on these messages, which are sorted by sequence. The consumer had not started on
+    /// its other messages.
     Only(Arc<[Sequence]>),
 }
 
@@ -108,10 +112,11 @@ pub enum Command {
     ReleaseOldStreams {
         /// The maximum number of leases to release.
         limit: u32,
-        /// Selects streams with a session, whose grace period is over, instead of streams without one.
+        /// If true, releases streams that have a session, because their grace period is over. If false,
+        /// releases streams without a session.
         sessions: bool,
     },
-    /// Transfers the listed leases of a session to its new stream, and requeues the session's others.
+    /// Transfers the listed leases of a session to its new stream, and requeues the session's other messages.
     Resume {
         queue: QueueId,
         terms: LeaseTerms,
@@ -169,7 +174,8 @@ pub enum Command {
     },
     /// Removes expired deduplication ids, transactions and producers.
     Prune {
-        /// The maximum number of deduplication ids to remove. The other two get a fraction of it.
+        /// The maximum number of deduplication ids to remove. The limit for transactions and for producers
+        /// is a fraction of this number.
         limit: u32,
     },
     /// Leases messages to consumers. In an at-most-once queue, the messages are removed instead.
@@ -201,7 +207,7 @@ pub enum Command {
         lease_refs: Vec<LeaseRef>,
         duration: Duration,
     },
-    /// Requeues the messages of a lease owner that has gone.
+    /// Requeues the messages that are leased to a stream or call that has ended.
     Release {
         queue: QueueId,
         lease_owner: LeaseOwnerId,
@@ -216,8 +222,8 @@ pub enum Command {
     },
     /// Ends the leases and delays that are due, earliest first.
     FireTimers {
-        /// The maximum number of messages. An ordered queue can exceed it, because requeueing a message
-        /// revokes the leases after it.
+        /// The maximum number of messages to process. In an ordered queue more can be affected, because
+        /// requeueing a message also revokes the leases of the messages after it.
         limit: u32,
     },
     /// Replaces all settings of a queue.
@@ -225,7 +231,8 @@ pub enum Command {
         queue: QueueId,
         settings: QueueSettings,
     },
-    /// Moves messages to other queues. Each is removed here and stored there atomically.
+    /// Moves messages to other queues. Each message is removed from `queue` and stored in its target
+    /// atomically.
     Move {
         queue: QueueId,
         kind: MoveKind,

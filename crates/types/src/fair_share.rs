@@ -1,7 +1,8 @@
-//! Sharing a limited resource between owners: the fair-share rule, and the quotas that operators configure.
+//! Sharing a limited resource: the fair-share rule, and the quotas that operators configure.
 //!
-//! The rule is that an owner may hold at most as much as remains free. A single owner can therefore use
-//! half of the limit, the next one a quarter, and so on. It needs no configuration per owner.
+//! An *owner* is whoever the usage is charged to, usually a token name. The rule is that an owner may hold
+//! at most as much of the resource as remains free. A single owner can therefore use half of the limit, a
+//! second owner a quarter, and so on. The rule needs no configuration per owner.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -72,8 +73,8 @@ impl<K: Eq + Hash> FairShare<K> {
     where
         K: Borrow<Q>,
     {
-        let own = self.held_by(owner);
-        remaining_share(self.limit, self.held, own).max(self.minimum.saturating_sub(own))
+        let held_by_owner = self.held_by(owner);
+        remaining_share(self.limit, self.held, held_by_owner).max(self.minimum.saturating_sub(held_by_owner))
     }
 
     /// Charges `amount` to `owner` if it fits in the owner's share, and returns whether it did.
@@ -108,22 +109,24 @@ impl<K: Eq + Hash> FairShare<K> {
     }
 }
 
-/// How much more an owner that holds `own` may take, when all owners together hold `held` of `limit`.
+/// How much more of `limit` an owner may take. `held_by_all` includes `held_by_owner`.
 #[must_use]
-pub fn remaining_share(limit: u64, held: u64, own: u64) -> u64 {
-    let free = limit.saturating_sub(held);
-    // Each unit taken adds one to `own` and removes one from `free`, hence the division by two.
-    free.saturating_sub(own).div_ceil(2)
+pub fn remaining_share(limit: u64, held_by_all: u64, held_by_owner: u64) -> u64 {
+    let free = limit.saturating_sub(held_by_all);
+    // Each unit taken raises the owner's amount by one and lowers `free` by one, so the gap between the two
+    // shrinks by two.
+    free.saturating_sub(held_by_owner).div_ceil(2)
 }
 
-/// How much of an owner's `remaining` share one queue may take if it already holds `own`. A sixteenth is
+/// How much of an owner's `remaining` share one of its queues may take. A sixteenth of the share is
 /// reserved for the owner's other queues.
 #[must_use]
-pub fn remaining_queue_share(remaining: u64, own: u64) -> u64 {
-    remaining.saturating_mul(15).saturating_sub(own).div_ceil(16)
+pub fn remaining_queue_share(remaining: u64, held_by_queue: u64) -> u64 {
+    remaining.saturating_mul(15).saturating_sub(held_by_queue).div_ceil(16)
 }
 
-/// The key of the quota that applies to every namespace or token name without its own.
+/// The configuration key of the default quota, which applies to every namespace or token name that has no
+/// quota of its own.
 pub const DEFAULT_QUOTA_KEY: &str = "*";
 
 /// An operator's limits on all queues of a namespace together. `None` means no limit.
@@ -132,7 +135,7 @@ pub const DEFAULT_QUOTA_KEY: &str = "*";
 pub struct NamespaceQuota {
     /// Includes dead-letter queues.
     pub queues: Option<u64>,
-    /// In any state.
+    /// Counts messages in every state.
     pub messages: Option<u64>,
     /// Counted like a queue's `max_bytes`.
     pub bytes: Option<u64>,

@@ -1,4 +1,4 @@
-//! Fan-out: which queue receives which messages of a publish, and the sequences that it assigned to them.
+//! Fan-out: which messages of a publish go to which queue, and the sequences that each queue assigned.
 //!
 //! The engine retains this result so that it can answer a retried request. [`PublishResult`] is the
 //! run-length encoded form that it keeps in memory.
@@ -24,7 +24,8 @@ pub struct Fanout {
 pub struct Published {
     /// The sequence of the first stored message. The other stored messages follow consecutively.
     pub first: Sequence,
-    /// For each duplicate, by ascending index: its index in the fan-out and the sequence of the original.
+    /// The messages that deduplication skipped, by ascending index. Each entry is the message's index in the
+    /// fan-out and the sequence of the original message.
     pub duplicates: Vec<(u32, Sequence)>,
 }
 
@@ -43,7 +44,9 @@ impl Published {
         let mut duplicates = self.duplicates.iter().peekable();
         let mut next = self.first;
         (0_u32..).take(count).map(move |index| {
-            if let Some(&(_, sequence)) = duplicates.next_if(|&&(at, _)| at == index) {
+            if let Some(&(_, sequence)) =
+                duplicates.next_if(|&&(duplicate_index, _)| duplicate_index == index)
+            {
                 return (sequence, true);
             }
             let sequence = next;
@@ -53,13 +56,13 @@ impl Published {
     }
 }
 
-/// The fan-outs of a publication with their [`Published`] results, compressed. A fan-out to a thousand
-/// queues with consecutive ids and equal sequences takes no more space than one.
+/// The fan-outs of a publication with their [`Published`] results, compressed. A thousand fan-outs take no
+/// more space than one, if their queues have consecutive ids and assigned equal sequences.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PublishResult {
-    /// Rows of queue id, first index, count and first sequence.
+    /// One row per fan-out: `[queue id, index of the first message, message count, first sequence]`.
     fanouts: Runs<4>,
-    /// Rows of fan-out index, index within the fan-out, and sequence of the original message.
+    /// One row per duplicate: `[index of the fan-out, index within it, sequence of the original message]`.
     duplicates: Runs<3>,
 }
 
@@ -67,34 +70,42 @@ impl PublishResult {
     /// Compresses `fanouts` and their results, which must be in the same order.
     #[must_use]
     pub fn new(fanouts: &[Fanout], published: &[Published]) -> Self {
-        let row = |(fanout, published): (&Fanout, &Published)| {
+        let to_row = |(fanout, published): (&Fanout, &Published)| {
             [u64::from(fanout.queue.0), u64::from(fanout.from), u64::from(fanout.count), published.first.0]
         };
-        let duplicates = (0..).zip(published).flat_map(|(row, published)| {
-            published.duplicates.iter().map(move |&(index, original)| [row, u64::from(index), original.0])
+        let duplicates = (0..).zip(published).flat_map(|(fanout_index, published)| {
+            published
+                .duplicates
+                .iter()
+                .map(move |&(index, original)| [fanout_index, u64::from(index), original.0])
         });
-        Self { fanouts: fanouts.iter().zip(published).map(row).collect(), duplicates: duplicates.collect() }
+        Self {
+            fanouts: fanouts.iter().zip(published).map(to_row).collect(),
+            duplicates: duplicates.collect(),
+        }
     }
 
     /// The inverse of [`Self::new`].
     #[must_use]
     pub fn unpack(&self) -> (Vec<Fanout>, Vec<Published>) {
         // These values were `u32` when they were packed.
-        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let row = |[queue, from, count, first]: [u64; 4]| {
-            let fanout = Fanout { queue: QueueId(narrow(queue)), from: narrow(from), count: narrow(count) };
+        let to_u32 = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
+        let from_row = |[queue, from, count, first]: [u64; 4]| {
+            let fanout = Fanout { queue: QueueId(to_u32(queue)), from: to_u32(from), count: to_u32(count) };
             (fanout, Published { first: Sequence(first), duplicates: Vec::new() })
         };
-        let (fanouts, mut published): (Vec<_>, Vec<_>) = self.fanouts.iter().map(row).unzip();
-        for [row, index, original] in self.duplicates.iter() {
-            if let Some(published) = usize::try_from(row).ok().and_then(|row| published.get_mut(row)) {
-                published.duplicates.push((narrow(index), Sequence(original)));
+        let (fanouts, mut published): (Vec<_>, Vec<_>) = self.fanouts.iter().map(from_row).unzip();
+        for [fanout_index, index, original] in self.duplicates.iter() {
+            if let Some(published) =
+                usize::try_from(fanout_index).ok().and_then(|fanout_index| published.get_mut(fanout_index))
+            {
+                published.duplicates.push((to_u32(index), Sequence(original)));
             }
         }
         (fanouts, published)
     }
 
-    /// The heap size.
+    /// The heap memory used, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.fanouts.bytes() + self.duplicates.bytes()
@@ -118,7 +129,8 @@ impl<const N: usize> Run<N> {
         std::array::from_fn(|column| self.first[column].wrapping_add(self.step[column].wrapping_mul(index)))
     }
 
-    /// Appends `row` if it continues the progression. The second row defines the step, so it always does.
+    /// Appends `row` if it continues the progression, and returns whether it did. A second row is always
+    /// accepted, because it defines the step.
     fn try_push(&mut self, row: [u64; N]) -> bool {
         if self.count == 1 {
             self.step = std::array::from_fn(|column| row[column].wrapping_sub(self.first[column]));
@@ -134,7 +146,7 @@ impl<const N: usize> Runs<N> {
         self.0.iter().flat_map(|run| (0..run.count).map(|index| run.row(index)))
     }
 
-    /// The heap size.
+    /// The heap memory used, in bytes.
     fn bytes(&self) -> u64 {
         std::mem::size_of_val(&*self.0) as u64
     }

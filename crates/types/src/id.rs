@@ -16,8 +16,8 @@ pub struct Sequence(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt(pub u32);
 
-/// Increases with every restart or leader change. It distinguishes the leases of streams that ended with an
-/// earlier leader from current ones.
+/// A counter that increases with every restart or leader change. Both end all streams, so the epoch tells
+/// whether a lease belongs to a current stream or to one that no longer exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u32);
 
@@ -56,7 +56,7 @@ impl Sequence {
     /// The sequence `count` after this one.
     ///
     /// # Panics
-    /// On overflow, which takes 500,000 years at a million messages per second.
+    /// On overflow, which would take 500,000 years at a million messages per second.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self(self.0.checked_add(count).expect("fewer than 2^64 messages"))

@@ -94,8 +94,8 @@ pub enum DeliveryStatus {
     /// Never leased, and waiting behind earlier messages with the same ordering key. Only the store keeps
     /// a full [`DeliveryState`] for it; the engine has a smaller index.
     Blocked,
-    /// A tombstone: deleted while untracked, and not yet passed by the cursor. As with `Blocked`, only the
-    /// store keeps a full [`DeliveryState`].
+    /// A tombstone: the message was deleted while untracked, and its sub-queue's cursor has not passed it
+    /// yet. As with `Blocked`, only the store keeps a full [`DeliveryState`].
     Deleted,
     /// Waiting to be moved to the dead-letter queue.
     Dead {
@@ -107,9 +107,9 @@ pub enum DeliveryStatus {
 impl DeliveryState {
     /// The state of a message that was never leased.
     #[must_use]
-    pub fn unleased(size: u32, sub_queue: SubQueue, state: DeliveryStatus) -> Self {
+    pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
-        Self { attempt, uncounted: 0, suspect: false, epoch, size, sub_queue, key: None, status: state }
+        Self { attempt, uncounted: 0, suspect: false, epoch, size, sub_queue, key: None, status }
     }
 
     /// The number of attempts that count towards `max_attempts`, including the latest.
@@ -177,7 +177,7 @@ pub enum ReceiptFailure {
     Superseded,
     /// The lease has ended, and the message is waiting for redelivery.
     Expired,
-    /// The message has been settled or removed.
+    /// The message has been acked or otherwise removed.
     Gone,
     /// The queue never issued this receipt.
     Invalid,
@@ -194,7 +194,7 @@ impl FromStr for Receipt {
     type Err = ReceiptFailure;
 
     fn from_str(text: &str) -> Result<Self, ReceiptFailure> {
-        let mut parts = text.split('.').map(hexadecimal);
+        let mut parts = text.split('.').map(parse_canonical_hex);
         let mut next = || parts.next().flatten().ok_or(ReceiptFailure::Invalid);
         let queue = next()?;
         let sequence = next()?;
@@ -203,20 +203,20 @@ impl FromStr for Receipt {
         if parts.next().is_some() {
             return Err(ReceiptFailure::Invalid);
         }
-        let narrow = |n: u64| u32::try_from(n).map_err(|_| ReceiptFailure::Invalid);
+        let to_u32 = |n: u64| u32::try_from(n).map_err(|_| ReceiptFailure::Invalid);
         Ok(Self {
-            queue: QueueId(narrow(queue)?),
+            queue: QueueId(to_u32(queue)?),
             sequence: Sequence(sequence),
-            attempt: Attempt(narrow(attempt)?),
-            epoch: Epoch(narrow(epoch)?),
+            attempt: Attempt(to_u32(attempt)?),
+            epoch: Epoch(to_u32(epoch)?),
         })
     }
 }
 
-fn hexadecimal(text: &str) -> Option<u64> {
-    let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
-    let canonical = text == "0" || !text.starts_with('0');
-    (digits && canonical).then(|| u64::from_str_radix(text, 16).ok()).flatten()
+fn parse_canonical_hex(text: &str) -> Option<u64> {
+    let is_lower_case_hex = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
+    let has_no_leading_zero = text == "0" || !text.starts_with('0');
+    (is_lower_case_hex && has_no_leading_zero).then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
 /// A [`Receipt`] without the queue id, for commands that already name the queue.

@@ -3,8 +3,9 @@
 //!
 //! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128`
 //!
-//! Bits 0 to 4 of `flags` say which fields are present. Integers are big-endian, times in milliseconds.
-//! An empty envelope is omitted. That is unambiguous, because no protobuf message starts with `0x01`.
+//! Bits 0 to 4 of `flags` say which of the five following fields are present. Integers are big-endian, and
+//! times are in milliseconds. An empty envelope is omitted. That is unambiguous, because no protobuf message
+//! starts with `0x01`.
 
 use bytes::Bytes;
 
@@ -20,7 +21,8 @@ const MAGIC: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeduplicationId(pub [u64; 2]);
 
-/// A 128-bit hash of a message's ordering key. A collision only makes two keys share one order.
+/// A 128-bit hash of a message's ordering key. A collision is harmless: the messages of both keys are then
+/// ordered as if they had the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OrderingKey(pub [u64; 2]);
 
@@ -47,19 +49,19 @@ impl Envelope {
         let Self { deduplication, priority, delay, time_to_live, key } = *self;
         let start = out.len();
         out.extend_from_slice(&[MAGIC, 0]);
-        let mut field = |bit: u8, bytes: &[u8]| {
-            out[start + 1] |= bit;
+        let mut write_field = |flag: u8, bytes: &[u8]| {
+            out[start + 1] |= flag;
             out.extend_from_slice(bytes);
         };
-        deduplication.iter().for_each(|id| field(1, &join_u128(id.0)));
+        deduplication.iter().for_each(|id| write_field(1, &join_u128(id.0)));
         if priority != Priority::default() {
-            field(2, &[priority.number()]);
+            write_field(2, &[priority.number()]);
         }
         if delay != Duration::default() {
-            field(4, &delay.0.to_be_bytes());
+            write_field(4, &delay.0.to_be_bytes());
         }
-        time_to_live.iter().for_each(|time| field(8, &time.0.to_be_bytes()));
-        key.iter().for_each(|key| field(16, &join_u128(key.0)));
+        time_to_live.iter().for_each(|time| write_field(8, &time.0.to_be_bytes()));
+        key.iter().for_each(|key| write_field(16, &join_u128(key.0)));
     }
 
     /// Decodes the envelope at the start of `content` and returns it with its encoded length.
@@ -95,9 +97,9 @@ fn join_u128([high, low]: [u64; 2]) -> [u8; 16] {
     (u128::from(high) << 64 | u128::from(low)).to_be_bytes()
 }
 
-fn read_u64(from: &mut &[u8]) -> Option<u64> {
-    let (number, rest) = from.split_first_chunk()?;
-    *from = rest;
+fn read_u64(input: &mut &[u8]) -> Option<u64> {
+    let (number, rest) = input.split_first_chunk()?;
+    *input = rest;
     Some(u64::from_be_bytes(*number))
 }
 
@@ -169,7 +171,7 @@ impl Content {
 mod tests {
     use super::*;
 
-    fn full() -> Envelope {
+    fn full_envelope() -> Envelope {
         Envelope {
             deduplication: Some(DeduplicationId([1, 2])),
             priority: Priority::new(3).expect("3 is a valid priority"),
@@ -182,31 +184,34 @@ mod tests {
     #[test]
     fn envelope_matches_golden_bytes_and_round_trips() {
         let mut bytes = Vec::new();
-        full().encode(&mut bytes);
-        let number = |number| [0, 0, 0, 0, 0, 0, 0, number];
-        let numbers = [number(4), number(5), number(6), number(7)].concat();
-        assert_eq!(bytes, [&[1, 31][..], &number(1), &number(2), &[3], &numbers].concat());
-        assert_eq!(Envelope::decode(&[&bytes[..], b"message"].concat()), Some((full(), bytes.len())));
+        full_envelope().encode(&mut bytes);
+        let be_bytes = |value| [0, 0, 0, 0, 0, 0, 0, value];
+        let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7)].concat();
+        assert_eq!(bytes, [&[1, 31][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
+        assert_eq!(
+            Envelope::decode(&[&bytes[..], b"message"].concat()),
+            Some((full_envelope(), bytes.len()))
+        );
         (0..bytes.len()).for_each(|length| assert_eq!(Envelope::decode(&bytes[..length]), None));
     }
 
     #[test]
     fn each_field_round_trips_alone_and_an_empty_envelope_is_omitted() {
-        let Envelope { deduplication, priority, delay, time_to_live, key } = full();
-        let none = Envelope::default();
-        for one in [
-            Envelope { deduplication, ..none },
-            Envelope { priority, ..none },
-            Envelope { delay, ..none },
-            Envelope { time_to_live, ..none },
-            Envelope { key, ..none },
+        let Envelope { deduplication, priority, delay, time_to_live, key } = full_envelope();
+        let empty = Envelope::default();
+        for envelope in [
+            Envelope { deduplication, ..empty },
+            Envelope { priority, ..empty },
+            Envelope { delay, ..empty },
+            Envelope { time_to_live, ..empty },
+            Envelope { key, ..empty },
         ] {
             let mut bytes = Vec::new();
-            one.encode(&mut bytes);
-            assert_eq!(Envelope::decode(&bytes), Some((one, bytes.len())));
+            envelope.encode(&mut bytes);
+            assert_eq!(Envelope::decode(&bytes), Some((envelope, bytes.len())));
         }
         let mut bytes = Vec::new();
-        none.encode(&mut bytes);
+        empty.encode(&mut bytes);
         assert!(bytes.is_empty());
         assert_eq!(Envelope::decode(b"\x0a\x01a"), None);
     }

@@ -72,8 +72,8 @@ impl FromStr for QueueName {
             if part.len() > Self::PART_BYTES_MAX {
                 return Err(NameError::TooLong { length: part.len() });
             }
-            let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            if let Some(character) = part.chars().find(|&c| !allowed(c)) {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+            if let Some(character) = part.chars().find(|&c| !is_allowed(c)) {
                 return Err(NameError::InvalidCharacter {
                     name: text.chars().take(128).collect(),
                     character,

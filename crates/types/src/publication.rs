@@ -46,18 +46,18 @@ impl Publication {
 
     /// Each fan-out with its size in bytes. The size is `None` if the range is empty or out of bounds.
     pub fn fanout_sizes(&self) -> impl Iterator<Item = (Fanout, Option<u64>)> {
-        let mut last = None;
+        let mut previous_size = None;
         self.fanouts.iter().map(move |&fanout| {
             let range = (fanout.from, fanout.count);
             // Usually every queue gets the same range, so reuse the previous sum.
-            let bytes = match last {
-                Some((previous, bytes)) if previous == range => bytes,
+            let bytes = match previous_size {
+                Some((previous_range, bytes)) if previous_range == range => bytes,
                 Some(_) | None => {
                     let selected = fanout.slice(&self.messages).filter(|selected| !selected.is_empty());
                     selected.map(|selected| selected.iter().map(|content| u64::from(content.size())).sum())
                 }
             };
-            last = Some((range, bytes));
+            previous_size = Some((range, bytes));
             (fanout, bytes)
         })
     }
@@ -89,13 +89,15 @@ impl Publication {
 /// How long an idle producer is retained: 10 minutes, plus the one-second resolution of
 /// [`Producer::last_seen`].
 pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
-/// The maximum number of requests that a producer may have unconfirmed.
+/// The maximum number of unconfirmed requests per producer. A request is unconfirmed until the producer
+/// reports that it will not retry it.
 pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;
 /// The memory budget for all producers and their requests, shared fairly between token names. A single
 /// name can use half of it, which is enough for 200,000 producers with one request each.
 pub const PRODUCERS_BYTES_MAX: u64 = 128 << 20;
 /// The memory charged for a producer's index entries, excluding its requests.
 pub const PRODUCER_BYTES: u64 = 180;
+/// The memory charged for a retained request, excluding its result.
 const REQUEST_BYTES: u64 = 72;
 
 /// A 128-bit hash of the random id that a producer chose.
@@ -133,11 +135,12 @@ pub struct CompletedRequest {
 /// The retained state of an idempotent producer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Producer {
-    /// The time of its last request. May be up to a second early.
+    /// The time of the producer's last request, with a resolution of one second.
     pub last_seen: Timestamp,
     /// The highest [`ProducerRequest::first_unconfirmed_sequence`] seen so far.
     pub first_unconfirmed_sequence: u64,
-    /// Requests before this sequence may have been evicted. If one is missing, its outcome is unknown.
+    /// Requests before this sequence may have been evicted to free memory. If such a request is not in
+    /// `requests`, it is unknown whether it was applied.
     pub evicted_before: u64,
     /// Sorted by request sequence.
     pub requests: VecDeque<CompletedRequest>,
@@ -157,10 +160,11 @@ impl From<u128> for ProducerId {
     }
 }
 
-/// How long a transaction with an id is retained, unless its owner runs out of memory share first.
+/// How long a transaction with an id is retained. It is evicted earlier if its token name exceeds its share
+/// of [`TRANSACTIONS_BYTES_MAX`].
 pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
 /// The memory budget for all retained transactions, shared fairly between token names. A single name can
-/// use half of it, which is enough for about 70,000.
+/// use half of it, which is enough for about 70,000 transactions.
 pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of fan-outs and duplicates in a retained transaction, so that it fits in one row of
 /// the store.
@@ -210,8 +214,8 @@ impl Transaction {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let TransactionName { namespace, owner, id } = &*self.id.name;
-        let names = namespace.len() + owner.len() + id.len();
-        TRANSACTION_BYTES + names as u64 + self.result.bytes()
+        let name_bytes = namespace.len() + owner.len() + id.len();
+        TRANSACTION_BYTES + name_bytes as u64 + self.result.bytes()
     }
 
     /// Whether [`TRANSACTION_RETENTION`] has not yet passed.

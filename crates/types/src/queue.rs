@@ -1,9 +1,10 @@
 //! The persistent record of a queue and of its sub-queues.
 //!
-//! A sub-queue holds a queue's messages of one priority, in sequence order. Sequences are assigned per
-//! queue, so those of one sub-queue can have gaps. A message is *untracked* until something happens to it
-//! individually, such as its first lease. Untracked messages are represented only by a cursor and two
-//! counters per sub-queue, so a backlog costs no memory.
+//! A *sub-queue* holds a queue's messages of one priority, in sequence order. Sequences are assigned per
+//! queue, so the sequences in one sub-queue can have gaps. A message is *untracked* until something happens
+//! to it individually, such as its first lease. For its untracked messages, a sub-queue stores only their
+//! number, their total size and a *cursor*, the sequence at which they start. A backlog therefore costs no
+//! memory.
 
 use super::{QueueId, QueueName, QueueSettings, Sequence, Timestamp};
 
@@ -23,7 +24,7 @@ pub struct SubQueueId {
 }
 
 /// Added to the priority to form the number of a delayed sub-queue.
-const DELAYED: u8 = 16;
+const DELAYED_OFFSET: u8 = 16;
 
 impl Priority {
     pub const MAX: Self = Self(9);
@@ -57,13 +58,13 @@ impl SubQueue {
     /// The sub-queue for messages published with a delay.
     #[must_use]
     pub fn delayed(priority: Priority) -> Self {
-        Self(DELAYED + priority.0)
+        Self(DELAYED_OFFSET + priority.0)
     }
 
     /// The inverse of [`Self::number`]. `None` if no sub-queue has this number.
     #[must_use]
     pub fn new(number: u8) -> Option<Self> {
-        (number % DELAYED <= Priority::MAX.0 && number < 2 * DELAYED).then_some(Self(number))
+        (number % DELAYED_OFFSET <= Priority::MAX.0 && number < 2 * DELAYED_OFFSET).then_some(Self(number))
     }
 
     /// The number that identifies this sub-queue on disk.
@@ -74,18 +75,18 @@ impl SubQueue {
 
     #[must_use]
     pub fn priority(self) -> Priority {
-        Priority(self.0 % DELAYED)
+        Priority(self.0 % DELAYED_OFFSET)
     }
 
     /// Whether its messages were published with a delay. Such messages are always tracked.
     #[must_use]
     pub fn is_delayed(self) -> bool {
-        self.0 >= DELAYED
+        self.0 >= DELAYED_OFFSET
     }
 
     /// Every valid sub-queue.
     pub fn all() -> impl Iterator<Item = Self> {
-        (0..2 * DELAYED).filter_map(Self::new)
+        (0..2 * DELAYED_OFFSET).filter_map(Self::new)
     }
 }
 
@@ -135,9 +136,9 @@ impl Default for SubQueueRecord {
 }
 
 impl SubQueueRecord {
-    /// Whether `sequence` can be the first untracked message after `skipped` others, given the queue's
-    /// `next` sequence. The remaining messages must fit in `sequence..next`. The check is exact if the
-    /// sub-queue has no gaps.
+    /// Whether `sequence` can belong to the untracked message that follows the first `skipped` ones. `next`
+    /// is the next sequence that the queue will assign. The check is that the messages that are not skipped
+    /// fit in `sequence..next`. It is exact if the sub-queue has no gaps, and otherwise has false positives.
     #[must_use]
     pub fn may_start_at(&self, sequence: Sequence, skipped: u64, next: Sequence) -> bool {
         self.messages > skipped

@@ -50,13 +50,16 @@ pub const DEDUPLICATION_MAX: Duration = Duration::seconds(24 * 60 * 60);
 /// The longest description, in bytes.
 pub const DESCRIPTION_MAX: usize = 256;
 
-/// Invokes the macro `$then` with the table of settings. Each row has the field number and name from
-/// `bbq.v1.QueueSettings`, the [`SettingsField`] variant, the type and the default. `fixed` marks a setting
-/// that can change only while the queue is empty.
+/// Invokes the macro `$callback` with the table of settings. Each row has this form:
+///
+/// `<protobuf field number> <field name> <SettingsField variant>: <type> = <default> [, fixed];`
+///
+/// The number and name are those in `bbq.v1.QueueSettings`. `fixed` marks a setting that can change only
+/// while the queue is empty.
 #[macro_export]
 macro_rules! each_setting {
-    ($then:ident) => {
-        $then! {
+    ($callback:ident) => {
+        $callback! {
             /// The delivery order that the queue promises.
             1 ordering Ordering: Ordering = Ordering::Unordered, fixed;
             /// How often a message may be delivered.
@@ -69,7 +72,7 @@ macro_rules! each_setting {
             5 max_attempts MaxAttempts: u32 = 0;
             /// The delay before a retry. `None` retries immediately.
             6 retry_backoff RetryBackoff: Option<RetryBackoff> = None;
-            /// Receives failed and expired messages. In the same namespace; it need not exist yet.
+            /// Receives failed and expired messages. It must be in the same namespace, but need not exist.
             7 dead_letter_queue DeadLetterQueue: Option<QueueName> = None;
             /// How long after its publish a message expires. Zero means never.
             8 time_to_live TimeToLive: Duration = Duration(0);
@@ -92,11 +95,11 @@ macro_rules! each_setting {
 }
 
 macro_rules! settings {
-    ($($(#[$about:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
+    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
         /// The settings of a queue.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub struct QueueSettings {
-            $($(#[$about])* pub $name: $type,)+
+            $($(#[$doc])* pub $name: $type,)+
         }
 
         impl Default for QueueSettings {
@@ -108,7 +111,7 @@ macro_rules! settings {
         /// One of a queue's settings.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum SettingsField {
-            $($(#[$about])* $field,)+
+            $($(#[$doc])* $field,)+
         }
 
         impl SettingsField {
@@ -126,6 +129,7 @@ macro_rules! settings {
             /// Whether the setting can change only while the queue is empty.
             #[must_use]
             pub fn needs_empty(self) -> bool {
+                // The array has a second element only if the setting's row is marked `fixed`.
                 match self {
                     $(Self::$field => [$(stringify!($fixed),)? ""].len() > 1,)+
                 }
@@ -247,20 +251,21 @@ pub struct LimitExceeded {
 impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { unit, current, incoming, limit, overflow } = *self;
-        let (name, amount): (_, fn(u64) -> String) = match unit {
+        let (setting, format_amount): (_, fn(u64) -> String) = match unit {
             LimitUnit::Messages => ("max_messages", |count| pluralize(count, "message")),
             LimitUnit::Bytes => ("max_bytes", |count| pluralize(count, "byte")),
         };
         if incoming > limit {
-            let (incoming, limit) = (amount(incoming), amount(limit));
+            let (incoming, limit) = (format_amount(incoming), format_amount(limit));
             return write!(
                 f,
-                "the publish has {incoming}, more than the queue's limit of {limit} ({name}); \
+                "the publish has {incoming}, more than the queue's limit of {limit} ({setting}); \
                  publish less per call, or raise the limit"
             );
         }
-        let (current, incoming, limit) = (amount(current), amount(incoming), amount(limit));
-        write!(f, "it holds {current}, the publish adds {incoming}, and the limit is {limit} ({name}); ")?;
+        let (current, incoming, limit) =
+            (format_amount(current), format_amount(incoming), format_amount(limit));
+        write!(f, "it holds {current}, the publish adds {incoming}, and the limit is {limit} ({setting}); ")?;
         match overflow {
             Overflow::Reject => {
                 f.write_str("consume or purge messages, raise the limit, or set overflow to DROP_OLDEST")
@@ -288,8 +293,9 @@ impl Limits {
     /// The excess of a queue that holds `messages` and `bytes`.
     #[must_use]
     pub fn excess(&self, messages: u64, bytes: u64) -> Excess {
-        let over = |current: u64, limit: u64| if limit == 0 { 0 } else { current.saturating_sub(limit) };
-        Excess { messages: over(messages, self.messages), bytes: over(bytes, self.bytes) }
+        let excess_over =
+            |current: u64, limit: u64| if limit == 0 { 0 } else { current.saturating_sub(limit) };
+        Excess { messages: excess_over(messages, self.messages), bytes: excess_over(bytes, self.bytes) }
     }
 }
 
@@ -346,7 +352,7 @@ pub struct RetryBackoff {
 }
 
 impl RetryBackoff {
-    /// A factor of 1,000.
+    /// The largest `multiplier_thousandths`, which is a growth factor of 1,000.
     pub const MULTIPLIER_MAX: u32 = 1_000_000;
 
     /// The delay after `attempts` counted attempts.

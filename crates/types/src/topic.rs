@@ -66,7 +66,7 @@ pub struct Binding {
     pub attributes: Attributes,
 }
 
-/// Identifies a binding: its topic and its number within the topic.
+/// Identifies a binding: the name of its topic, and an id that is unique within the topic.
 pub type BindingKey = (TopicName, u64);
 
 impl TopicName {
@@ -165,9 +165,9 @@ impl Binding {
     /// The approximate size, as counted towards [`BINDINGS_BYTES_MAX`].
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let attributes =
+        let attribute_bytes =
             self.attributes.iter().map(|(key, value)| key.len() + value.len() + 8).sum::<usize>();
-        self.pattern.as_str().len() + attributes + 64
+        self.pattern.as_str().len() + attribute_bytes + 64
     }
 }
 

@@ -1,19 +1,20 @@
 //! The deduplication ids of one queue.
 //!
 //! Invariants:
-//! - `order` is sorted by sequence, and therefore by time, so ids expire from the front.
-//! - `ids` maps each id to the latest message in `order` that has it.
+//! - `entries` is sorted by sequence, and therefore by time, so ids expire from the front.
+//! - `sequence_by_id` maps each id to the latest message in `entries` that has it.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
 use bbq_types::{DeduplicationId, Duration, Sequence, Timestamp};
 
-/// Each id takes 60 to 120 bytes, depending on the load of the tables.
+/// Each id takes 60 to 120 bytes, depending on how full the two collections are.
 #[derive(Debug, Default)]
 pub(crate) struct DeduplicationIds {
-    ids: HashMap<DeduplicationId, Sequence>,
-    order: VecDeque<(Sequence, Timestamp, DeduplicationId)>,
+    sequence_by_id: HashMap<DeduplicationId, Sequence>,
+    /// The sequence, publish time and id of each message that has an id.
+    entries: VecDeque<(Sequence, Timestamp, DeduplicationId)>,
     /// The time under which this queue is listed in the engine's `prune_schedule`.
     pub(crate) prune_at: Option<Timestamp>,
 }
@@ -21,68 +22,68 @@ pub(crate) struct DeduplicationIds {
 impl DeduplicationIds {
     /// The message with the oldest id.
     pub(crate) fn first(&self) -> Option<Sequence> {
-        self.order.front().map(|&(sequence, ..)| sequence)
+        self.entries.front().map(|&(sequence, ..)| sequence)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.order.len()
+        self.entries.len()
     }
 
     pub(crate) fn insert(&mut self, sequence: Sequence, at: Timestamp, id: DeduplicationId) {
-        self.ids.insert(id, sequence);
-        self.order.push_back((sequence, at, id));
+        self.sequence_by_id.insert(id, sequence);
+        self.entries.push_back((sequence, at, id));
     }
 
     /// The message that has `id`, unless the id has expired.
     pub(crate) fn find(&self, id: DeduplicationId, window: Duration, now: Timestamp) -> Option<Sequence> {
-        let &sequence = self.ids.get(&id)?;
-        let index = self.order.binary_search_by_key(&sequence, |&(sequence, ..)| sequence).ok()?;
-        self.order.get(index).filter(|(_, at, _)| at.after(window) > now)?;
+        let &sequence = self.sequence_by_id.get(&id)?;
+        let index = self.entries.binary_search_by_key(&sequence, |&(sequence, ..)| sequence).ok()?;
+        self.entries.get(index).filter(|(_, at, _)| at.after(window) > now)?;
         Some(sequence)
     }
 
     /// When the oldest id expires.
     pub(crate) fn next_expiry(&self, window: Duration) -> Option<Timestamp> {
-        self.order.front().map(|&(_, at, _)| at.after(window))
+        self.entries.front().map(|&(_, at, _)| at.after(window))
     }
 
     /// Removes up to `limit` expired ids and returns how many it removed.
     pub(crate) fn prune(&mut self, window: Duration, now: Timestamp, limit: usize) -> usize {
         let mut count = 0;
         while count < limit && self.next_expiry(window).is_some_and(|at| at <= now) {
-            let Some((sequence, _, id)) = self.order.pop_front() else { break };
+            let Some((sequence, _, id)) = self.entries.pop_front() else { break };
             // A later message may have reused the id after it expired.
-            if self.ids.get(&id) == Some(&sequence) {
-                self.ids.remove(&id);
+            if self.sequence_by_id.get(&id) == Some(&sequence) {
+                self.sequence_by_id.remove(&id);
             }
             count += 1;
         }
         // Release memory after a burst.
-        if self.order.capacity() > 1024 && self.order.len() < self.order.capacity() / 4 {
-            self.order.shrink_to(self.order.len() * 2);
-            self.ids.shrink_to(self.order.len() * 2);
+        if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 4 {
+            self.entries.shrink_to(self.entries.len() * 2);
+            self.sequence_by_id.shrink_to(self.entries.len() * 2);
         }
         count
     }
 
     /// Panics if an invariant is broken or a sequence is outside `from..next`.
     pub(crate) fn verify(&self, from: Sequence, next: Sequence) {
-        assert!(self.ids.len() <= self.order.len(), "more ids than entries in `order`");
-        assert_eq!(self.prune_at.is_some(), !self.order.is_empty(), "`prune_at` is out of date");
-        for (id, sequence) in &self.ids {
-            let index = self.order.binary_search_by_key(sequence, |&(sequence, ..)| sequence);
-            let found = index.is_ok_and(|index| self.order[index].2 == *id);
-            assert!(found, "the id of {sequence} is missing from `order`");
+        assert!(self.sequence_by_id.len() <= self.entries.len(), "more ids than entries");
+        assert_eq!(self.prune_at.is_some(), !self.entries.is_empty(), "`prune_at` is out of date");
+        for (id, sequence) in &self.sequence_by_id {
+            let index = self.entries.binary_search_by_key(sequence, |&(sequence, ..)| sequence);
+            let found = index.is_ok_and(|index| self.entries[index].2 == *id);
+            assert!(found, "the id of {sequence} is missing from `entries`");
         }
-        let in_range = self.order.iter().all(|(sequence, ..)| (from..next).contains(sequence));
+        let in_range = self.entries.iter().all(|(sequence, ..)| (from..next).contains(sequence));
         assert!(in_range, "an id belongs to a pruned or unassigned sequence");
-        let mut pairs = self.order.iter().zip(self.order.iter().skip(1));
+        let mut pairs = self.entries.iter().zip(self.entries.iter().skip(1));
         assert!(pairs.all(|(a, b)| a.0 < b.0 && a.1 <= b.1), "ids are out of order");
     }
 }
 
 impl Hash for DeduplicationIds {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.order.hash(state);
+        self.entries.hash(state);
     }
 }

@@ -1,7 +1,8 @@
 //! The in-memory state of one queue.
 //!
-//! Untracked messages are only a cursor and counters per sub-queue. A message gets an entry when it is
-//! leased, delayed, blocked, or deleted ahead of the cursor.
+//! A *sub-queue* holds the messages of one priority. Most of them are *untracked*: the sub-queue stores only
+//! their number, their total size and a *cursor*, the sequence at which they start. A message gets an entry
+//! of its own when it is leased, delayed, blocked behind its ordering key, or deleted while untracked.
 //!
 //! Invariants:
 //! - A message is never both tracked and untracked.
@@ -25,8 +26,9 @@ use ordering::OrderingKeys;
 
 use super::outcome::Effects;
 
-/// The sort key of the indexes. The middle field is the number of counted attempts of a ready, suspect
-/// message and otherwise 0, so messages that need isolation come last within their priority.
+/// The sort key of the indexes: `(priority, suspect attempts, sequence)`. A *suspect* message may have
+/// crashed a consumer. If such a message is ready, the middle field is its number of counted attempts; for
+/// all other messages it is 0. Messages that need isolation therefore come last within their priority.
 type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
 
 /// One queue's state.
@@ -34,7 +36,7 @@ type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
 pub struct Queue {
     record: QueueRecord,
     tracked: BTreeMap<Sequence, DeliveryState>,
-    /// The tracked messages that are ready. In a `BY_KEY` queue, only the head of each key.
+    /// The tracked messages that are ready. In a `BY_KEY` queue, only the first message of each key.
     pub(super) requeued: BTreeSet<DeliveryOrder>,
     delayed: BTreeSet<DeliveryOrder>,
     dead: BTreeSet<DeliveryOrder>,
@@ -126,12 +128,12 @@ impl Queue {
     /// Like [`Self::requeued`], for one priority.
     pub fn requeued_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
         let priority = Reverse(priority);
-        let all = (priority, 0, Sequence(0))..=(priority, u8::MAX, Sequence(u64::MAX));
-        self.requeued.range(all).map(|&(.., sequence)| sequence)
+        let range = (priority, 0, Sequence(0))..=(priority, u8::MAX, Sequence(u64::MAX));
+        self.requeued.range(range).map(|&(.., sequence)| sequence)
     }
 
-    /// Whether the message must be its consumer's only lease: it is suspect, and the next attempt is its
-    /// last. If it crashes the consumer again, no other message loses an attempt.
+    /// Whether the message must be its consumer's only lease, because it is suspect and its next attempt is
+    /// its last. If the message then crashes the consumer again, no other message loses an attempt.
     #[must_use]
     pub fn needs_isolation(&self, sequence: Sequence) -> bool {
         let max_attempts = self.record.settings.max_attempts;
@@ -161,9 +163,9 @@ impl Queue {
     pub fn ready_priorities(&self) -> impl DoubleEndedIterator<Item = Priority> {
         let none_requeued = self.requeued.is_empty();
         self.record.sub_queues.descending().filter_map(move |(priority, sub_queue)| {
-            let requeued = !none_requeued && self.requeued_of(priority).next().is_some();
-            let blocked = priority == Priority::default() && self.keys.head_count() > 0;
-            (sub_queue.messages > 0 || requeued || blocked).then_some(priority)
+            let has_requeued = !none_requeued && self.requeued_of(priority).next().is_some();
+            let has_blocked_head = priority == Priority::default() && self.keys.head_count() > 0;
+            (sub_queue.messages > 0 || has_requeued || has_blocked_head).then_some(priority)
         })
     }
 
@@ -208,8 +210,9 @@ impl Queue {
         }
     }
 
-    /// Assigns sequences to `messages` and returns the first. `sub_queues` lists the indexes of those outside
-    /// the default sub-queue. The caller must give delayed messages a [`DeliveryState`].
+    /// Assigns sequences to `messages` and returns the first sequence. `sub_queues` has the index and
+    /// sub-queue of each message outside the default sub-queue. The caller must give delayed messages a
+    /// [`DeliveryState`].
     pub(super) fn publish(&mut self, messages: &[Content], sub_queues: &[(u32, SubQueue)]) -> Sequence {
         let first = self.record.next_sequence;
         self.record.next_sequence = first.plus(messages.len() as u64);
@@ -221,9 +224,9 @@ impl Queue {
             }
             return first;
         }
-        let mut others = sub_queues.iter().copied().peekable();
+        let mut non_default = sub_queues.iter().copied().peekable();
         for (index, content) in (0_u32..).zip(messages) {
-            let sub_queue = others
+            let sub_queue = non_default
                 .next_if(|&(other, _)| other == index)
                 .map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
             let sequence = first.plus(u64::from(index));
@@ -238,7 +241,7 @@ impl Queue {
     }
 
     /// Records that a message has its own time to live.
-    pub(super) fn note_message_ttl(&mut self, sequence: Sequence) {
+    pub(super) fn record_message_ttl(&mut self, sequence: Sequence) {
         self.record.message_ttl_end = self.record.message_ttl_end.max(sequence.next());
     }
 
@@ -255,8 +258,10 @@ impl Queue {
         let mut blocked = blocked.by_ref().take_while(|sequence| range.contains(sequence)).peekable();
         let mut unleased = Vec::new();
         for _ in 0..limit {
-            let first = tracked.peek().map(|&(&sequence, _)| sequence);
-            if let Some(sequence) = blocked.next_if(|&blocked| first.is_none_or(|first| blocked < first)) {
+            let next_tracked = tracked.peek().map(|&(&sequence, _)| sequence);
+            if let Some(sequence) =
+                blocked.next_if(|&blocked| next_tracked.is_none_or(|next_tracked| blocked < next_tracked))
+            {
                 unleased.push(sequence);
             } else if let Some((&sequence, state)) = tracked.next() {
                 unleased.extend(state.lease().is_none().then_some(sequence));
@@ -268,7 +273,7 @@ impl Queue {
         (unleased, next.min())
     }
 
-    /// The number of messages that were published with a delay, whether or not it has passed. They stay
+    /// The number of messages that were published with a delay, whether or not the delay is over. They stay
     /// tracked until they are removed.
     #[must_use]
     pub fn scheduled_count(&self) -> usize {
@@ -459,6 +464,7 @@ impl Queue {
         let (blocked_heads, mut blocked) =
             (self.keys.head_count(), self.keys.count() - self.keys.head_count());
         if self.is_by_key() {
+            // So far, `leased` also includes the ready messages that wait for their key. Those are blocked.
             blocked += leased - self.leased.len() as u64;
             leased = self.leased.len() as u64;
         }
@@ -479,8 +485,9 @@ impl Queue {
 
 /// The messages that were deleted while untracked. Each takes about 30 bytes.
 ///
-/// A sub-queue is only a cursor and counters, so a message cannot be removed from its middle. It stays in
-/// the sub-queue's counters until the cursor passes it, but is never delivered or shown in the depth.
+/// A sub-queue is only a cursor and counters, so a message cannot be removed from its middle. The deleted
+/// message stays in the sub-queue's counters until the cursor passes it. Its *tombstone* keeps it from being
+/// delivered or counted in the depth.
 #[derive(Debug, Default, Hash)]
 pub(super) struct Tombstones {
     sizes: BTreeMap<(Priority, Sequence), u32>,
@@ -574,8 +581,9 @@ impl Queue {
     /// The first message at or after `from` without a tombstone. Only valid in a FIFO queue.
     pub(super) fn first_not_deleted(&self, from: Sequence) -> Sequence {
         let deleted = self.deleted_from(Priority::default(), from);
-        let run = deleted.zip(from.0..).take_while(|(sequence, expected)| sequence.0 == *expected);
-        from.plus(run.count() as u64)
+        let consecutive_tombstones =
+            deleted.zip(from.0..).take_while(|(sequence, expected)| sequence.0 == *expected);
+        from.plus(consecutive_tombstones.count() as u64)
     }
 
     /// Discards all tombstones. The store does the same when it sees [`Change::Purged`].

@@ -1,11 +1,14 @@
 //! Ordering rules: which consumer may lease which message of a `FIFO` or `BY_KEY` queue.
 //!
-//! An *ordering group* is a whole `FIFO` queue, or the messages of one key. When the cursor of a `BY_KEY`
-//! queue reaches a message whose key is busy, it skips and *blocks* it, so that other keys can proceed.
+//! An *ordering group* is a whole `FIFO` queue, or the messages of one key. A queue reads its backlog in
+//! sequence order with a *cursor*. When the cursor of a `BY_KEY` queue reaches a message that must wait for
+//! earlier messages of its key, the message is set aside as *blocked*, so that other keys can proceed.
 //!
 //! Invariants:
-//! - The leased messages of a group are a prefix of the group, and have a single lease owner.
-//! - The *head* of a key is its first message, if that is ready. Only a head can go to a new owner.
+//! - The leased messages of a group are a prefix of the group, and have a single lease owner (the stream or
+//!   call that holds them).
+//! - The *head* of a key is its first message, if that message is ready. Only a head can be leased to an
+//!   owner that holds no other message of the key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +39,8 @@ impl Queue {
         }
     }
 
-    /// Whether messages can be published with a delay. In an ordered queue, one would hold up the rest.
+    /// Whether messages can be published with a delay. In an ordered queue they cannot, because a delayed
+    /// message would hold up all later ones.
     #[must_use]
     pub fn supports_delays(&self) -> bool {
         match self.record.settings.ordering {
@@ -85,9 +89,9 @@ impl Queue {
     pub fn fifo_head(&self) -> Option<Sequence> {
         let sub_queue = self.sub_queue(Priority::default());
         let requeued = self.requeued().map(|(_, sequence)| sequence).next();
-        let untracked = (sub_queue.messages > self.tombstones.len() as u64)
+        let first_untracked = (sub_queue.messages > self.tombstones.len() as u64)
             .then(|| self.first_not_deleted(sub_queue.cursor));
-        let first = requeued.or(untracked)?;
+        let first = requeued.or(first_untracked)?;
         self.fifo_barrier().is_none_or(|barrier| first < barrier).then_some(first)
     }
 
@@ -113,7 +117,8 @@ impl Queue {
         }
     }
 
-    /// The message's ordering group, if any: `Some(None)` in a `FIFO` queue, otherwise its key.
+    /// The message's ordering group: `Some(None)` in a `FIFO` queue, which is a single group, and
+    /// `Some(Some(key))` in a `BY_KEY` queue. `None` if the message is not ordered.
     pub(crate) fn ordering_group(&self, sequence: Sequence) -> Option<Option<OrderingKey>> {
         match self.settings().ordering {
             Ordering::Unordered => None,
@@ -239,8 +244,8 @@ impl Queue {
         self.keys.blocked.contains_key(&sequence)
     }
 
-    /// Up to `max` messages that can be leased to the same owner right after `head`, and whether the key has
-    /// more tracked or blocked messages after those.
+    /// Returns up to `max` messages that can be leased to the same owner right after `head`. The flag says
+    /// whether the key has further tracked or blocked messages.
     #[must_use]
     pub fn followers(&self, head: Sequence, max: usize) -> (Vec<Sequence>, bool) {
         let group = self.key_of(head).and_then(|key| self.keys.groups.get(&key));
@@ -248,9 +253,9 @@ impl Queue {
         if group.tracked.iter().any(|&other| other != head) {
             return (Vec::new(), true);
         }
-        let skipped = usize::from(group.blocked.front() == Some(&head));
-        let followers = group.blocked.iter().skip(skipped).take(max).copied().collect();
-        (followers, group.blocked.len() > skipped + max)
+        let head_entries = usize::from(group.blocked.front() == Some(&head));
+        let followers = group.blocked.iter().skip(head_entries).take(max).copied().collect();
+        (followers, group.blocked.len() > head_entries + max)
     }
 
     /// The deliverable tracked and blocked messages of a `BY_KEY` queue, in sequence order: the head of each
@@ -259,7 +264,7 @@ impl Queue {
         let mut requeued = self.requeued_of(Priority::default()).peekable();
         let mut blocked_heads = self.keys.blocked_heads.iter().copied().peekable();
         std::iter::from_fn(move || match (requeued.peek(), blocked_heads.peek()) {
-            (Some(first), Some(other)) if other < first => blocked_heads.next(),
+            (Some(requeued_head), Some(blocked_head)) if blocked_head < requeued_head => blocked_heads.next(),
             (Some(_), _) => requeued.next(),
             (None, _) => blocked_heads.next(),
         })
@@ -307,13 +312,13 @@ impl Queue {
         }
     }
 
-    /// The messages of `key` that were leased after `sequence`.
+    /// The leased messages of `key` that come after `sequence`.
     pub(crate) fn leased_after_in_key(&self, key: OrderingKey, sequence: Sequence) -> Vec<Sequence> {
         let Some(group) = self.keys.groups.get(&key) else { return Vec::new() };
         let later = &group.tracked[group.tracked_before(sequence.next()).len()..];
-        let leased =
+        let is_leased =
             |sequence: &Sequence| self.delivery_state(*sequence).is_some_and(|state| state.lease().is_some());
-        later.iter().copied().take_while(leased).collect()
+        later.iter().copied().take_while(is_leased).collect()
     }
 
     /// Records that the cursor skipped a message because its key is busy.
@@ -371,7 +376,7 @@ impl Queue {
     /// Recomputes the head of `key` and updates the sets of deliverable messages.
     fn update_head(&mut self, key: OrderingKey) {
         let Some(group) = self.keys.groups.get(&key) else { return };
-        let head = self.head(group);
+        let head = self.compute_head(group);
         let is_empty = group.is_empty();
         let previous =
             self.keys.groups.get_mut(&key).and_then(|group| std::mem::replace(&mut group.head, head));
@@ -392,48 +397,51 @@ impl Queue {
     }
 
     /// The first message of a key, if it is ready.
-    fn head(&self, group: &KeyGroup) -> Option<Sequence> {
-        let (first, blocked) = (group.tracked.first().copied(), group.blocked.front().copied());
-        match (first, blocked) {
-            (Some(first), Some(blocked)) if blocked < first => Some(blocked),
-            (Some(first), _) => {
-                self.delivery_state(first).is_some_and(DeliveryState::is_ready).then_some(first)
+    fn compute_head(&self, group: &KeyGroup) -> Option<Sequence> {
+        let (first_tracked, first_blocked) = (group.tracked.first().copied(), group.blocked.front().copied());
+        match (first_tracked, first_blocked) {
+            (Some(first_tracked), Some(first_blocked)) if first_blocked < first_tracked => {
+                Some(first_blocked)
             }
-            (None, blocked) => blocked,
+            (Some(first_tracked), _) => self
+                .delivery_state(first_tracked)
+                .is_some_and(DeliveryState::is_ready)
+                .then_some(first_tracked),
+            (None, first_blocked) => first_blocked,
         }
     }
 
     pub(crate) fn verify_keys(&self) {
         let OrderingKeys { groups, blocked, blocked_bytes, blocked_heads } = &self.keys;
-        let mut grouped = 0;
+        let mut blocked_in_groups = 0;
         for (key, group) in groups {
             assert!(!group.is_empty(), "an empty key group is retained");
             assert!(group.tracked.is_sorted_by(|a, b| a < b), "tracked messages are out of order");
             assert!(group.blocked.iter().is_sorted_by(|a, b| a < b), "blocked messages are out of order");
-            assert_eq!(group.head, self.head(group), "the head of a key is out of date");
+            assert_eq!(group.head, self.compute_head(group), "the head of a key is out of date");
             let lease_owner = |sequence: &Sequence| self.delivery_state(*sequence)?.lease().map(owner_key);
-            let first = group.tracked.first().and_then(lease_owner);
+            let first_owner = group.tracked.first().and_then(lease_owner);
             let mut rest = group.tracked.iter().skip_while(|sequence| lease_owner(sequence).is_some());
             assert!(rest.all(|sequence| lease_owner(sequence).is_none()), "a lease is out of order");
-            let mut holders = group.tracked.iter().filter_map(lease_owner);
-            assert!(holders.all(|other| Some(other) == first), "a key has two lease owners");
+            let mut owners = group.tracked.iter().filter_map(lease_owner);
+            assert!(owners.all(|other| Some(other) == first_owner), "a key has two lease owners");
             let has_key = |sequence: &Sequence| blocked.get(sequence).is_some_and(|(other, _)| other == key);
             assert!(group.blocked.iter().all(has_key), "a blocked message is in the wrong key group");
-            grouped += group.blocked.len();
+            blocked_in_groups += group.blocked.len();
         }
-        assert_eq!(grouped, blocked.len(), "a blocked message is in no key group");
+        assert_eq!(blocked_in_groups, blocked.len(), "a blocked message is in no key group");
         let bytes = blocked.values().map(|&(_, size)| u64::from(size)).sum::<u64>();
         assert_eq!(*blocked_bytes, bytes, "wrong size total of blocked messages");
         let heads: BTreeSet<_> = groups.values().filter_map(|group| group.head).collect();
         assert!(
             blocked_heads.iter().all(|head| heads.contains(head) && blocked.contains_key(head)),
-            "{blocked_heads:?}"
+            "`blocked_heads` has a message that is not a blocked head: {blocked_heads:?}"
         );
         assert_eq!(heads.iter().filter(|head| blocked.contains_key(head)).count(), blocked_heads.len());
         for (sequence, state) in self.tracked() {
             let live_group = state.key.filter(|_| !state.is_dead()).and_then(|key| groups.get(&key));
             let is_member = live_group.is_some_and(|group| group.tracked.binary_search(sequence).is_ok());
-            assert_eq!(is_member, state.key.is_some() && !state.is_dead(), "key group of {sequence}");
+            assert_eq!(is_member, state.key.is_some() && !state.is_dead(), "wrong key group for {sequence}");
             assert!(!blocked.contains_key(sequence), "{sequence} is tracked and blocked");
         }
     }
