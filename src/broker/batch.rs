@@ -2,7 +2,8 @@
 //! responses and deliveries until the entry is committed.
 //!
 //! Invariants:
-//! - Nothing leaves the outbox before its [`CommitBarrier`] is reached.
+//! - Nothing leaves the outbox until its entry is committed and, where a response needs it, this node's
+//!   leadership is confirmed (see [`CommitBarrier`]).
 //! - Each [`Stage`] has a work budget, so that one entry cannot occupy the broker task for long.
 
 use std::collections::VecDeque;
@@ -17,7 +18,7 @@ use super::error::BrokerError;
 use super::events::{BrokerEvent, DiskRead};
 use super::types::Reply;
 
-/// The base work budget of an entry, counted in message changes: roughly 5 to 15 ms.
+/// The base work budget of an entry, counted in message changes. This much work takes roughly 5 to 15 ms.
 const WORK_MAX: usize = 2048;
 
 /// The stages in which an entry is filled. The discriminant is the cumulative work budget of the stage.
@@ -32,11 +33,12 @@ pub(crate) enum Stage {
 }
 
 /// The minimum budget of a stage, however much earlier stages used, so that no stage starves.
-const STAGE_MIN: usize = WORK_MAX / 4;
-/// The most work that chunked commands may add up to. It leaves slack because the last command of a stage
-/// can overshoot the budget, for example an `Expire` of 4096 messages.
+const STAGE_BUDGET_MIN: usize = WORK_MAX / 4;
+/// The most work that all chunked commands of one entry may do (see [`is_chunked`]). It exceeds the budgets
+/// because the last command of a stage can overshoot, for example an `Expire` of 4096 messages.
 const CHUNKED_WORK_MAX: usize = 8 * WORK_MAX;
-/// The most messages that one chunk of a long operation (a requeue, a purge) handles: 1 to 2 ms.
+/// The most messages that one chunk of a long operation (a requeue, a purge) handles. A chunk takes 1 to 2
+/// ms.
 pub(crate) const CHUNK_MESSAGES: u32 = 512;
 
 /// The log entry under construction. All of its commands share one timestamp.
@@ -56,7 +58,7 @@ pub(crate) struct BatchParts {
     pub(crate) entry: EntryBuilder,
     /// Sent once the entry is committed.
     pub(crate) after_commit: Vec<Outgoing>,
-    /// Sent once the entry is written, before the fsync: the confirms of BUFFERED queues.
+    /// Sent once the entry is written, before the fsync. These are the publish responses of BUFFERED queues.
     pub(crate) after_write: Vec<Outgoing>,
     /// Disk reads, which start without waiting for the commit.
     pub(crate) reads: Vec<DiskRead>,
@@ -101,14 +103,14 @@ impl Batch {
         self.parts.entry.push(&command);
         let is_chunked = is_chunked(&command);
         let outcome = engine.apply(self.now, command, effects);
-        let work = 1 + effects.changes.iter().map(weight).sum::<usize>();
+        let work = 1 + effects.changes.iter().map(work_of).sum::<usize>();
         self.work += work;
         self.chunked_work += if is_chunked { work } else { 0 };
         outcome
     }
 
     pub(crate) fn begin_stage(&mut self, stage: Stage) {
-        self.work_max = (stage as usize).max(self.work + STAGE_MIN);
+        self.work_max = (stage as usize).max(self.work + STAGE_BUDGET_MIN);
     }
 
     /// Whether the current stage has work budget left.
@@ -152,8 +154,8 @@ fn is_chunked(command: &Command) -> bool {
     )
 }
 
-/// The work that a change counts as. Messages that are stored together are cheap.
-fn weight(change: &Change) -> usize {
+/// How much of the work budget a change uses. Messages that are stored together are cheap.
+fn work_of(change: &Change) -> usize {
     match change {
         Change::Stored { messages, .. } => 1 + messages.len() / 8,
         Change::Tracked { .. }
@@ -239,7 +241,7 @@ impl Pending {
             return;
         }
         match self.waiting.back_mut() {
-            Some((last, more)) if *last == barrier => more.extend(outgoing),
+            Some((last_barrier, pending)) if *last_barrier == barrier => pending.extend(outgoing),
             Some(_) | None => self.waiting.push_back((barrier, outgoing)),
         }
     }

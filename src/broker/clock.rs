@@ -38,9 +38,9 @@ struct SharedClock {
     origin_us: AtomicU64,
 }
 
-/// A reading may deviate by 1/`SLEW` of the elapsed time in order to approach the wall clock.
-const SLEW: u64 = 10;
-/// The clock advances in steps of at least this size; the slew of smaller steps would be lost to rounding.
+/// To approach the wall clock, a reading may deviate by the elapsed time divided by this number.
+const SLEW_DIVISOR: u64 = 10;
+/// The clock advances by at least this much at a time; the slew of a smaller advance would round to zero.
 const RESOLUTION_US: u64 = 100;
 /// A larger difference from the wall clock is treated as a clock step rather than as drift.
 const STEP_THRESHOLD_US: u128 = 60_000_000;
@@ -174,7 +174,7 @@ fn micros(elapsed: std::time::Duration) -> u64 {
 /// The reading `elapsed_us` after `last_us`, slewed towards `wall_us`.
 fn slewed(last_us: u64, elapsed_us: u64, wall_us: u64) -> u64 {
     let expected = last_us.saturating_add(elapsed_us);
-    let max_slew = elapsed_us / SLEW;
+    let max_slew = elapsed_us / SLEW_DIVISOR;
     wall_us.clamp(expected - max_slew, expected.saturating_add(max_slew))
 }
 
@@ -239,8 +239,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_clock_step_changes_the_reported_time_but_not_the_elapsed_time() {
         let wall_us = Arc::new(std::sync::atomic::AtomicU64::new(0));
-        let read = Arc::clone(&wall_us);
-        let wall = Box::new(move || read.load(Ordering::Relaxed));
+        let shared_wall_us = Arc::clone(&wall_us);
+        let wall = Box::new(move || shared_wall_us.load(Ordering::Relaxed));
         let mut clock = Clock::starting_after(EngineRecord::default(), wall);
         for stepped_ms in [TODAY_MS, TODAY_MS + 3_600_000, 7, TODAY_MS] {
             let before = clock.now();

@@ -84,9 +84,9 @@ impl Coordinator {
     /// Logs a command if the wall clock's offset has changed. The next start needs it to measure the
     /// downtime.
     pub(crate) fn sync_clock_offset(&mut self, batch: &mut Batch, offset: ClockOffset) {
-        let logged = self.state.engine().record().clock_offset;
-        if logged != offset {
-            let by_ms = offset.0.saturating_sub(logged.0);
+        let logged_offset = self.state.engine().record().clock_offset;
+        if logged_offset != offset {
+            let by_ms = offset.0.saturating_sub(logged_offset.0);
             tracing::info!(by_ms, "the wall clock was set; leases and TTLs are not affected");
             self.state.apply(batch, Command::SetClock { offset });
         }
@@ -100,7 +100,8 @@ impl Coordinator {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Ends the leases, delays, grace periods and TTLs that are due. `has_waiters` tells when to stop early.
+    /// Ends the leases, delays, grace periods and TTLs that are due. Stops early once `has_waiters` returns
+    /// `true`, which means that a caller is waiting for this step to end.
     pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
         let state = &mut self.state;
         // Withdraw unsent deliveries first: a lease timeout would count them as attempts.
@@ -162,8 +163,8 @@ impl Coordinator {
             Request::Show { queue, reply } => {
                 respond(reply, state.queue_by_name(&queue).map(|queue| state.view(queue)))
             }
-            Request::List { window, prefix, reply } => {
-                respond(reply, Ok(admin::list(state, &window, &prefix)))
+            Request::List { page_request, prefix, reply } => {
+                respond(reply, Ok(admin::list(state, &page_request, &prefix)))
             }
             Request::MoveMessages { queue, messages, reply } => {
                 respond(reply, admin::move_messages(state, batch, &queue, messages))
@@ -175,12 +176,12 @@ impl Coordinator {
                 respond(reply, admin::promote_messages(state, batch, &queue, sequences))
             }
             Request::Explain { queue, message, reply } => respond(reply, explain(state, &queue, message)),
-            Request::Leases { queue, window, reply } => {
-                respond(reply, state.queue_by_name(&queue).map(|queue| peek::leases(queue, &window)))
+            Request::Leases { queue, page_request, reply } => {
+                respond(reply, state.queue_by_name(&queue).map(|queue| peek::leases(queue, &page_request)))
             }
-            Request::Peek { queue, window, filter, bytes, reply } => {
+            Request::Peek { queue, page_request, filter, bytes, reply } => {
                 peek::run(state, &queue, reply, |store, queue| {
-                    peek::peek(store, queue, &window, filter, bytes)
+                    peek::peek(store, queue, &page_request, filter, bytes)
                 })
             }
             Request::Find { queue, sequences, bytes, reply } => {
@@ -199,14 +200,16 @@ impl Coordinator {
             Request::Unbind { topic, binding, reply } => {
                 respond(reply, topics::unbind(state, batch, caller, &topic, binding))
             }
-            Request::ListTopics { window, reply } => respond(reply, Ok(topics::list(state, &window))),
+            Request::ListTopics { page_request, reply } => {
+                respond(reply, Ok(topics::list(state, &page_request)))
+            }
             Request::StartBackup { reply } if self.streams.is_draining() => {
                 respond(reply, Err(BrokerError::Draining))
             }
             Request::StartBackup { reply } => {
-                let made_at = state.engine().record().clock_offset.wall(batch.now);
+                let created_at = state.engine().record().clock_offset.wall(batch.now);
                 let bytes = state.usage().total_depth().bytes;
-                respond(reply, self.backups.start(&mut state.replica_mut().store, made_at, bytes))
+                respond(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
             }
             Request::StartWatch { reply } if self.streams.is_draining() => {
                 respond(reply, Err(BrokerError::Draining))
@@ -238,13 +241,14 @@ impl Coordinator {
         Ok(false)
     }
 
-    /// Runs one chunk of the pending releases and purges. Runs more only if the entry was empty and no caller
-    /// is waiting.
+    /// Runs one chunk of the pending purges and lease releases. Runs further chunks only if the entry was
+    /// empty and no caller is waiting.
     pub(crate) fn run_chunked_work(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
         let was_empty = batch.is_empty();
-        let mut first = true;
-        while (first || was_empty && batch.has_budget() && !has_waiters()) && self.has_chunked_work() {
-            first = false;
+        let mut is_first_chunk = true;
+        while (is_first_chunk || was_empty && batch.has_budget() && !has_waiters()) && self.has_chunked_work()
+        {
+            is_first_chunk = false;
             let state = &mut self.state;
             if self.streams.run_chunk(state, batch) || self.purges.run_chunk(state, batch) {
                 continue;

@@ -13,7 +13,7 @@ use bbq_types::{
 
 use crate::limits::QuotaExceeded;
 
-/// The advice to append to a store failure. Corruption errors bring their own, since data may be lost.
+/// The advice to append to a store failure. Corruption errors include their own, since data may be lost.
 fn store_advice(cause: &str) -> &'static str {
     if cause.contains("is damaged") {
         ""
@@ -37,8 +37,9 @@ pub enum Stopped {
 
 /// Why a call to the broker failed.
 ///
-/// In the errors about fair shares, `own` is the caller's usage, `held` the usage of all callers together,
-/// and `limit` the configured maximum.
+/// A *fair share* lets a caller use at most as much of a limit as remains free. In the errors about fair
+/// shares, `own` is the caller's usage, `held` is the usage of all callers together, and `limit` is the
+/// configured maximum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     #[error(
@@ -49,7 +50,7 @@ pub enum BrokerError {
     #[error(
         "queue {0} exists with other settings ({names}); use its current settings, or change them with \
          UpdateQueue (`bbq queue update {0}`)",
-        names = names(.1)
+        names = format_field_names(.1)
     )]
     SettingsConflict(QueueName, Vec<SettingsField>),
     #[error(
@@ -63,7 +64,7 @@ pub enum BrokerError {
          (`bbq queue create {waits_for}`), set another one, or purge queue {queue}"
     )]
     DeadLettersPending { queue: QueueName, dead: u64, waits_for: QueueName },
-    #[error("dead_letter_queue: {}; dead-letter queues must not form a cycle", cycle(.0))]
+    #[error("dead_letter_queue: {}; dead-letter queues must not form a cycle", format_cycle(.0))]
     Cycle(Vec<QueueName>),
     /// `queue` cannot be deleted, because `by` sends its dead letters there.
     #[error(
@@ -82,7 +83,7 @@ pub enum BrokerError {
     #[error(
         "the server's disk is nearly full: {} are free, and publishing needs {} (store.reserve_bytes); \
          consume, purge or delete queues, or free disk space, and publish again",
-        mebibytes(*.free), mebibytes(*.needed)
+        format_mebibytes(*.free), format_mebibytes(*.needed)
     )]
     DiskLow { free: u64, needed: u64 },
     #[error(
@@ -90,7 +91,7 @@ pub enum BrokerError {
          purge or delete queues, or free disk space, and publish again"
     )]
     ClusterFull,
-    /// The queue's tombstones have used up its share of tracked messages.
+    /// The queue's tombstones (records of deleted messages) have used up its share of tracked messages.
     #[error(
         "queue {queue} has {deleted} deleted or redriven messages behind older ones, and cannot track more \
          (broker.tracked_messages_max); consume, delete or purge the older messages first"
@@ -104,14 +105,14 @@ pub enum BrokerError {
         "queue {0} has no deduplication_window, so a deduplication_id has no effect; set a window, or leave \
          the id unset"
     )]
-    NoDeduplication(QueueName),
+    DeduplicationDisabled(QueueName),
     #[error("queue {0} is ordered, so a priority has no effect; leave it at 0, or use an UNORDERED queue")]
-    NoPriorities(QueueName),
+    PriorityNotSupported(QueueName),
     #[error(
         "queue {0} is ordered, so a delayed message would block later ones; leave delay unset, or use an \
          UNORDERED queue"
     )]
-    NoDelays(QueueName),
+    DelayNotSupported(QueueName),
     /// A message would expire before its delay ends. `limit` is the queue's TTL.
     #[error(
         "a message's delay is {delay}, but messages in queue {queue} expire after {limit} (time_to_live); \
@@ -128,7 +129,7 @@ pub enum BrokerError {
         "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
          with ordering BY_KEY"
     )]
-    NoKeys(QueueName),
+    OrderingKeyNotSupported(QueueName),
     #[error(
         "queue {queue}: fair share of deduplication ids reached: {own} are yours, {held} of {limit} in \
          total (broker.deduplication_ids_max); publish without an id, wait until some expire, shorten the \
@@ -153,7 +154,7 @@ pub enum BrokerError {
     #[error(
         "topic {topic} has no binding of queue {queue} with exactly the pattern {pattern:?} and {}; \
          ListTopics (`bbq topic list`) shows its bindings",
-        pairs(.attributes),
+        format_attributes(.attributes),
         pattern = .pattern.as_str()
     )]
     NoBinding { topic: TopicName, queue: QueueName, pattern: RoutingPattern, attributes: Attributes },
@@ -167,7 +168,7 @@ pub enum BrokerError {
     #[error(
         "queue {queue} is bound to topic {topic}; remove the binding first, with DeleteBinding \
          (`bbq topic unbind {topic} {queue}{}`) or by deleting the topic",
-        flags(.pattern, .attributes)
+        format_binding_flags(.pattern, .attributes)
     )]
     QueueBound { queue: QueueName, topic: TopicName, pattern: RoutingPattern, attributes: Attributes },
     #[error(
@@ -190,12 +191,13 @@ pub enum BrokerError {
     #[error(
         "acks[{ack}].receipts[{receipt}] of queue {queue} cannot be acked ({}); the transaction was not \
          applied",
-        reason(*.why)
+        describe_receipt_failure(*.why)
     )]
     Stale { queue: QueueName, ack: usize, receipt: usize, why: ReceiptFailure },
     #[error("transaction_id {0:?} was already used for a different transaction; give each a unique id")]
     TransactionIdReused(String),
-    /// The result is too large to be stored for retries: one entry per fan-out and per duplicate.
+    /// The result is too large to be stored for retries. It has one entry for each range of messages that
+    /// went to one queue, and one for each duplicate.
     #[error(
         "the transaction's result has {entries} entries, and at most {limit} can be stored for retries; \
          make the transaction smaller, or leave transaction_id unset"
@@ -246,7 +248,7 @@ pub enum BrokerError {
     Read,
 }
 
-fn reason(why: ReceiptFailure) -> &'static str {
+fn describe_receipt_failure(why: ReceiptFailure) -> &'static str {
     match why {
         ReceiptFailure::Superseded => "a later attempt holds, or held, the message",
         ReceiptFailure::Expired => "its lease ended",
@@ -256,21 +258,21 @@ fn reason(why: ReceiptFailure) -> &'static str {
 }
 
 /// Rounds down, so that a value just below a limit is not displayed as equal to it.
-fn mebibytes(bytes: u64) -> String {
+fn format_mebibytes(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }
 
-fn names(fields: &[SettingsField]) -> String {
+fn format_field_names(fields: &[SettingsField]) -> String {
     fields.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ")
 }
 
-fn pairs(attributes: &Attributes) -> String {
+fn format_attributes(attributes: &Attributes) -> String {
     let pairs: Vec<_> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
     if pairs.is_empty() { "no attributes".to_owned() } else { format!("the attributes {}", pairs.join(", ")) }
 }
 
 /// The command-line flags that identify a binding.
-fn flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
+fn format_binding_flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
     let pattern = Some(pattern.as_str()).filter(|pattern| !pattern.is_empty());
     let pattern = pattern.map(|pattern| format!(" --pattern '{pattern}'"));
     let attributes = attributes.iter().map(|(key, value)| format!(" --attr '{key}={value}'"));
@@ -280,7 +282,7 @@ fn flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
 /// The most queue names of a cycle that an error shows.
 const CYCLE_NAMES_MAX: usize = 8;
 
-fn cycle(names: &[QueueName]) -> String {
+fn format_cycle(names: &[QueueName]) -> String {
     let mut shown: Vec<&str> = names.iter().map(QueueName::as_str).take(CYCLE_NAMES_MAX).collect();
     if names.len() > CYCLE_NAMES_MAX {
         shown.push("...");

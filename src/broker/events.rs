@@ -1,7 +1,7 @@
 //! Internal events that wake the broker task, and the background disk reads that complete as such events.
 //!
-//! Invariant: every read posts exactly one event, even if it fails, because its requester starts no other
-//! read until then.
+//! Invariant: every read posts exactly one event, even if the read fails. The component that requested it
+//! starts no other read until that event arrives, so a lost event would stall the component.
 
 use bbq_store::{ReadError, Reader, Store};
 use bbq_types::{LeaseOwnerId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
@@ -107,7 +107,7 @@ impl Reads {
             match read {
                 DiskRead::Messages { queue, request, event } => {
                     let (sub_queue, first, kind) = request.start();
-                    let read = move |reader: &Reader| messages(reader, queue, request);
+                    let read = move |reader: &Reader| read_messages(reader, queue, request);
                     self.spawn(store, read, move |messages| {
                         event(ReadResult { queue, sub_queue, first, kind, messages })
                     });
@@ -127,18 +127,22 @@ impl Reads {
         &self,
         store: &Store,
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
-        event: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
+        to_event: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
     ) {
         let (read, events) = (store.reader().spawn_blocking(read), self.events.clone());
         tokio::spawn(async move {
             let result = read.await.and_then(|result| result.map_err(|error| error.to_string()));
             // The broker may have stopped in the meantime.
-            _ = events.send(event(result));
+            _ = events.send(to_event(result));
         });
     }
 }
 
-fn messages(reader: &Reader, queue: QueueId, request: ReadRequest) -> Result<Vec<StoredMessage>, ReadError> {
+fn read_messages(
+    reader: &Reader,
+    queue: QueueId,
+    request: ReadRequest,
+) -> Result<Vec<StoredMessage>, ReadError> {
     match request {
         ReadRequest::Tracked { sub_queue, sequences } => Ok(reader
             .get_many(SubQueueId::new(queue, sub_queue), &sequences)?

@@ -27,9 +27,9 @@ const PAGE_MAX: usize = 1000;
 
 /// The limits that come from the server's configuration.
 pub struct ConfiguredBounds {
-    /// The size of one encoded message.
+    /// The maximum size of one encoded message.
     pub message_bytes: usize,
-    /// The messages and receipts in one call.
+    /// The maximum number of messages and receipts in one call.
     pub items: usize,
     pub in_flight_messages: u32,
     pub in_flight_bytes: u64,
@@ -40,7 +40,7 @@ pub struct Listener {
     inbox: Arc<InboxSender>,
     bounds: ConfiguredBounds,
     /// The number of requests received.
-    pub questions: usize,
+    pub request_count: usize,
     /// The queues and topics that the requests named.
     pub names: Vec<String>,
 }
@@ -58,7 +58,7 @@ pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
         stopped: Arc::new(OnceLock::new()),
         clock: ClockView::default(),
     });
-    (handle, Listener { inbox, bounds, questions: 0, names: Vec::new() })
+    (handle, Listener { inbox, bounds, request_count: 0, names: Vec::new() })
 }
 
 impl Listener {
@@ -67,109 +67,111 @@ impl Listener {
         loop {
             let inbox = Arc::clone(&self.inbox);
             if let Some((_, call)) = inbox.next_publish(|_| true) {
-                self.call(call);
+                self.check_publish(call);
             } else if let Some((_, request)) = inbox.next_request() {
-                self.request(request);
+                self.check_request(request);
             } else {
                 inbox.arrived().await;
             }
         }
     }
 
-    fn call(&mut self, call: PublishCall) {
-        self.questions += 1;
+    fn check_publish(&mut self, call: PublishCall) {
+        self.request_count += 1;
         let PublishCall { id, acks, targets, messages, .. } = call;
         assert!(acks.len() + targets.len() > 0);
         let mut namespaces = Vec::new();
         let mut items = messages.len();
         for (queue, receipts) in &acks {
-            self.queue(queue);
+            self.check_queue(queue);
             namespaces.push(queue.namespace());
             assert!(!receipts.is_empty());
-            settlement(receipts, &Settlement::Ack);
+            check_settlement(receipts, &Settlement::Ack);
             items += receipts.len();
         }
         for TargetRange { target, count, attributes: per_message, .. } in &targets {
             match target {
                 Target::Queue(queue) => {
-                    self.queue(queue);
+                    self.check_queue(queue);
                     namespaces.push(queue.namespace());
                 }
                 Target::Topic(topic, routing_key) => {
-                    self.topic(topic);
+                    self.check_topic(topic);
                     namespaces.push(topic.namespace());
-                    key(routing_key);
+                    check_routing_key(routing_key);
                     assert_eq!(per_message.len(), usize::try_from(*count).expect("the count fits in usize"));
-                    per_message.iter().for_each(|per_message| attributes(per_message, 64, 64 << 10));
+                    per_message.iter().for_each(|per_message| check_attributes(per_message, 64, 64 << 10));
                 }
             }
         }
         assert!(namespaces.iter().all(|namespace| *namespace == namespaces[0]));
         assert!((1..=self.bounds.items).contains(&items));
         assert_eq!(messages.is_empty(), targets.is_empty());
-        messages.iter().for_each(|content| self.message(content));
+        messages.iter().for_each(|content| self.check_message(content));
         if let Some(IdempotencyKey::Transaction(id)) = id {
             assert!((1..=256).contains(&id.name.id.len()));
             assert_eq!(id.name.namespace, namespaces[0]);
         }
     }
 
-    fn request(&mut self, request: Request) {
-        self.questions += 1;
+    fn check_request(&mut self, request: Request) {
+        self.request_count += 1;
         match request {
-            Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => self.topic(&topic),
+            Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => {
+                self.check_topic(&topic)
+            }
             Request::Bind { topic, binding, .. } | Request::Unbind { topic, binding, .. } => {
-                self.binding(&topic, &binding);
+                self.check_binding(&topic, &binding);
             }
 
             Request::Subscribe { queue, options, .. } => {
-                self.queue(&queue);
-                self.options(&options, self.bounds.in_flight_messages, self.bounds.in_flight_bytes);
+                self.check_queue(&queue);
+                self.check_options(&options, self.bounds.in_flight_messages, self.bounds.in_flight_bytes);
             }
             Request::Receive { queue, options, .. } => {
-                self.queue(&queue);
-                self.options(&options, 1000, RESPONSE_BYTES_MAX);
+                self.check_queue(&queue);
+                self.check_options(&options, 1000, RESPONSE_BYTES_MAX);
             }
             Request::Settle { queue, receipts, settlement: kind, .. } => {
-                self.queue(&queue);
+                self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
-                settlement(&receipts, &kind);
+                check_settlement(&receipts, &kind);
             }
             Request::Create { queue, settings, .. } => {
-                self.settings(&queue, &settings);
+                self.check_settings(&queue, &settings);
                 assert_eq!(settings.check(), Ok(()));
             }
             Request::Update { queue, patch, .. } => {
-                self.settings(&queue, &patch.settings);
+                self.check_settings(&queue, &patch.settings);
                 assert!(!patch.fields.is_empty());
-                let named = QueueSettings::default().with(&patch.settings, &patch.fields);
-                assert_eq!(named, patch.settings, "fields outside the update mask must keep their defaults");
+                let masked = QueueSettings::default().with(&patch.settings, &patch.fields);
+                assert_eq!(masked, patch.settings, "fields outside the update mask must keep their defaults");
             }
             Request::Show { queue, reply } => {
-                self.queue(&queue);
-                let _ = reply.send(Ok(empty(queue)));
+                self.check_queue(&queue);
+                let _ = reply.send(Ok(empty_queue_view(queue)));
             }
             Request::Delete { queue, .. } | Request::Purge { queue, .. } | Request::Oldest { queue, .. } => {
-                self.queue(&queue);
+                self.check_queue(&queue);
             }
             Request::Explain { queue, message, .. } => {
-                self.queue(&queue);
+                self.check_queue(&queue);
                 assert!(message.is_none(), "the queue is empty: there is no message to explain");
             }
             Request::Find { queue, sequences, bytes, .. } => {
-                self.queue(&queue);
+                self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&sequences.len()) && (1..=4 << 20).contains(&bytes));
             }
-            Request::List { window, .. } | Request::ListTopics { window, .. } => {
-                assert!((1..=PAGE_MAX).contains(&window.count));
+            Request::List { page_request, .. } | Request::ListTopics { page_request, .. } => {
+                assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
-            Request::Peek { queue, window, bytes, .. } => {
-                self.queue(&queue);
-                assert!((1..=PAGE_MAX).contains(&window.count) && (1..=4 << 20).contains(&bytes));
+            Request::Peek { queue, page_request, bytes, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=PAGE_MAX).contains(&page_request.count) && (1..=4 << 20).contains(&bytes));
             }
-            Request::Leases { queue, window, .. } => {
-                self.queue(&queue);
-                assert!((1..=PAGE_MAX).contains(&window.count));
+            Request::Leases { queue, page_request, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
             Request::ReceiveTimeout(_) | Request::StartWatch { .. } | Request::StartBackup { .. } => {}
             Request::MoveMessages { .. }
@@ -180,59 +182,59 @@ impl Listener {
         }
     }
 
-    fn binding(&mut self, topic: &TopicName, binding: &NamedBinding) {
+    fn check_binding(&mut self, topic: &TopicName, binding: &NamedBinding) {
         let NamedBinding { queue, pattern, attributes: required } = binding;
-        self.topic(topic);
-        self.queue(queue);
+        self.check_topic(topic);
+        self.check_queue(queue);
         assert_eq!(queue.namespace(), topic.namespace());
         let text = pattern.to_string();
         assert!(text.len() <= 255);
         assert_eq!(text.parse::<RoutingPattern>().as_ref(), Ok(pattern));
-        attributes(required, 16, 4 << 10);
+        check_attributes(required, 16, 4 << 10);
     }
 
-    fn message(&self, content: &Content) {
+    fn check_message(&self, content: &Content) {
         assert!(content.message().len() <= self.bounds.message_bytes);
         assert!(content.envelope().is_none_or(|envelope| envelope.delay <= DELAY_MAX));
         // Exercises the code that parses stored messages without fully decoding them.
         let _ = dead_letter_source(content);
     }
 
-    fn options(&self, options: &ConsumerOptions, messages: u32, bytes: u64) {
+    fn check_options(&self, options: &ConsumerOptions, messages: u32, bytes: u64) {
         if options.credit != Credit::default() {
             assert!((1..=messages).contains(&options.credit.messages));
             assert!((1..=bytes).contains(&options.credit.bytes));
         }
-        options.lease_duration.iter().for_each(lease);
+        options.lease_duration.iter().for_each(check_lease_duration);
         assert!(options.consumer.name.len() <= 128);
     }
 
-    fn settings(&mut self, queue: &QueueName, settings: &QueueSettings) {
-        self.queue(queue);
-        lease(&settings.lease_duration);
+    fn check_settings(&mut self, queue: &QueueName, settings: &QueueSettings) {
+        self.check_queue(queue);
+        check_lease_duration(&settings.lease_duration);
         assert!(settings.deduplication_window <= DEDUPLICATION_MAX);
         if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = settings.retry_backoff {
             assert!((Duration(1)..=max).contains(&initial) && max <= RETRY_DELAY_MAX);
             assert!((1000..=1_000_000).contains(&multiplier_thousandths));
         }
-        if let Some(dead) = &settings.dead_letter_queue {
-            self.queue(dead);
-            assert_eq!(dead.namespace(), queue.namespace());
+        if let Some(dead_letter_queue) = &settings.dead_letter_queue {
+            self.check_queue(dead_letter_queue);
+            assert_eq!(dead_letter_queue.namespace(), queue.namespace());
         }
     }
 
-    fn queue(&mut self, name: &QueueName) {
+    fn check_queue(&mut self, name: &QueueName) {
         assert_eq!(name.as_str().parse().as_ref(), Ok(name));
         self.names.push(name.to_string());
     }
 
-    fn topic(&mut self, name: &TopicName) {
+    fn check_topic(&mut self, name: &TopicName) {
         assert_eq!(name.as_str().parse().as_ref(), Ok(name));
         self.names.push(name.to_string());
     }
 }
 
-fn settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlement) {
+fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlement) {
     for receipt in receipts.iter().flatten() {
         assert_eq!(receipt.to_string().parse(), Ok(*receipt));
     }
@@ -245,27 +247,27 @@ fn settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlement) {
                 Retry::Backoff | Retry::Never | Retry::Unstarted => {}
             }
         }
-        Settlement::Extend(duration) => duration.iter().for_each(lease),
+        Settlement::Extend(duration) => duration.iter().for_each(check_lease_duration),
     }
 }
 
-fn lease(duration: &Duration) {
+fn check_lease_duration(duration: &Duration) {
     assert!((LEASE_MIN..=LEASE_MAX).contains(duration));
 }
 
-fn key(key: &RoutingKey) {
+fn check_routing_key(key: &RoutingKey) {
     let text = key.words().collect::<Vec<_>>().join(".");
     assert!(text.len() <= 255);
     assert_eq!(text.parse::<RoutingKey>().as_ref(), Ok(key));
 }
 
-fn attributes(attributes: &Attributes, count: usize, bytes: usize) {
+fn check_attributes(attributes: &Attributes, count: usize, bytes: usize) {
     assert!(attributes.len() <= count);
     assert!(attributes.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= bytes);
     assert!(attributes.keys().all(|key| !key.is_empty() && !key.starts_with("bbq-")));
 }
 
-fn empty(name: QueueName) -> QueueView {
+fn empty_queue_view(name: QueueName) -> QueueView {
     let record = QueueRecord {
         id: QueueId(1),
         name,

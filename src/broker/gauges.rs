@@ -13,7 +13,7 @@ use super::state::State;
 use crate::raft::PeerDiskSpace;
 
 /// A broker step that takes this long is logged as a warning.
-const STEP_MAX: Duration = Duration::from_millis(100);
+const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Sets the gauges for the totals across all queues.
 pub(crate) fn set_totals(state: &State) {
@@ -23,7 +23,10 @@ pub(crate) fn set_totals(state: &State) {
         engine.queue_count() as u64,
         state.consumers().len() as u64,
     );
-    set_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.memtable_bytes())]);
+    set_gauges([
+        ("bbq_journal_bytes", store.journal_bytes()),
+        ("bbq_memtable_bytes", store.memtable_bytes()),
+    ]);
     let used = [
         engine.queue_count(),
         engine.topic_entries(),
@@ -38,7 +41,7 @@ pub(crate) fn set_totals(state: &State) {
 /// Resets the leader-only gauges after losing leadership.
 pub(crate) fn clear() {
     set_queue_gauges(Depth::default(), 0, 0);
-    set_all([("bbq_publishes_refused", 0)]);
+    set_gauges([("bbq_publishes_refused", 0)]);
     set_limit_ratios([0; 6], &BrokerSettings::default());
 }
 
@@ -59,7 +62,7 @@ fn set_limit_ratios([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], 
 }
 
 fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {
-    set_all([
+    set_gauges([
         ("bbq_queues", queues),
         ("bbq_messages_ready", total.ready),
         ("bbq_messages_delayed", total.delayed),
@@ -72,20 +75,20 @@ fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-fn set_all<const N: usize>(gauges: [(&'static str, u64); N]) {
+fn set_gauges<const N: usize>(gauges: [(&'static str, u64); N]) {
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);
     }
 }
 
 pub(crate) fn set_disk_free(store: &Store) {
-    set_all([("bbq_disk_free_bytes", store.disk_free_bytes())]);
+    set_gauges([("bbq_disk_free_bytes", store.disk_free_bytes())]);
 }
 
 /// Records the duration of one broker step, during which no other request is served.
 pub(crate) fn record_step(took: Duration) {
     metrics::histogram!("bbq_broker_step_seconds").record(took.as_secs_f64());
-    if took >= STEP_MAX {
+    if took >= SLOW_STEP_THRESHOLD {
         tracing::warn!(
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             "a broker step was slow and delayed other requests"
@@ -93,7 +96,7 @@ pub(crate) fn record_step(took: Duration) {
     }
 }
 
-/// Counts deliveries, `redelivered` of which were redeliveries.
+/// Counts `messages` deliveries, of which `redelivered` were redeliveries.
 pub(crate) fn record_deliveries(messages: u64, redelivered: u64) {
     metrics::counter!("bbq_messages_delivered_total").increment(messages);
     metrics::counter!("bbq_messages_redelivered_total").increment(redelivered);
@@ -112,7 +115,7 @@ pub(crate) fn record_store_event(event: &StoreEvent) {
             metrics::counter!("bbq_checkpoints_total").increment(1);
             metrics::histogram!("bbq_checkpoint_seconds").record(took.as_secs_f64());
         }
-        StoreEvent::Compacted(done) => record_compaction(*done),
+        StoreEvent::Compacted(compacted) => record_compaction(*compacted),
         StoreEvent::Written { .. }
         | StoreEvent::Truncated { .. }
         | StoreEvent::RolledBack(_)
@@ -129,11 +132,11 @@ pub(crate) fn record_compaction(Compacted { before, after }: Compacted) {
 
 /// Reports free disk space, and logs when the disk becomes or stops being nearly full.
 #[derive(Debug, Default)]
-pub(crate) struct DiskWatch {
+pub(crate) struct DiskSpaceReporter {
     is_low: bool,
 }
 
-impl DiskWatch {
+impl DiskSpaceReporter {
     pub(crate) fn report(&mut self, store: &Store, peers: PeerDiskSpace) {
         let space = store.disk_space();
         let is_low = matches!(space, DiskSpace::Low { .. });

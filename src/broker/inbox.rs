@@ -1,8 +1,8 @@
-//! The way into the broker task: the [`Handle`] that callers use, and the bounded inbox behind it.
+//! The entry point to the broker task: the [`Handle`] that callers use, and the bounded inbox behind it.
 //!
 //! Invariants:
-//! - Callers (token names) are served round-robin and each gets a fair share of the inbox, so that one caller
-//!   cannot delay the others.
+//! - A *caller* is the name of an access token. Callers are served round-robin, and each may fill at most as
+//!   much of the inbox as remains free (its *fair share*), so that one caller cannot delay the others.
 //! - A caller's requests are handled in order, and so are its publishes to one queue or topic.
 //! - A method returns only once its changes are committed. Dropping its future never undoes them.
 
@@ -71,14 +71,14 @@ macro_rules! requests {
         /// A call to the broker other than a publish.
         pub(crate) enum Request {
             $($variant { $($arg: $ty,)* reply: Reply<$out> },)*
-            /// Sent by [`Handle::receive`], which has to wait for the response and a timeout at once.
+            /// Sent by [`Handle::receive`], which waits for either the response or a timeout.
             Receive {
                 queue: QueueName,
                 lease_owner: LeaseOwnerId,
                 options: ConsumerOptions,
                 reply: Reply<DeliveryBatch>,
             },
-            /// Completes a pending `Receive`. It is a request rather than an event, so it cannot overtake it.
+            /// Completes a pending `Receive`. As an event, it could overtake that `Receive`.
             ReceiveTimeout(LeaseOwnerId),
         }
 
@@ -105,12 +105,12 @@ requests! {
     /// Deletes a queue and returns the number of messages that it held. Fails if another queue or a topic
     /// refers to it.
     Delete => pub fn delete(queue: QueueName) -> u64;
-    /// Removes all messages that are not leased, and returns their number.
+    /// Removes all messages that are not leased, and returns how many were removed.
     Purge => pub fn purge(queue: QueueName) -> u64;
     /// Returns a queue's settings and depth.
     Show => pub fn show(queue: QueueName) -> QueueView;
     /// Lists the queues whose names start with `prefix`, in name order.
-    List => pub fn list(window: PageRequest<String>, prefix: String) -> Page<QueueView, QueueName>;
+    List => pub fn list(page_request: PageRequest<String>, prefix: String) -> Page<QueueView, QueueName>;
 
     /// Moves messages to other queues, stopping at the first full target. Safe to retry.
     MoveMessages => pub fn move_messages(queue: QueueName, messages: Vec<MessageMove>) -> MoveResult;
@@ -123,13 +123,16 @@ requests! {
     /// Explains why a message or, given `None`, the whole queue is not being delivered.
     Explain => pub fn explain(queue: QueueName, message: Option<ExplainTarget>) -> BlockedReason;
     /// Lists leases in sequence order. A page may be short, or even empty, without being the last.
-    Leases => pub fn leases(queue: QueueName, window: PageRequest<Sequence>) -> Page<LeaseView, Sequence>;
+    Leases => pub fn leases(
+        queue: QueueName, page_request: PageRequest<Sequence>
+    ) -> Page<LeaseView, Sequence>;
     /// Lists messages in sequence order, optionally only those in one state. A page has at most `bytes` of
     /// content unless it is a single message. It may be short, or even empty, without being the last.
     Peek => pub fn peek(
-        queue: QueueName, window: PageRequest<Sequence>, filter: Option<MessageState>, bytes: usize
+        queue: QueueName, page_request: PageRequest<Sequence>, filter: Option<MessageState>, bytes: usize
     ) -> Page<PeekedMessage, Sequence>;
-    /// Returns those of the given messages that exist, up to `bytes` of content but at least one.
+    /// Returns those of the given messages that exist. The page has at most `bytes` of content unless it is a
+    /// single message.
     Find => pub fn find(
         queue: QueueName, sequences: Vec<Sequence>, bytes: usize
     ) -> Page<PeekedMessage, Sequence>;
@@ -143,7 +146,7 @@ requests! {
     /// Removes a binding. Fails if the topic has no identical one.
     Unbind => pub fn unbind(topic: TopicName, binding: NamedBinding) -> ();
     /// Lists topics in name order.
-    ListTopics => pub fn topics(window: PageRequest<String>) -> Page<TopicView, TopicName>;
+    ListTopics => pub fn topics(page_request: PageRequest<String>) -> Page<TopicView, TopicName>;
 
     // Used by the hand-written methods below.
     Subscribe => fn open_stream(
@@ -229,7 +232,7 @@ impl Handle {
         Ok((Subscription::new(receiver, guard), failures))
     }
 
-    /// Waits until messages are available or `timeout` completes, and leases what is there, possibly nothing.
+    /// Waits until messages are available or `timeout` completes, and leases the available messages, if any.
     /// Cancel safe: messages leased to a dropped call are requeued.
     pub async fn receive(
         &self,
@@ -271,8 +274,9 @@ impl Handle {
     pub async fn oldest(&self, queue: QueueName) -> Result<Option<Timestamp>, BrokerError> {
         let page = self.peek_oldest(queue).await?;
         Ok(page.items.first().map(|PeekedMessage { message, .. }| {
-            let due = message.content.envelope().map(|envelope| message.published_at.after(envelope.delay));
-            due.filter(|due| self.clock().until(*due).0 == 0).unwrap_or(message.published_at)
+            let ready_at =
+                message.content.envelope().map(|envelope| message.published_at.after(envelope.delay));
+            ready_at.filter(|ready_at| self.clock().until(*ready_at).0 == 0).unwrap_or(message.published_at)
         }))
     }
 
@@ -286,8 +290,8 @@ impl Handle {
     /// # Errors
     /// If another backup is running, or the state cannot be read.
     pub async fn backup(&self) -> Result<Backup, BrokerError> {
-        let started = self.start_backup().await?;
-        started.await.map_err(|_| self.stopped())?.map_err(|error| {
+        let backup_receiver = self.start_backup().await?;
+        backup_receiver.await.map_err(|_| self.stopped())?.map_err(|error| {
             tracing::error!(%error, "the backup could not start");
             BrokerError::Backup
         })
@@ -302,10 +306,10 @@ impl Handle {
     /// Closes all consumers and refuses new ones. Returns once their messages have been requeued, except
     /// those that wait for a session to resume.
     pub async fn drain(&self) {
-        let (done, wait) = oneshot::channel();
+        let (done, drained) = oneshot::channel();
         // A broker that has stopped has nothing to drain.
         if self.shared.events.send(BrokerEvent::Drain(done)).is_ok() {
-            let _ = wait.await;
+            let _ = drained.await;
         }
     }
 
@@ -354,7 +358,7 @@ pub(crate) struct Inbox {
 const COALESCE_YIELDS_MAX: u32 = 4;
 
 impl InboxSender {
-    /// Creates an inbox for `calls` requests, and for as many publishes with `bytes` in total.
+    /// Creates an inbox that holds up to `calls` requests, and up to `calls` publishes of `bytes` in total.
     pub(crate) fn new(calls: usize, bytes: u32) -> Arc<Self> {
         let calls = u64::try_from(calls).unwrap_or(u64::MAX).max(1);
         Arc::new(Self {
@@ -424,13 +428,13 @@ impl Inbox {
     /// Yields while more calls keep arriving, so that concurrent calls share one entry and one fsync. Adds no
     /// delay if no other task is runnable.
     pub(crate) async fn coalesce(&self) {
-        let mut seen = None;
+        let mut previous_len = None;
         for _ in 0..COALESCE_YIELDS_MAX {
-            let waiting = self.len();
-            if seen == Some(waiting) {
+            let current_len = self.len();
+            if previous_len == Some(current_len) {
                 break;
             }
-            seen = Some(waiting);
+            previous_len = Some(current_len);
             tokio::task::yield_now().await;
         }
     }
@@ -446,8 +450,8 @@ impl Drop for Inbox {
     }
 }
 
-/// An unbounded queue that serves callers round-robin, and within a caller its destinations round-robin
-/// (applications often share a token). Items with the same caller and destination keep their order.
+/// An unbounded queue that serves callers round-robin. Each caller's destinations are served round-robin too,
+/// because applications often share a token. Items with the same caller and destination keep their order.
 struct FairQueue<T> {
     state: Mutex<FairQueueState<T>>,
     arrived: Notify,
@@ -524,7 +528,7 @@ impl<T> FairQueue<T> {
         Ok(())
     }
 
-    /// Dequeues an item from the first caller in turn that `admit` accepts.
+    /// Dequeues an item from the next caller, in round-robin order, that `admit` accepts.
     fn next(&self, admit: impl Fn(&CallerName) -> bool) -> Option<(CallerName, T)> {
         let mut state = self.lock();
         let index = state.turns.iter().position(admit)?;
@@ -572,7 +576,7 @@ mod tests {
         name.into()
     }
 
-    fn all(_: &CallerName) -> bool {
+    fn admit_all(_: &CallerName) -> bool {
         true
     }
 
@@ -584,7 +588,7 @@ mod tests {
         }
         queue.send(&caller("honest"), 0, 10).expect("the queue is open");
         queue.send(&caller("honest"), 0, 11).expect("the queue is open");
-        let order: Vec<_> = std::iter::from_fn(|| queue.next(all)).map(|(_, item)| item).collect();
+        let order: Vec<_> = std::iter::from_fn(|| queue.next(admit_all)).map(|(_, item)| item).collect();
         assert_eq!(order, [0, 10, 1, 11, 2, 3]);
         assert_eq!(queue.len(), 0);
     }
@@ -597,7 +601,7 @@ mod tests {
         }
         queue.send(&caller("a"), 8, 10).expect("the queue is open");
         queue.send(&caller("b"), 7, 20).expect("the queue is open");
-        let order: Vec<_> = std::iter::from_fn(|| queue.next(all)).map(|(_, item)| item).collect();
+        let order: Vec<_> = std::iter::from_fn(|| queue.next(admit_all)).map(|(_, item)| item).collect();
         assert_eq!(order, [0, 20, 10, 1, 2]);
     }
 
@@ -610,7 +614,7 @@ mod tests {
         assert!(queue.has_next(admit));
         assert_eq!(queue.next(admit).map(|(_, item)| item), Some(2));
         assert!(!queue.has_next(admit) && queue.next(admit).is_none());
-        assert_eq!(queue.next(all).map(|(_, item)| item), Some(1));
+        assert_eq!(queue.next(admit_all).map(|(_, item)| item), Some(1));
     }
 
     #[test]
@@ -619,6 +623,6 @@ mod tests {
         queue.send(&caller("a"), 0, 1).expect("the queue is open");
         queue.close();
         assert_eq!(queue.send(&caller("a"), 0, 2), Err(Closed));
-        assert_eq!((queue.next(all), queue.len()), (None, 0));
+        assert_eq!((queue.next(admit_all), queue.len()), (None, 0));
     }
 }

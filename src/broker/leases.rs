@@ -1,5 +1,6 @@
 //! How leases end or are extended: by a consumer's ack, nack or extend request, or by timing out.
 //!
+//! A lease gives one consumer a message until a deadline; the consumer refers to the lease by its *receipt*.
 //! Releasing the leases of a disconnected consumer is in `dispatch::streams`.
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ pub(crate) fn settle(
     let (id, default_duration) = (queue.record().id, queue.record().settings.lease_duration);
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
-    let acked = settlement == Settlement::Ack;
+    let is_ack = settlement == Settlement::Ack;
     let requested = lease_refs.len();
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
@@ -45,7 +46,7 @@ pub(crate) fn settle(
     {
         let settled = (requested - rejected.len()) as u64;
         metrics::counter!("bbq_messages_settled_total", "outcome" => label).increment(settled);
-        if acked {
+        if is_ack {
             state.activity_mut(id).acked += settled;
         }
         failures = rejected;
@@ -69,9 +70,10 @@ pub(crate) fn fire_timers(state: &mut State, batch: &mut Batch, has_waiters: &dy
     }
 }
 
-/// Requeues timed-out leases that their consumers cannot have started, without counting the attempt.
+/// Requeues timed-out messages that their consumers cannot have started to process, without counting the
+/// attempt.
 fn requeue_unstarted(state: &mut State, batch: &mut Batch) {
-    let mut due: BTreeMap<(QueueId, LeaseOwnerId), Vec<LeaseRef>> = BTreeMap::new();
+    let mut timed_out: BTreeMap<(QueueId, LeaseOwnerId), Vec<LeaseRef>> = BTreeMap::new();
     for (id, sequence) in state.engine().due_timers(batch.now).take(CHUNK_MESSAGES as usize) {
         // In an ordered queue, requeuing a message also revokes later leases; leave that to the engine.
         let Some(queue) = state.engine().queue(id).filter(|queue| !queue.is_ordered()) else {
@@ -82,10 +84,10 @@ fn requeue_unstarted(state: &mut State, batch: &mut Batch) {
         let lease_owner = lease.lease_owner.id();
         if state.consumers().declared_concurrency(lease_owner) {
             let lease_ref = LeaseRef { sequence, attempt: delivery_state.attempt, epoch: lease.epoch };
-            due.entry((id, lease_owner)).or_default().push(lease_ref);
+            timed_out.entry((id, lease_owner)).or_default().push(lease_ref);
         }
     }
-    for ((queue, lease_owner), mut lease_refs) in due {
+    for ((queue, lease_owner), mut lease_refs) in timed_out {
         let started = state.consumers().started_attempts(state.engine(), lease_owner);
         let Some(CountedAttempts::Only(started)) = started else { continue };
         lease_refs.retain(|lease_ref| started.binary_search(&lease_ref.sequence).is_err());
@@ -136,8 +138,8 @@ impl ParsedReceipts {
         Self { lease_refs, indexes, failures }
     }
 
-    /// Merges in the engine's failures, which index the lease references. Returns all failures in request
-    /// order.
+    /// Merges in the engine's failures, whose positions refer to `lease_refs`. Returns all failures in
+    /// request order.
     pub(crate) fn into_failures(self, rejected: Vec<(usize, ReceiptFailure)>) -> Vec<FailedReceipt> {
         let Self { indexes, mut failures, .. } = self;
         failures.extend(

@@ -7,14 +7,17 @@
 //! broker whenever this node is the leader.
 //!
 //! Invariants:
-//! - No response or delivery is sent before its entry is committed. The one exception is the confirm of a
-//!   BUFFERED queue on a standalone node, which waits only for `write(2)`.
+//! - No response or delivery is sent before its entry is committed. The one exception is the response to a
+//!   publish to a BUFFERED queue on a standalone node, which waits only for `write(2)`.
 //! - The task does not block on the disk, except in a cluster: to persist a vote, to read old entries for a
 //!   follower, and to replay the log after a truncation.
 //!
 //! Terms: a message is *tracked* while the engine holds its delivery state in memory (leased, requeued,
 //! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
-//! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election.
+//! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
+//! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position
+//! from which all messages are untracked. A *caller* is the name of an access token. A *step* is one
+//! iteration of the task's event loop, and fills at most one log entry.
 
 mod admin;
 mod batch;

@@ -1,6 +1,6 @@
 //! The node task: alternates between following and leading until it is stopped.
 //!
-//! While it leads, a [`Broker`] serves callers. A node without others always leads.
+//! While the node is the leader, a [`Broker`] serves callers. A standalone node is always the leader.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ impl NodeTask {
         options: Option<RaftOptions>,
         mailbox: Mailbox,
     ) -> Result<(Self, NodeHandle), NodeError> {
-        let checkpoint = opened.snapshot.applied.index;
+        let checkpoint_index = opened.snapshot.applied.index;
         let (mut replica, events) = recover(opened, &settings)?;
         let (commands, command_inbox) = mpsc::unbounded_channel();
         let watchers = Watchers::default();
@@ -74,7 +74,7 @@ impl NodeTask {
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), watchers);
         if let Some(options) = options {
-            driver.join(RaftNode::new(options, &mut replica, checkpoint)?);
+            driver.join(RaftNode::new(options, &mut replica, checkpoint_index)?);
         }
         let handle = NodeHandle { commands, leadership: leadership_receiver, config, sync_state };
         Ok((Self { replica, driver, settings, leadership }, handle))
@@ -120,7 +120,8 @@ impl NodeTask {
         loop {
             self.driver.advance(&mut self.replica)?;
             if self.driver.is_stopping() {
-                // No final checkpoint: it could not include uncommitted entries, and the journal has all.
+                // Take no final checkpoint. It could not include uncommitted entries, and the journal has
+                // every entry anyway.
                 return Ok(Some(ExitRole::Follower(self.replica.last().index)));
             }
             if self.driver.next_log_id(&self.replica).is_some() {
@@ -155,8 +156,8 @@ impl NodeTask {
             DriverEvent::Store(None) => {
                 return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
             }
-            DriverEvent::Store(Some(StoreEvent::Failed { error: what })) => {
-                return Err(Stopped::Store(what.into()));
+            DriverEvent::Store(Some(StoreEvent::Failed { error })) => {
+                return Err(Stopped::Store(error.into()));
             }
             DriverEvent::Store(Some(event)) => {
                 gauges::record_store_event(&event);
@@ -182,16 +183,16 @@ pub enum NodeError {
 
 impl From<RaftError> for Stopped {
     fn from(error: RaftError) -> Self {
-        let why = error.to_string().into();
+        let message = error.to_string().into();
         match error {
             RaftError::Disk(_) | RaftError::Append(_) | RaftError::Unreadable(_) | RaftError::Recovery(_) => {
-                Self::Store(why)
+                Self::Store(message)
             }
-            RaftError::LostEntries { .. } => Self::LostEntries(why),
+            RaftError::LostEntries { .. } => Self::LostEntries(message),
             RaftError::Entry { .. }
             | RaftError::UnsupportedVersion { .. }
             | RaftError::ConflictingCommit { .. }
-            | RaftError::Library(_) => Self::Cluster(why),
+            | RaftError::Library(_) => Self::Cluster(message),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The queues that have work to do, so that a step never has to scan all queues.
+//! The queues that have work to do, so that the broker task never has to scan all queues.
 //!
-//! Queues are served round-robin. One that cannot make progress is parked until the condition that stopped it
-//! may have changed. Scheduling a queue that turns out to have no work is harmless.
+//! Queues are served round-robin. A queue that has reached a memory limit is *throttled*: it is parked until
+//! capacity may have been freed. Scheduling a queue that turns out to have no work is harmless.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use std::ops::Bound;
 use bbq_types::{QueueId, Timestamp};
 
 /// The minimum interval between two warnings about throttled queues.
-const WARNING_MS: u64 = 60_000;
+const WARNING_INTERVAL_MS: u64 = 60_000;
 /// The most throttled queues that one step rechecks, which takes under 0.1 ms.
 const RECHECKS_MAX: usize = 512;
 
@@ -18,7 +18,7 @@ const RECHECKS_MAX: usize = 512;
 pub(crate) struct Schedule {
     /// Queues to dispatch as soon as possible.
     ready: RoundRobin,
-    /// Queues with a suspended or reserved consumer, to dispatch at the next tick.
+    /// Queues with a suspended or reserved consumer (see `dispatch::ring`), to dispatch at the next tick.
     after_tick: BTreeSet<QueueId>,
     /// Queues that cannot lease until a checkpoint has flushed the memtable.
     after_checkpoint: BTreeSet<QueueId>,
@@ -63,7 +63,9 @@ impl Schedule {
 
     /// Whether any queue is ready, or is throttled and due for a recheck.
     pub(crate) fn has_dispatch_work(&self) -> bool {
-        self.ready_len() > 0 || self.tracked_limit.rechecks > 0 || self.blocked_limit.rechecks > 0
+        self.ready_len() > 0
+            || self.tracked_limit.pending_rechecks > 0
+            || self.blocked_limit.pending_rechecks > 0
     }
 
     /// Parks a queue until tracked messages are released. Returns whether to log a warning.
@@ -76,7 +78,8 @@ impl Schedule {
         self.blocked_limit.park(queue, now)
     }
 
-    /// Notes that `queue` may track fewer messages now. Unparks it, and returns whether it was parked.
+    /// Records that `queue` may have stopped tracking a message, which frees capacity for all queues. Unparks
+    /// `queue`, and returns whether it was parked.
     pub(crate) fn on_untracked(&mut self, queue: QueueId) -> bool {
         self.tracked_limit.recheck_all();
         self.tracked_limit.unpark(queue)
@@ -115,20 +118,20 @@ impl Schedule {
 #[derive(Debug, Default)]
 struct Throttled {
     parked: RoundRobin,
-    /// How many of them still have to be rechecked since capacity was last freed.
-    rechecks: usize,
+    /// How many parked queues have not been rechecked since capacity was last freed.
+    pending_rechecks: usize,
     warned_at: Option<Timestamp>,
 }
 
 impl Throttled {
-    /// Returns whether a warning is due.
+    /// Parks a queue. Returns whether to log a warning.
     fn park(&mut self, queue: QueueId, now: Timestamp) -> bool {
         self.parked.insert(queue);
-        let warn = self.warned_at.is_none_or(|at| now.since(at).0 >= WARNING_MS);
-        if warn {
+        let should_warn = self.warned_at.is_none_or(|at| now.since(at).0 >= WARNING_INTERVAL_MS);
+        if should_warn {
             self.warned_at = Some(now);
         }
-        warn
+        should_warn
     }
 
     fn unpark(&mut self, queue: QueueId) -> bool {
@@ -136,13 +139,13 @@ impl Throttled {
     }
 
     fn recheck_all(&mut self) {
-        self.rechecks = self.parked.queues.len();
+        self.pending_rechecks = self.parked.queues.len();
     }
 
     /// Rechecks the next queues, and unparks those that have capacity.
     fn wake(&mut self, has_capacity: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
-        let count = self.rechecks.min(RECHECKS_MAX);
-        self.rechecks -= count;
+        let count = self.pending_rechecks.min(RECHECKS_MAX);
+        self.pending_rechecks -= count;
         let queues = (0..count).map_while(|_| self.parked.next());
         let (woken, still_parked): (Vec<_>, Vec<_>) = queues.partition(|&queue| has_capacity(queue));
         self.parked.queues.extend(still_parked);
@@ -178,16 +181,16 @@ mod tests {
 
     #[test]
     fn throttled_queues_wake_in_turn_and_warnings_are_rate_limited() {
-        let mut waiting = Throttled::default();
-        assert!(waiting.park(QueueId(1), Timestamp(0)));
-        assert!((2..=1000).all(|queue| !waiting.park(QueueId(queue), Timestamp(1))));
-        assert_eq!(waiting.wake(|_| true), [], "no capacity was freed");
-        waiting.recheck_all();
-        assert_eq!(waiting.wake(|queue| queue.0 <= 1), [QueueId(1)]);
-        assert_eq!((waiting.rechecks, waiting.parked.queues.len()), (488, 999));
-        assert_eq!(waiting.wake(|queue| queue.0 < 514), [QueueId(513)]);
-        assert_eq!((waiting.rechecks, waiting.parked.queues.len()), (0, 998));
-        assert!(waiting.park(QueueId(1), Timestamp(WARNING_MS)));
-        assert!(waiting.unpark(QueueId(1)) && !waiting.unpark(QueueId(1)));
+        let mut throttled = Throttled::default();
+        assert!(throttled.park(QueueId(1), Timestamp(0)));
+        assert!((2..=1000).all(|queue| !throttled.park(QueueId(queue), Timestamp(1))));
+        assert_eq!(throttled.wake(|_| true), [], "no capacity was freed");
+        throttled.recheck_all();
+        assert_eq!(throttled.wake(|queue| queue.0 <= 1), [QueueId(1)]);
+        assert_eq!((throttled.pending_rechecks, throttled.parked.queues.len()), (488, 999));
+        assert_eq!(throttled.wake(|queue| queue.0 < 514), [QueueId(513)]);
+        assert_eq!((throttled.pending_rechecks, throttled.parked.queues.len()), (0, 998));
+        assert!(throttled.park(QueueId(1), Timestamp(WARNING_INTERVAL_MS)));
+        assert!(throttled.unpark(QueueId(1)) && !throttled.unpark(QueueId(1)));
     }
 }

@@ -21,13 +21,11 @@ pub struct BrokerSettings {
     /// The size at which a log entry stops accepting commands. A larger value means fewer but slower writes.
     /// Default: 1 MiB.
     pub entry_bytes: usize,
-    /// The most message copies that one call may create through topics. Other calls wait while they are
-    /// stored.
-    /// Default: 20,000.
+    /// The most message copies that one call may create through topics. Other calls wait while the copies are
+    /// stored. Default: 20,000.
     pub routed_messages: u64,
     /// The most bytes that one call may store across several queues. A checkpoint writes each copy
-    /// separately.
-    /// Default: 256 MiB.
+    /// separately. Default: 256 MiB.
     pub routed_bytes: u64,
     /// Log entries that may await their commit at the same time. A larger value hides disk latency but makes
     /// entries smaller. Default: 3.
@@ -46,14 +44,13 @@ pub struct BrokerSettings {
     /// The most messages published with a delay across all queues, by fair share. Each takes about 330 bytes
     /// plus its body. Above its share, a caller's delayed publishes are rejected. Default: 2,000,000.
     pub delayed_messages_max: usize,
-    /// The most messages blocked behind another with the same ordering key, across all queues, by fair share
-    /// of the consuming caller. Each takes about 100 bytes. Above the share, a busy key stalls its whole
-    /// queue.
-    /// Default: 4,000,000.
+    /// The most messages blocked behind another with the same ordering key, across all queues. The fair share
+    /// is that of the consuming caller. Each message takes about 100 bytes. Above the share, a busy key
+    /// stalls its whole queue. Default: 4,000,000.
     pub blocked_messages_max: u64,
-    /// The most tracked (leased, requeued, delayed or dead) messages across all queues, by fair share of the
-    /// consuming caller. Each takes about 330 bytes. Above the share, a queue delivers only messages that are
-    /// already tracked. Default: 8,000,000.
+    /// The most tracked (leased, requeued, delayed or dead) messages across all queues. The fair share is
+    /// that of the consuming caller. Each message takes about 330 bytes. Above the share, a queue delivers
+    /// only messages that are already tracked. Default: 8,000,000.
     pub tracked_messages_max: usize,
     /// Bytes of deliveries that no transport has taken yet, by fair share. Above its share, each of a
     /// caller's consumers gets one message at a time. Default: 1 GiB.

@@ -1,8 +1,8 @@
 //! The replica, and the leader-only bookkeeping that is derived from its changes.
 //!
-//! Invariant: the broker changes the engine only through [`State::apply`]. That appends the command to the
-//! log entry and reports its effects to the owners of derived state ([`Consumers`], [`Schedule`], [`Usage`])
-//! and to the store, so none of them can fall out of step with the engine.
+//! Invariant: the broker changes the engine only through [`State::apply`]. That method appends the command to
+//! the log entry, and reports its effects to the store and to the derived state ([`Consumers`], [`Schedule`],
+//! [`Usage`]), so none of them can become inconsistent with the engine.
 
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
@@ -20,7 +20,7 @@ use crate::limits::CallerName;
 use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
 
-/// What the [`Coordinator`](super::coordinator::Coordinator)'s components read, and change through commands.
+/// The state that the [`Coordinator`](super::coordinator::Coordinator)'s components share.
 pub(crate) struct State {
     replica: Replica,
     settings: BrokerSettings,
@@ -132,7 +132,8 @@ impl State {
         }
     }
 
-    /// After a queue was created or updated, retries the dead letters that wait in it or for it.
+    /// After a queue was created or updated, retries moving its own dead messages, and those of the queues
+    /// that use it as their dead-letter queue.
     pub(crate) fn retry_dead_letters(&mut self, name: &QueueName) {
         let engine = &self.replica.engine;
         for queue in engine.dead_letter_sources(name).chain(engine.queue_by_name(name)) {
@@ -195,21 +196,21 @@ impl State {
         }
     }
 
-    /// Fails if a read failed, or did not find a ready message that is not in memory either. In that case
-    /// confirmed data has been lost, and continuing would hide it.
+    /// Fails if a disk read returned an error, or if a ready message is neither on disk nor in memory. In the
+    /// second case confirmed data has been lost, and continuing would hide the loss.
     pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
         let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
         let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;
-        let found = match kind {
+        let is_found = match kind {
             ReadKind::Tracked => messages.first().is_some_and(|message| message.sequence == *first),
             ReadKind::Untracked => !messages.is_empty(),
         };
-        let ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
+        let is_still_ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
             ReadKind::Tracked => queue.is_ready(*sub_queue, *first),
             ReadKind::Untracked => queue.is_untracked(*sub_queue, *first),
         });
-        if !found
-            && ready
+        if !is_found
+            && is_still_ready
             && matches!(self.replica.store.lookup(SubQueueId::new(*id, *sub_queue), *first), Lookup::Cold)
         {
             return Err(Stopped::Store(

@@ -1,8 +1,10 @@
 //! Per-queue statistics for two readers: watch streams ([`Watch`]) and Prometheus ([`QueueMetrics`]).
 //!
-//! Both read snapshots that the broker task publishes. A watch snapshot is built only on demand, in steps
-//! between which requests are served, and is shared by all watchers. The metrics bypass the global recorder,
-//! which never forgets a series, so that a deleted queue disappears from them.
+//! Both read snapshots that the broker task publishes. A watch snapshot is built only on demand and is shared
+//! by all watchers. It is built a few thousand queues at a time, so that requests are served in between.
+//!
+//! The global metrics recorder never forgets a series. The per-queue metrics therefore bypass it, so that a
+//! deleted queue disappears from them.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -63,16 +65,16 @@ impl StatsRow {
             created_at: record.created_at,
             depth: queue.depth(),
             consumers: state.consumers().count(record.id),
-            oldest: oldest(queue, state.store()),
+            oldest: oldest_publish_time(queue, state.store()),
             activity: state.usage().activity(record.id),
         }
     }
 }
 
 /// Computes [`StatsRow::oldest`] without reading from disk.
-fn oldest(queue: &Queue, store: &Store) -> Option<Timestamp> {
+fn oldest_publish_time(queue: &Queue, store: &Store) -> Option<Timestamp> {
     if first_undelayed(queue).is_some() {
-        // The age counts from the end of the delay, which `Handle::oldest` works out.
+        // This message's age counts from the end of its delay, which only `Handle::oldest` computes.
         return None;
     }
     let mut oldest = None;
@@ -87,8 +89,9 @@ fn oldest(queue: &Queue, store: &Store) -> Option<Timestamp> {
         if sub_queue.cursor < store.cold_end(id) {
             return None;
         }
-        let first =
-            store.hot_from(id, sub_queue.cursor).find(|it| !queue.is_deleted(priority, it.sequence))?;
+        let first = store
+            .hot_from(id, sub_queue.cursor)
+            .find(|message| !queue.is_deleted(priority, message.sequence))?;
         oldest = oldest.into_iter().chain([(first.sequence, first.published_at)]).min();
     }
     oldest.map(|(_, at)| at)
@@ -123,7 +126,8 @@ impl Watch {
         Self { opened, ..self.clone() }
     }
 
-    /// Waits for a snapshot started later than `after` and not before the watch was opened. Cancel safe.
+    /// Waits for a snapshot that was started later than `after`, and no earlier than this watch was opened.
+    /// Cancel safe.
     ///
     /// # Errors
     /// If the broker is draining or has stopped.
@@ -165,11 +169,11 @@ pub(super) struct StatsPublisher {
     requested: Arc<Notify>,
     /// A snapshot was requested and is not complete yet.
     is_requested: bool,
-    started: Instant,
-    due: Instant,
+    snapshot_started_at: Instant,
+    next_step_at: Instant,
     snapshot: Stats,
     /// The queue at which the snapshot in progress continues.
-    next: Option<QueueName>,
+    next_queue: Option<QueueName>,
 }
 
 impl StatsPublisher {
@@ -180,7 +184,15 @@ impl StatsPublisher {
             Watch { opened: Timestamp(0), snapshots, requested: Arc::clone(&requested), ended, stopped };
         let (senders, snapshot) = (Some((sender, end)), Stats::default());
         (
-            Self { senders, requested, is_requested: false, started: now, due: now, snapshot, next: None },
+            Self {
+                senders,
+                requested,
+                is_requested: false,
+                snapshot_started_at: now,
+                next_step_at: now,
+                snapshot,
+                next_queue: None,
+            },
             watch,
         )
     }
@@ -191,7 +203,7 @@ impl StatsPublisher {
             self.requested.notified().await;
             self.is_requested = true;
         }
-        tokio::time::sleep_until(self.due).await;
+        tokio::time::sleep_until(self.next_step_at).await;
     }
 
     pub(super) fn end_watches(&mut self) {
@@ -200,20 +212,20 @@ impl StatsPublisher {
 
     /// Copies the next queues into the snapshot, and publishes it once it is complete.
     pub(super) fn step(&mut self, now: Timestamp, state: &State) {
-        let from = self.next.take();
+        let from = self.next_queue.take();
         if from.is_none() {
-            (self.started, self.snapshot.at) = (Instant::now(), now);
+            (self.snapshot_started_at, self.snapshot.at) = (Instant::now(), now);
         }
         let mut queues = state.engine().queues_from(from.as_ref().map_or("", QueueName::as_str));
         self.snapshot
             .rows
             .extend(queues.by_ref().take(QUEUES_PER_STEP).map(|queue| StatsRow::new(state, queue)));
-        self.next = queues.next().map(|queue| queue.record().name.clone());
-        self.due = Instant::now() + STEP_PAUSE;
-        if self.next.is_some() {
+        self.next_queue = queues.next().map(|queue| queue.record().name.clone());
+        self.next_step_at = Instant::now() + STEP_PAUSE;
+        if self.next_queue.is_some() {
             return;
         }
-        self.due = self.due.max(self.started + SNAPSHOT_INTERVAL_MIN);
+        self.next_step_at = self.next_step_at.max(self.snapshot_started_at + SNAPSHOT_INTERVAL_MIN);
         // Discard pending requests; a watcher that needs a newer snapshot asks again.
         self.is_requested = false;
         let _ = self.requested.notified().now_or_never();
@@ -240,52 +252,52 @@ type MetricsSnapshot = Arc<[QueueRow]>;
 #[derive(Clone, Debug)]
 pub(super) struct QueueRow {
     stats: StatsRow,
-    takes_dead_letters: bool,
+    is_dead_letter_queue: bool,
     /// The used fraction of the queue's limits; `None` if it has none or drops its oldest messages.
-    used: Option<f64>,
-    head: Option<Head>,
+    limit_used_ratio: Option<f64>,
+    head: Option<HeadFingerprint>,
 }
 
 /// A fingerprint of a queue's oldest never-leased message. It changes whenever that message does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct HeadFingerprint {
     cursor_sum: u64,
     blocked: Option<Sequence>,
-    due: Option<Sequence>,
+    undelayed: Option<Sequence>,
 }
 
-/// The publish time of a [`Head`], cached after a disk read.
+/// The publish time of a queue's oldest message, cached after a disk read.
 #[derive(Clone, Copy, Debug)]
 struct HeadTime {
-    head: Head,
+    head: HeadFingerprint,
     published_at: Option<Timestamp>,
-    /// The refresh round of the read. The least recently read queues are refreshed first.
+    /// The round of `read_ages` in which the message was read. The least recently read queues go first.
     round: u64,
 }
 
-/// A metric's name, type, help text and value.
+/// A metric, as (name, Prometheus type, help text, function that computes the value).
 type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
 
 const METRICS: [Metric; 14] = [
-    ("ready", "gauge", "Messages ready for delivery", |row| count(row.stats.depth.ready)),
-    ("delayed", "gauge", "Messages waiting for a delay to end", |row| count(row.stats.depth.delayed)),
-    ("blocked", "gauge", "Messages blocked by their ordering key", |row| count(row.stats.depth.blocked)),
-    ("dead", "gauge", "Messages awaiting dead-lettering", |row| count(row.stats.depth.dead)),
-    ("leased", "gauge", "Messages leased to consumers", |row| count(row.stats.depth.leased)),
-    ("bytes", "gauge", "Bytes of all messages", |row| count(row.stats.depth.bytes)),
-    ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| count(row.stats.consumers)),
+    ("ready", "gauge", "Messages ready for delivery", |row| sample(row.stats.depth.ready)),
+    ("delayed", "gauge", "Messages waiting for a delay to end", |row| sample(row.stats.depth.delayed)),
+    ("blocked", "gauge", "Messages blocked by their ordering key", |row| sample(row.stats.depth.blocked)),
+    ("dead", "gauge", "Messages awaiting dead-lettering", |row| sample(row.stats.depth.dead)),
+    ("leased", "gauge", "Messages leased to consumers", |row| sample(row.stats.depth.leased)),
+    ("bytes", "gauge", "Bytes of all messages", |row| sample(row.stats.depth.bytes)),
+    ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| sample(row.stats.consumers)),
     ("is_dead_letter_queue", "gauge", "1 if this is another queue's dead-letter queue", |row| {
-        count(row.takes_dead_letters.into())
+        sample(row.is_dead_letter_queue.into())
     }),
-    ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.used),
-    ("published_total", "counter", "Messages published", |row| count(row.stats.activity.published)),
-    ("delivered_total", "counter", "Deliveries", |row| count(row.stats.activity.delivered)),
+    ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.limit_used_ratio),
+    ("published_total", "counter", "Messages published", |row| sample(row.stats.activity.published)),
+    ("delivered_total", "counter", "Deliveries", |row| sample(row.stats.activity.delivered)),
     ("redelivered_total", "counter", "Deliveries after the first", |row| {
-        count(row.stats.activity.redelivered)
+        sample(row.stats.activity.redelivered)
     }),
-    ("acked_total", "counter", "Messages that were acked", |row| count(row.stats.activity.acked)),
+    ("acked_total", "counter", "Messages that were acked", |row| sample(row.stats.activity.acked)),
     ("dead_lettered_total", "counter", "Messages moved to the dead-letter queue", |row| {
-        count(row.stats.activity.dead_lettered)
+        sample(row.stats.activity.dead_lettered)
     }),
 ];
 
@@ -294,7 +306,7 @@ const METRICS: [Metric; 14] = [
     clippy::unnecessary_wraps,
     reason = "metrics are floating point, and may be missing"
 )]
-fn count(value: u64) -> Option<f64> {
+fn sample(value: u64) -> Option<f64> {
     Some(value as f64)
 }
 
@@ -311,12 +323,12 @@ impl QueueMetrics {
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
-            write(&mut text, metric, kind, help, values);
+            write_metric(&mut text, metric, kind, help, values);
         }
         let head_times = self.head_times();
         let ages = snapshot.iter().filter_map(|row| Some((row, self.age(row, &head_times)?)));
         let help = "Age of the oldest message that has never been delivered";
-        write(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
+        write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
         text
     }
 
@@ -348,15 +360,16 @@ impl QueueMetrics {
     }
 
     /// Returns up to `limit` queues whose oldest message must be read from disk.
-    pub(super) fn unread(&mut self, limit: usize) -> Vec<(QueueId, QueueName, Head)> {
+    pub(super) fn unread_heads(&mut self, limit: usize) -> Vec<(QueueId, QueueName, HeadFingerprint)> {
         let snapshot = Arc::clone(&self.snapshot.borrow_and_update());
         let mut head_times = self.head_times();
-        let cold = || snapshot.iter().filter(|row| row.stats.oldest.is_none());
-        let heads: HashMap<QueueId, Head> =
-            cold().filter_map(|row| Some((row.stats.id, row.head?))).collect();
+        let cold_rows = || snapshot.iter().filter(|row| row.stats.oldest.is_none());
+        let heads: HashMap<QueueId, HeadFingerprint> =
+            cold_rows().filter_map(|row| Some((row.stats.id, row.head?))).collect();
         head_times.retain(|id, _| heads.contains_key(id));
-        let is_unread = |id: &QueueId, head: &Head| head_times.get(id).is_none_or(|time| time.head != *head);
-        let unread = cold().filter_map(|row| Some((row.stats.id, row.stats.name.clone(), row.head?)));
+        let is_unread =
+            |id: &QueueId, head: &HeadFingerprint| head_times.get(id).is_none_or(|time| time.head != *head);
+        let unread = cold_rows().filter_map(|row| Some((row.stats.id, row.stats.name.clone(), row.head?)));
         let mut unread: Vec<_> = unread.filter(|(id, _, head)| is_unread(id, head)).collect();
         unread.sort_by_key(|(id, ..)| head_times.get(id).map_or(0, |time| time.round));
         unread.truncate(limit);
@@ -367,7 +380,7 @@ impl QueueMetrics {
     pub(super) fn set_head_time(
         &self,
         queue: QueueId,
-        head: Head,
+        head: HeadFingerprint,
         published_at: Option<Timestamp>,
         round: u64,
     ) {
@@ -379,7 +392,7 @@ impl QueueMetrics {
     }
 }
 
-fn write<'a>(
+fn write_metric<'a>(
     text: &mut String,
     metric: &str,
     kind: &str,
@@ -398,9 +411,9 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
     let engine = state.engine();
     let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
         stats: StatsRow::new(state, queue),
-        takes_dead_letters: engine.is_dead_letter_queue(&queue.record().name),
-        used: limit_used_ratio(queue),
-        head: head(queue),
+        is_dead_letter_queue: engine.is_dead_letter_queue(&queue.record().name),
+        limit_used_ratio: limit_used_ratio(queue),
+        head: head_fingerprint(queue),
     });
     sender.send_replace(rows.collect());
 }
@@ -410,18 +423,18 @@ pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
     sender.send_replace(MetricsSnapshot::default());
 }
 
-fn head(queue: &Queue) -> Option<Head> {
+fn head_fingerprint(queue: &Queue) -> Option<HeadFingerprint> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let due = first_undelayed(queue).map(|(sequence, _)| sequence);
+    let undelayed = first_undelayed(queue).map(|(sequence, _)| sequence);
     let mut sub_queues = queue.record().sub_queues.non_empty().peekable();
-    if sub_queues.peek().is_none() && blocked.is_none() && due.is_none() {
+    if sub_queues.peek().is_none() && blocked.is_none() && undelayed.is_none() {
         return None;
     }
     // Cursors only grow, so their sum changes whenever one of them does.
-    Some(Head {
+    Some(HeadFingerprint {
         cursor_sum: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
         blocked,
-        due,
+        undelayed,
     })
 }
 
@@ -442,11 +455,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_request_survives_a_cancelled_wait() {
-        let (mut copier, mut watch) = StatsPublisher::new(Arc::default());
-        copier.due += SNAPSHOT_INTERVAL_MIN;
+        let (mut publisher, mut watch) = StatsPublisher::new(Arc::default());
+        publisher.next_step_at += SNAPSHOT_INTERVAL_MIN;
         assert!(watch.stats(Some(Timestamp(0))).now_or_never().is_none());
-        assert!(copier.due().now_or_never().is_none(), "the step is not due yet");
-        tokio::time::timeout(2 * SNAPSHOT_INTERVAL_MIN, copier.due())
+        assert!(publisher.due().now_or_never().is_none(), "the step is not due yet");
+        tokio::time::timeout(2 * SNAPSHOT_INTERVAL_MIN, publisher.due())
             .await
             .expect("the request is still pending");
     }

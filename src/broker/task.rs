@@ -19,7 +19,7 @@ use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
 use super::error::{BrokerError, Stopped};
 use super::events::{BrokerEvent, Reads};
-use super::gauges::DiskWatch;
+use super::gauges::DiskSpaceReporter;
 use super::inbox::{Handle, HandleState, Inbox, InboxSender};
 use super::settings::BrokerSettings;
 use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
@@ -29,14 +29,14 @@ use crate::raft::{DriverEvent, RaftDriver};
 
 /// A checkpoint that takes longer is considered hung. Large ones take seconds, or minutes on a contended
 /// disk.
-const CHECKPOINT_MAX: Duration = Duration::from_secs(600);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The most time that one step spends taking requests from the inbox.
 const INBOX_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// The broker of one leadership term. [`run`](Self::run) it on a task of its own.
 pub struct Broker {
     coordinator: Coordinator,
-    disk: DiskWatch,
+    disk: DiskSpaceReporter,
     queue_metrics: QueueMetricsSender,
     stats: StatsPublisher,
     reads: Reads,
@@ -70,7 +70,7 @@ enum Wake {
     Stats,
     Deadline,
     /// Work is left over from the previous step.
-    More,
+    PendingWork,
 }
 
 impl Broker {
@@ -99,7 +99,7 @@ impl Broker {
         });
         let broker = Self {
             coordinator: Coordinator::new(replica, settings),
-            disk: DiskWatch::default(),
+            disk: DiskSpaceReporter::default(),
             queue_metrics: metrics_sender,
             stats,
             reads: Reads::new(event_sender),
@@ -156,14 +156,14 @@ impl Broker {
     }
 
     fn is_checkpoint_hung(&self) -> bool {
-        self.replica().store.checkpoint_running_for().is_some_and(|running| running > CHECKPOINT_MAX)
+        self.replica().store.checkpoint_running_for().is_some_and(|running| running > CHECKPOINT_TIMEOUT)
     }
 
     async fn serve(&mut self) -> Result<(), Stopped> {
-        let mut first = Batch::new(self.clock.now());
-        self.coordinator.sync_clock_offset(&mut first, self.clock.view().offset());
-        self.coordinator.start_epoch(&mut first);
-        self.commit(first)?;
+        let mut first_batch = Batch::new(self.clock.now());
+        self.coordinator.sync_clock_offset(&mut first_batch, self.clock.view().offset());
+        self.coordinator.start_epoch(&mut first_batch);
+        self.commit(first_batch)?;
         let interval = Duration::from_millis(self.replica().store.options().checkpoint_interval_ms.max(1));
         let mut checkpoints = tokio::time::interval(interval);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -171,7 +171,7 @@ impl Broker {
             let wake = self.wait(&mut checkpoints).await;
             if let Wake::BrokerEvent(_) | Wake::Call = wake {
                 self.inbox.coalesce().await;
-            } else if let Wake::More = wake {
+            } else if let Wake::PendingWork = wake {
                 // Let the tasks that just received responses run between two chunks of background work.
                 tokio::task::yield_now().await;
             }
@@ -203,23 +203,23 @@ impl Broker {
     }
 
     async fn wait(&mut self, checkpoints: &mut Interval) -> Wake {
-        let ready = !self.is_backpressured();
-        let calls = ready && self.coordinator.has_admissible_calls(&self.inbox.calls);
+        let can_append = !self.is_backpressured();
+        let has_calls = can_append && self.coordinator.has_admissible_calls(&self.inbox.calls);
         let now = self.clock.now();
         let deadline = self.coordinator.next_deadline().filter(|_| !self.is_stopping);
-        let pause = deadline.map_or(Duration::MAX, |at| at.since(now).into());
-        let more = ready && self.has_pending_work();
+        let until_deadline = deadline.map_or(Duration::MAX, |at| at.since(now).into());
+        let has_pending_work = can_append && self.has_pending_work();
         let (inbox, driver) = (&mut self.inbox, &mut self.driver);
         tokio::select! {
             biased;
             event = driver.next() => Wake::DriverEvent(event),
             _ = checkpoints.tick() => Wake::Checkpoint,
             () = self.stats.due() => Wake::Stats,
-            event = inbox.events.recv(), if ready => Wake::BrokerEvent(event),
-            () = std::future::ready(()), if calls => Wake::Call,
-            () = std::future::ready(()), if more => Wake::More,
-            () = inbox.calls.arrived(), if ready => Wake::Call,
-            () = tokio::time::sleep(pause), if ready && deadline.is_some() => Wake::Deadline,
+            event = inbox.events.recv(), if can_append => Wake::BrokerEvent(event),
+            () = std::future::ready(()), if has_calls => Wake::Call,
+            () = std::future::ready(()), if has_pending_work => Wake::PendingWork,
+            () = inbox.calls.arrived(), if can_append => Wake::Call,
+            () = tokio::time::sleep(until_deadline), if can_append && deadline.is_some() => Wake::Deadline,
         }
     }
 
@@ -247,7 +247,7 @@ impl Broker {
                 }
             }
             Wake::Stats => self.stats.step(batch.now, self.coordinator.state()),
-            Wake::Call | Wake::Deadline | Wake::More => {}
+            Wake::Call | Wake::Deadline | Wake::PendingWork => {}
             // Cannot happen while `self.reads` holds a sender.
             Wake::BrokerEvent(None) => self.is_stopping = true,
         }
@@ -316,14 +316,14 @@ impl Broker {
             self.coordinator.state().is_usage_consistent(),
             "callers' usage exceeds the engine's totals"
         );
-        let changed = !batch.is_empty();
+        let has_entry = !batch.is_empty();
         let BatchParts { entry, mut after_commit, mut after_write, reads, events } = batch.into_parts();
         self.reads.start(reads, events, &self.replica().store);
         if !self.driver.is_standalone() {
             // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
             after_commit.append(&mut after_write);
         }
-        if changed {
+        if has_entry {
             let notify_on = if after_write.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
             let replica = self.coordinator.replica_mut();
             let next_id = self.driver.next_log_id(replica);
@@ -331,9 +331,10 @@ impl Broker {
                 .ok_or_else(|| Stopped::Store("cannot append a log entry: Raft is not ready".into()))?;
             self.driver.append(replica, id, entry, notify_on)?;
         }
-        // A response without an entry is stale if this node has been deposed, so confirm leadership with
-        // ReadIndex. An entry needs no such check, because a deposed leader cannot commit it.
-        let read_id = if changed || after_commit.is_empty() { 0 } else { self.driver.read_index() };
+        // A response that comes with no new entry may be stale if this node has been deposed, so confirm
+        // leadership with ReadIndex. A new entry needs no such check, because a deposed leader cannot commit
+        // it.
+        let read_id = if has_entry || after_commit.is_empty() { 0 } else { self.driver.read_index() };
         if read_id > 0 {
             // Send the ReadIndex messages now rather than at the next tick.
             self.driver.advance(self.coordinator.replica_mut())?;
@@ -357,8 +358,7 @@ impl Broker {
             DriverEvent::Message(message) => self.driver.on_message(message),
             DriverEvent::Tick => {
                 self.driver.on_tick(self.coordinator.state().store());
-                self.coordinator
-                    .set_peer_disk_space(self.driver.peer_disk_space());
+                self.coordinator.set_peer_disk_space(self.driver.peer_disk_space());
                 if !self.outbox.is_empty() {
                     // The previous ReadIndex request may have been lost.
                     self.driver.read_index();
@@ -391,8 +391,8 @@ impl Broker {
         }
         let state = self.coordinator.state();
         self.disk.report(state.store(), state.peer_disk_space());
-        if let StoreEvent::Failed { error: what } = event {
-            return Err(Stopped::Store(what.into()));
+        if let StoreEvent::Failed { error } = event {
+            return Err(Stopped::Store(error.into()));
         }
         self.release_committed();
         Ok(())
@@ -410,8 +410,8 @@ impl Broker {
     }
 }
 
-/// Whether a caller is waiting for this step to end: one with a call in the inbox, or one whose entry may
-/// have just been committed.
+/// Whether a caller is waiting for this step to end, either because it has a call in the inbox or because its
+/// entry may have just been committed.
 fn has_waiters(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
     inbox.len() > 0 || !outbox.is_empty() && driver.has_store_events()
 }
@@ -462,8 +462,8 @@ pub(super) fn recover(
     Ok((replica, events))
 }
 
-/// The most messages read per metrics snapshot. Other queues keep their cached time until their turn.
-const READS_MAX: usize = 200;
+/// The most queues whose oldest message is read per metrics snapshot. The others keep their cached time.
+const AGE_READS_MAX: usize = 200;
 
 /// Reads the publish time of each queue's oldest message from disk, for the age metric, until the broker
 /// stops.
@@ -471,7 +471,7 @@ pub async fn read_ages(broker: Handle) {
     let mut metrics = broker.queue_metrics();
     let mut round = 1;
     while metrics.changed().await {
-        for (id, name, head) in metrics.unread(READS_MAX) {
+        for (id, name, head) in metrics.unread_heads(AGE_READS_MAX) {
             match broker.oldest(name).await {
                 Ok(oldest) => {
                     metrics.set_head_time(id, head, oldest, round);

@@ -19,7 +19,7 @@ use crate::limits::{CallerName, Permit};
 /// The channel on which a request's response is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
 
-/// What a consumer does with its leases.
+/// What a consumer does with its leases: ack, nack or extend them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settlement {
     /// The messages were processed and are removed.
@@ -120,7 +120,7 @@ pub struct Patch {
     pub settings: QueueSettings,
 }
 
-/// A message to redrive to another queue.
+/// A message to move (redrive) to another queue.
 #[derive(Clone, Debug)]
 pub struct MessageMove {
     pub sequence: Sequence,
@@ -253,7 +253,7 @@ pub(crate) struct TargetRange {
 }
 
 impl PublishCall {
-    /// A hash of the call's target, for fair queuing; 0 unless it has exactly one.
+    /// A hash of the call's target, for fair queuing. It is 0 if the call does not have exactly one target.
     pub(crate) fn destination(&self) -> u64 {
         match &self.targets[..] {
             [TargetRange { target: Target::Queue(queue), .. }] => xxh3_64(queue.as_str().as_bytes()),

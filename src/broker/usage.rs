@@ -1,8 +1,9 @@
 //! Resource accounting: fair shares per caller, quotas per namespace, and counters per queue.
 //!
-//! A caller is a token name; it may use at most as much of a limit as it leaves free for others. The counts
-//! exist only on the leader and are updated from each command's effects, so nothing scans all queues. What
-//! already existed at the start of the epoch is charged to the next caller that uses its queue.
+//! A caller is the name of an access token. Its *fair share* of a limit is as much as it leaves free for
+//! other callers. The counts exist only on the leader and are updated from each command's effects, so nothing
+//! scans all queues. Resources that existed before this node became leader are charged to the next caller
+//! that uses their queue.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -60,8 +61,9 @@ impl Usage {
         }
     }
 
-    /// Accounts for the effects of one command. Stored ids and delays are charged to `publisher`; tracked and
-    /// blocked messages to the caller that `consumer_of` returns for their queue.
+    /// Accounts for the effects of one command. Deduplication ids and delayed messages are charged to
+    /// `publisher`. Tracked and blocked messages are charged to the caller that `consumer_of` returns for
+    /// their queue.
     pub(crate) fn record<'a>(
         &mut self,
         engine: &Engine,
@@ -69,17 +71,17 @@ impl Usage {
         publisher: &CallerName,
         consumer_of: impl Fn(QueueId) -> Option<&'a CallerName>,
     ) {
-        // Changes come in runs for the same queue, and its counts need refreshing only once per run.
-        let (mut last_quota, mut last_share) = (None, None);
+        // Consecutive changes often concern the same queue, whose counts then need only one refresh.
+        let (mut last_namespace_refresh, mut last_caller_refresh) = (None, None);
         for change in &effects.changes {
             let id = change.queue();
             self.totals.mark_changed(id);
-            if last_quota.replace(id) != Some(id) {
+            if last_namespace_refresh.replace(id) != Some(id) {
                 self.namespaces.refresh(engine, id);
             }
             if let Change::Stored { messages, .. } = change {
                 self.activity_mut(id).published += messages.len() as u64;
-            } else if last_share.replace(id) != Some(id) {
+            } else if last_caller_refresh.replace(id) != Some(id) {
                 let (tracked, blocked) = engine
                     .queue(id)
                     .map_or((0, 0), |queue| (tracked_unscheduled(queue), queue.blocked_count()));
@@ -170,7 +172,8 @@ impl Usage {
         fits.then_some(()).ok_or(BrokerError::TooManyQueues { own, held, limit })
     }
 
-    /// Checks that `caller` may create this topic, or that its owner may have another binding.
+    /// Checks that `caller` may create this topic or, if it exists, that its creator may have another
+    /// binding.
     pub(crate) fn check_topic_entry(
         &self,
         engine: &Engine,
@@ -238,9 +241,9 @@ struct Share {
 }
 
 impl Share {
-    /// Adds `amount` to a queue that holds `in_queue`, of which `attributed` is charged to some caller. The
-    /// rest predates this epoch and counts as the publisher's. Fails with the publisher's usage if it does
-    /// not fit.
+    /// Adds `amount` to a queue that already holds `in_queue` of the resource. Of that, `attributed` is
+    /// charged to some caller; the rest predates this epoch and counts as the publisher's. If `amount` does
+    /// not fit, returns the publisher's usage as the error.
     fn try_add(&mut self, in_queue: usize, attributed: u64, amount: usize) -> Result<(), u64> {
         let own = self.own + (in_queue as u64).saturating_sub(attributed);
         // Only an upper bound is known for the caller's usage within this queue.
@@ -259,7 +262,7 @@ impl Share {
 #[derive(Debug, Default)]
 struct Totals {
     changed: BTreeSet<QueueId>,
-    /// The queue that was marked last, which saves a lookup for runs of changes to one queue.
+    /// The queue that was marked last. It saves a set lookup when consecutive changes concern one queue.
     last_changed: Option<QueueId>,
     /// The depth with which each queue is included in `sum`.
     depths: HashMap<QueueId, Depth>,

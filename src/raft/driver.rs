@@ -20,8 +20,7 @@ use super::status::{self, ClusterStatus};
 use super::voters::{self, PeerDiskSpace, best_transferee, promotable_learners};
 use crate::raft::replica::Replica;
 use crate::raft::{
-    ClusterConfig, ConfChange, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions,
-    SyncState,
+    ClusterConfig, ConfChange, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions, SyncState,
 };
 
 /// The length of a Raft tick. The leader sends a heartbeat on every tick.

@@ -185,10 +185,10 @@ impl Caller {
             BrokerError::Full(queue, _) if is_hidden(queue) => {
                 "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
             }
-            BrokerError::NoDeduplication(queue)
-            | BrokerError::NoPriorities(queue)
-            | BrokerError::NoDelays(queue)
-            | BrokerError::NoKeys(queue)
+            BrokerError::DeduplicationDisabled(queue)
+            | BrokerError::PriorityNotSupported(queue)
+            | BrokerError::DelayNotSupported(queue)
+            | BrokerError::OrderingKeyNotSupported(queue)
             | BrokerError::DelayTooLong { queue, .. }
                 if is_hidden(queue) =>
             {

@@ -96,10 +96,10 @@ impl Subject<'_> {
                 format!("Queue {queue} is paused."),
                 format!("Resume it: `bbq queue resume {queue}`."),
             ),
-            BlockedReason::NoConsumer { has_dead_letters } => (
+            BlockedReason::NoConsumer { is_dead_letter_queue } => (
                 proto::BlockedReason::NoConsumer,
                 format!("Queue {queue} has no consumers."),
-                if *has_dead_letters {
+                if *is_dead_letter_queue {
                     format!("These are dead letters: `bbq redrive {queue}` puts them back.")
                 } else {
                     "Start a worker.".to_owned()

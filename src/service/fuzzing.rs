@@ -131,7 +131,7 @@ pub fn requests(bytes: &[u8]) {
     });
     assert_eq!(tokens.violations.load(Ordering::Relaxed), 0, "{call}: an invalid token was stored");
     let token_calls = tokens.calls.load(Ordering::Relaxed);
-    match (listener.questions, token_calls) {
+    match (listener.request_count, token_calls) {
         // GetServer uses neither the broker nor the token store.
         (0, 0) if call == "AdminService/GetServer" => {
             assert!(matches!(code, Code::Ok | Code::Internal), "{code:?}");
@@ -150,7 +150,7 @@ pub fn requests(bytes: &[u8]) {
     }
     let forbidden = listener.names.iter().find(|name| name.starts_with(FORBIDDEN));
     assert_eq!(forbidden, None, "{call}: the broker was called for a forbidden name");
-    if listener.questions > 0 {
+    if listener.request_count > 0 {
         check_accepted(call, request);
     }
 }

@@ -90,14 +90,18 @@ impl From<BrokerError> for Status {
                 with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
             }
             BrokerError::Full(queue, _) => with_reason(Reason::QueueFull).with("queue", queue),
-            BrokerError::NoDeduplication(queue) => {
+            BrokerError::DeduplicationDisabled(queue) => {
                 with_reason(Reason::DeduplicationDisabled).with("queue", queue)
             }
-            BrokerError::NoPriorities(queue) => {
+            BrokerError::PriorityNotSupported(queue) => {
                 with_reason(Reason::PriorityNotSupported).with("queue", queue)
             }
-            BrokerError::NoKeys(queue) => with_reason(Reason::OrderingKeyNotSupported).with("queue", queue),
-            BrokerError::NoDelays(queue) => bad_delay(Reason::DelayNotSupported).with("queue", queue),
+            BrokerError::OrderingKeyNotSupported(queue) => {
+                with_reason(Reason::OrderingKeyNotSupported).with("queue", queue)
+            }
+            BrokerError::DelayNotSupported(queue) => {
+                bad_delay(Reason::DelayNotSupported).with("queue", queue)
+            }
             BrokerError::DelayTooLong { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
                 over_share(Reason::TooManyDelayedMessages, "broker.delayed_messages_max")

@@ -194,10 +194,7 @@ async fn an_invalid_backup_file_is_rejected_with_the_offset() {
         Cli::new(&["restore", &path(file), "--data-dir", &path("data")]).run().await.error_line()
     };
     let truncated = restore("cut").await;
-    assert!(
-        truncated.contains("damaged at byte") && truncated.contains("without a trailer"),
-        "{truncated}"
-    );
+    assert!(truncated.contains("damaged at byte") && truncated.contains("without a trailer"), "{truncated}");
     assert!(restore("other").await.contains("is not a bbq backup"));
     let missing = restore("missing").await;
     assert!(missing.contains("missing"), "{missing}");

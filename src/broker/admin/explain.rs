@@ -25,7 +25,7 @@ pub struct ExplainTarget {
 pub enum BlockedReason {
     /// The message is not blocked.
     NotBlocked {
-        /// An upper bound on the number of messages that are delivered first.
+        /// An upper bound on the number of messages that will be delivered before this one.
         before: u64,
     },
     /// The queue is empty.
@@ -35,7 +35,7 @@ pub enum BlockedReason {
     /// The queue has no consumers.
     NoConsumer {
         /// Whether the queue is another queue's dead-letter queue.
-        has_dead_letters: bool,
+        is_dead_letter_queue: bool,
     },
     /// Every consumer has used up its credit.
     Busy {
@@ -114,8 +114,9 @@ fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> Block
             return BlockedReason::Delayed { until: *until, attempts };
         }
         Some((DeliveryStatus::Dead { reason }, _)) => {
-            let named = queue.settings().dead_letter_queue.clone();
-            let to = named.map(|name| (name.clone(), state.engine().queue_by_name(&name).is_some()));
+            let dead_letter_queue = queue.settings().dead_letter_queue.clone();
+            let to =
+                dead_letter_queue.map(|name| (name.clone(), state.engine().queue_by_name(&name).is_some()));
             return BlockedReason::Dead { reason: Arc::clone(reason), to };
         }
         Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
@@ -150,13 +151,14 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
         }
         return BlockedReason::NoneReady(depth);
     }
-    let last = Sequence(u64::MAX);
+    // Ask what blocks an imaginary message at the very end of the queue.
+    let end_of_queue = Sequence(u64::MAX);
     let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_consumer_with_credit(state, queue);
-    if let Some(first) = queue.blocked_by(last, None).filter(|_| is_stuck) {
+    if let Some(first) = queue.blocked_by(end_of_queue, None).filter(|_| is_stuck) {
         return explain_message(
             state,
             queue,
-            ExplainTarget { sequence: last, priority: Priority::default(), key: None },
+            ExplainTarget { sequence: end_of_queue, priority: Priority::default(), key: None },
         )
         .or_order(first);
     }
@@ -169,7 +171,7 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     let consumers = state.consumers().count(id);
     if consumers == 0 {
         return Some(BlockedReason::NoConsumer {
-            has_dead_letters: state.engine().is_dead_letter_queue(&queue.record().name),
+            is_dead_letter_queue: state.engine().is_dead_letter_queue(&queue.record().name),
         });
     }
     if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
@@ -195,11 +197,11 @@ fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
     state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
 }
 
-/// An upper bound on the number of messages that are delivered before an untracked one.
+/// An upper bound on the number of messages that will be delivered before the untracked message `sequence`.
 fn messages_ahead(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
     let sub_queues = queue.record().sub_queues.non_empty();
     let higher_priority: u64 =
         sub_queues.filter(|(other, _)| *other > priority).map(|(_, sub_queue)| sub_queue.messages).sum();
-    let own = queue.sub_queue(priority);
-    higher_priority + own.messages.min(sequence.0.saturating_sub(own.cursor.0))
+    let same_priority = queue.sub_queue(priority);
+    higher_priority + same_priority.messages.min(sequence.0.saturating_sub(same_priority.cursor.0))
 }

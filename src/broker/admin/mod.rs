@@ -23,26 +23,32 @@ use super::state::State;
 use super::types::{MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage};
 use crate::limits::{CallerName, NamespaceChange};
 
-/// The messages and bytes that a redrive has assigned to one target queue so far.
+/// The messages and bytes that a redrive (a move of selected messages) has assigned to one target queue.
 #[derive(Debug, Default)]
-struct Incoming {
+struct TargetLoad {
     messages: u64,
     bytes: u64,
 }
 
-impl Incoming {
+impl TargetLoad {
     /// Counts one more message, or returns the queue limit that it would exceed.
     fn add(&mut self, queue: &Queue, size: u64) -> Option<LimitExceeded> {
         let Self { messages, bytes } = *self;
         // A DROP_OLDEST queue accepts the message; its next publish trims the excess.
-        let rejects = queue.settings().overflow == Overflow::Reject;
-        let full = queue.exceeded_limit(&Removals::default(), messages + 1, bytes + size).filter(|_| rejects);
-        if full.is_none() {
+        let rejects_overflow = queue.settings().overflow == Overflow::Reject;
+        let exceeded = queue
+            .exceeded_limit(&Removals::default(), messages + 1, bytes + size)
+            .filter(|_| rejects_overflow);
+        if exceeded.is_none() {
             *self = Self { messages: messages + 1, bytes: bytes + size };
         }
-        full.map(|full| match full.unit {
-            LimitUnit::Messages => LimitExceeded { current: full.current + messages, incoming: 1, ..full },
-            LimitUnit::Bytes => LimitExceeded { current: full.current + bytes, incoming: size, ..full },
+        exceeded.map(|exceeded| match exceeded.unit {
+            LimitUnit::Messages => {
+                LimitExceeded { current: exceeded.current + messages, incoming: 1, ..exceeded }
+            }
+            LimitUnit::Bytes => {
+                LimitExceeded { current: exceeded.current + bytes, incoming: size, ..exceeded }
+            }
         })
     }
 }
@@ -58,9 +64,9 @@ pub(crate) fn create(
 ) -> Result<QueueView, BrokerError> {
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
-            return state.queue_by_name(&name).map(|it| state.view(it));
+            return state.queue_by_name(&name).map(|queue| state.view(queue));
         }
-        Some(Created::Conflict) => return Err(other_settings(state, name, &settings)),
+        Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
         None => state.check_disk_space()?,
     }
@@ -85,7 +91,7 @@ pub(crate) fn create(
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.
-fn other_settings(state: &State, name: QueueName, requested: &QueueSettings) -> BrokerError {
+fn settings_conflict(state: &State, name: QueueName, requested: &QueueSettings) -> BrokerError {
     let settings = match state.queue_by_name(&name) {
         Ok(queue) => queue.settings(),
         Err(error) => return error,
@@ -141,7 +147,7 @@ pub(crate) fn move_messages(
     state.check_disk_space()?;
     check_selective_removal(state, name)?;
     let mut moves = Vec::with_capacity(messages.len());
-    let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
+    let mut incoming: HashMap<QueueId, TargetLoad> = HashMap::new();
     let mut full = None;
     for MessageMove { sequence, size, sub_queue, to: (target, content) } in messages {
         if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
@@ -197,11 +203,15 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
     }
 }
 
-pub(crate) fn list(state: &State, window: &PageRequest<String>, prefix: &str) -> Page<QueueView, QueueName> {
-    let from = if window.from.as_str() < prefix { prefix } else { &window.from };
+pub(crate) fn list(
+    state: &State,
+    page_request: &PageRequest<String>,
+    prefix: &str,
+) -> Page<QueueView, QueueName> {
+    let from = if page_request.from.as_str() < prefix { prefix } else { &page_request.from };
     let mut queues =
         state.engine().queues_from(from).take_while(|queue| queue.record().name.as_str().starts_with(prefix));
-    let items = queues.by_ref().take(window.count).map(|queue| state.view(queue)).collect();
+    let items = queues.by_ref().take(page_request.count).map(|queue| state.view(queue)).collect();
     Page { items, next: queues.next().map(|queue| queue.record().name.clone()) }
 }
 
@@ -218,8 +228,8 @@ fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), Broker
     Ok(())
 }
 
-/// Whether a message that the caller found earlier is still in the queue. This must be checked here: the
-/// engine only counts untracked messages, so it would remove a different one in its place.
+/// Whether a message that the caller found earlier is still in the queue. The engine cannot check this: it
+/// only counts untracked messages, so removing a missing one would remove another message in its place.
 fn still_exists(queue: &Queue, sub_queue: SubQueue, sequence: Sequence) -> bool {
     queue.delivery_state(sequence).is_some()
         || queue.is_blocked(sequence)
@@ -238,12 +248,12 @@ pub(crate) fn delete_messages(
     candidates.sort_unstable_by_key(|selected| selected.sequence);
     candidates.dedup_by_key(|selected| selected.sequence);
     candidates.retain(|selected| still_exists(queue, selected.sub_queue, selected.sequence));
-    let selected = |SelectedMessage { sequence, size, sub_queue }| MessageRef {
+    let to_message_ref = |SelectedMessage { sequence, size, sub_queue }| MessageRef {
         sequence,
         size,
         priority: sub_queue.priority(),
     };
-    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(selected).collect());
+    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(to_message_ref).collect());
     match state.apply(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);

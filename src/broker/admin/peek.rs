@@ -3,6 +3,9 @@
 //! A peek has two phases. The broker task collects the matches that are in memory into a [`PeekJob`]; a
 //! blocking thread then reads the rest from disk and sends the response. Both phases are bounded, so a page
 //! may be short, or even empty, without being the last one.
+//!
+//! The engine holds the delivery state of *tracked* messages (leased, requeued, delayed or dead) in memory.
+//! All other messages are *untracked*, and are found by scanning the store.
 
 use std::collections::BTreeSet;
 
@@ -20,15 +23,15 @@ use crate::broker::types::{LeaseView, MessageState, Page, PageRequest, PeekedMes
 /// The most messages that one peek scans, so that a filter with few matches cannot stall the broker.
 const SCAN_MAX: usize = 16_384;
 /// A sequence number greater than that of any message.
-const END: Sequence = Sequence(u64::MAX);
+const SEQUENCE_END: Sequence = Sequence(u64::MAX);
 
 /// A peek whose on-disk messages have not been read yet.
 pub(crate) struct PeekJob {
     /// The matches so far. There may be more than one page needs.
-    found: Vec<PeekHit>,
-    /// The ranges of untracked messages to read from disk: sub-queue, start, exclusive end.
-    cold: Vec<(SubQueueId, Sequence, Sequence)>,
-    /// The tombstones within those ranges.
+    hits: Vec<PeekHit>,
+    /// The ranges of untracked messages to read from disk, each as (sub-queue, start, exclusive end).
+    cold_ranges: Vec<(SubQueueId, Sequence, Sequence)>,
+    /// The messages within those ranges that were deleted, but are still stored.
     deleted: BTreeSet<Sequence>,
     /// The page size in messages.
     count: usize,
@@ -36,7 +39,7 @@ pub(crate) struct PeekJob {
     horizon: Sequence,
     queue: QueueId,
     /// The page size in bytes.
-    bytes: usize,
+    bytes_max: usize,
 }
 
 /// One match of a peek. `message` is `None` until it has been read from disk.
@@ -77,21 +80,21 @@ pub(crate) fn run(
     }
 }
 
-/// Plans one page of messages, optionally only those in `state`, with at most `bytes` of content.
+/// Plans one page of messages, optionally only those in `state`, with at most `bytes_max` of content.
 pub(crate) fn peek(
     store: &Store,
     queue: &Queue,
-    window: &PageRequest<Sequence>,
+    page_request: &PageRequest<Sequence>,
     state: Option<MessageState>,
-    bytes: usize,
+    bytes_max: usize,
 ) -> PeekJob {
     let id = queue.record().id;
-    let Page { items: found, next } = tracked(queue, window, |sequence, delivery_state| {
+    let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, delivery_state| {
         let is_blocked = delivery_state.is_ready() && queue.waits_for_key(sequence);
         let actual = if is_blocked { MessageState::Blocked } else { MessageState::of(delivery_state) };
         let is_match = state.is_none_or(|state| state == actual);
         is_match.then(|| {
-            let message = in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
+            let message = lookup_in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
             PeekHit {
                 sequence,
                 sub_queue: delivery_state.sub_queue,
@@ -101,23 +104,23 @@ pub(crate) fn peek(
             }
         })
     });
-    let horizon = next.unwrap_or(END);
-    let mut job = PeekJob { found, horizon, ..PeekJob::new(id, window.count, bytes) };
-    add_blocked(store, queue, window.from, state, &mut job);
+    let horizon = next.unwrap_or(SEQUENCE_END);
+    let mut job = PeekJob { hits, horizon, ..PeekJob::new(id, page_request.count, bytes_max) };
+    add_blocked(store, queue, page_request.from, state, &mut job);
     if state.is_none_or(|state| state == MessageState::Ready) {
-        add_untracked(store, queue, window.from, &mut job);
+        add_untracked(store, queue, page_request.from, &mut job);
     }
     job
 }
 
-fn in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
+fn lookup_in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
     match store.lookup(sub_queue, sequence) {
         Lookup::Hot(message) => Some(message),
         Lookup::Cold | Lookup::Gone => None,
     }
 }
 
-/// Adds up to a page of the messages that the dispatcher skipped in a BY_KEY queue.
+/// Adds up to a page of blocked messages: those that a BY_KEY queue skipped because their key was busy.
 fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<MessageState>, job: &mut PeekJob) {
     let sub_queue = SubQueue::default();
     let mut added = 0;
@@ -131,8 +134,8 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
             continue;
         }
         added += 1;
-        let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
-        job.found.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
+        let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
+        job.hits.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
     }
 }
 
@@ -142,8 +145,8 @@ pub(crate) fn oldest(store: &Store, queue: &Queue) -> PeekJob {
     add_untracked(store, queue, Sequence(0), &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
     if let Some((sequence, sub_queue)) = first_undelayed(queue) {
-        let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
-        job.found.push(PeekHit {
+        let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
+        job.hits.push(PeekHit {
             sequence,
             sub_queue,
             state: MessageState::Ready,
@@ -154,15 +157,16 @@ pub(crate) fn oldest(store: &Store, queue: &Queue) -> PeekJob {
     job
 }
 
-/// The next message whose publish delay has ended and that was never leased. Scans only the first few
-/// requeued messages, so it may miss one.
+/// The first message whose publish delay has ended and that was never leased. Such messages are listed
+/// among the requeued ones. Only the first few of those are scanned, so the message may be missed.
 pub(crate) fn first_undelayed(queue: &Queue) -> Option<(Sequence, SubQueue)> {
-    const SCAN_REQUEUED_MAX: usize = 16;
-    let mut next = queue
+    const REQUEUED_SCAN_MAX: usize = 16;
+    let mut requeued = queue
         .requeued()
-        .take(SCAN_REQUEUED_MAX)
+        .take(REQUEUED_SCAN_MAX)
         .filter_map(|(_, sequence)| Some((sequence, queue.delivery_state(sequence)?)));
-    next.find(|(_, delivery_state)| delivery_state.attempt.0 == 0)
+    requeued
+        .find(|(_, delivery_state)| delivery_state.attempt.0 == 0)
         .map(|(sequence, delivery_state)| (sequence, delivery_state.sub_queue))
 }
 
@@ -173,31 +177,32 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
         let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(from));
         let until = store.cold_end(id);
         if from < until {
-            job.cold.push((id, from, until));
+            job.cold_ranges.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
             job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
             job.horizon = deleted.next().map_or(job.horizon, |next| job.horizon.min(next));
         }
         let mut hot = store.hot_from(id, from);
-        let matches = hot.by_ref().take(SCAN_MAX).filter(|it| !queue.is_deleted(priority, it.sequence));
+        let matches =
+            hot.by_ref().take(SCAN_MAX).filter(|message| !queue.is_deleted(priority, message.sequence));
         let matches: Vec<_> = matches.take(job.count.saturating_add(1)).collect();
         if matches.len() <= job.count
             && let Some(next) = hot.next()
         {
             job.horizon = job.horizon.min(next.sequence);
         }
-        job.found.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
+        job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
     }
 }
 
 /// Plans a read of the given messages. Those that no longer exist are left out.
-pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes: usize) -> PeekJob {
+pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
     let id = queue.record().id;
-    let mut job = PeekJob::new(id, sequences.len(), bytes);
+    let mut job = PeekJob::new(id, sequences.len(), bytes_max);
     for &sequence in sequences {
         if let Some(delivery_state) = queue.delivery_state(sequence) {
             let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(delivery_state));
-            job.found.push(PeekHit {
+            job.hits.push(PeekHit {
                 sequence,
                 sub_queue,
                 state,
@@ -206,14 +211,14 @@ pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes: 
             });
         } else if queue.is_blocked(sequence) {
             let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
-            job.found.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
+            job.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
         } else {
             // The message is in at most one sub-queue, but only the store knows which.
             let sub_queues =
                 queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
             let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
             let state = MessageState::Ready;
-            job.found.extend(sub_queues.map(|sub_queue| PeekHit {
+            job.hits.extend(sub_queues.map(|sub_queue| PeekHit {
                 sequence,
                 sub_queue,
                 state,
@@ -222,15 +227,15 @@ pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes: 
             }));
         }
     }
-    job.found.retain_mut(|found| match store.lookup(SubQueueId::new(id, found.sub_queue), found.sequence) {
+    job.hits.retain_mut(|hit| match store.lookup(SubQueueId::new(id, hit.sub_queue), hit.sequence) {
         Lookup::Hot(message) => {
-            found.message = Some(message);
+            hit.message = Some(message);
             true
         }
         Lookup::Cold => true,
         Lookup::Gone => false,
     });
-    job.count = job.found.len();
+    job.count = job.hits.len();
     job
 }
 
@@ -242,40 +247,40 @@ impl PeekHit {
 }
 
 /// Returns one page of a queue's leases.
-pub(crate) fn leases(queue: &Queue, window: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
-    tracked(queue, window, |sequence, delivery_state| {
+pub(crate) fn leases(queue: &Queue, page_request: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
+    page_of_tracked(queue, page_request, |sequence, delivery_state| {
         let lease = delivery_state.lease()?.clone();
         Some(LeaseView { sequence, attempt: delivery_state.counted_attempts(), lease })
     })
 }
 
-/// Maps tracked messages with `show` until the page is full or `SCAN_MAX` have been scanned.
-fn tracked<T>(
+/// Maps tracked messages with `to_item` until the page is full or `SCAN_MAX` have been scanned.
+fn page_of_tracked<T>(
     queue: &Queue,
-    window: &PageRequest<Sequence>,
-    mut show: impl FnMut(Sequence, &DeliveryState) -> Option<T>,
+    page_request: &PageRequest<Sequence>,
+    mut to_item: impl FnMut(Sequence, &DeliveryState) -> Option<T>,
 ) -> Page<T, Sequence> {
     let mut items = Vec::new();
-    for (scanned, (&sequence, delivery_state)) in queue.tracked_from(window.from).enumerate() {
-        if items.len() == window.count || scanned == SCAN_MAX {
+    for (scanned, (&sequence, delivery_state)) in queue.tracked_from(page_request.from).enumerate() {
+        if items.len() == page_request.count || scanned == SCAN_MAX {
             return Page { items, next: Some(sequence) };
         }
-        items.extend(show(sequence, delivery_state));
+        items.extend(to_item(sequence, delivery_state));
     }
     Page { items, next: None }
 }
 
 impl PeekJob {
-    fn new(queue: QueueId, count: usize, bytes: usize) -> Self {
-        let (found, cold, deleted) = (Vec::new(), Vec::new(), BTreeSet::new());
-        Self { found, cold, deleted, count, horizon: END, queue, bytes }
+    fn new(queue: QueueId, count: usize, bytes_max: usize) -> Self {
+        let (hits, cold_ranges, deleted) = (Vec::new(), Vec::new(), BTreeSet::new());
+        Self { hits, cold_ranges, deleted, count, horizon: SEQUENCE_END, queue, bytes_max }
     }
 
     /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
     fn start(mut self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
         // If the closure never runs, `reply` is dropped and the caller sees a stopped broker.
         drop(reader.spawn_blocking(move |reader| {
-            let page = self.read_untracked(reader).and_then(|next| page(reader, &mut self, next));
+            let page = self.read_untracked(reader).and_then(|next| load_page(reader, &mut self, next));
             let page = page.map_err(|error| {
                 tracing::error!(%error, "cannot read messages for a peek");
                 BrokerError::Read
@@ -286,38 +291,40 @@ impl PeekJob {
 
     /// Reads the on-disk ranges and cuts the matches down to one page. Returns where the next page starts.
     fn read_untracked(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
-        for (sub_queue, from, until) in std::mem::take(&mut self.cold) {
-            let messages = reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
+        for (sub_queue, from, until) in std::mem::take(&mut self.cold_ranges) {
+            let messages =
+                reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes_max)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
             if last.next() < until {
                 self.horizon = self.horizon.min(last.next());
             }
             let messages = messages.into_iter().filter(|message| !self.deleted.contains(&message.sequence));
-            self.found.extend(messages.map(|message| PeekHit::untracked(sub_queue.sub_queue, message)));
+            self.hits.extend(messages.map(|message| PeekHit::untracked(sub_queue.sub_queue, message)));
         }
-        self.found.sort_by_key(|found| found.sequence);
-        let end = self.found.partition_point(|found| found.sequence < self.horizon).min(self.count);
-        let next = self.found.get(end).map_or(self.horizon, |found| found.sequence.min(self.horizon));
-        self.found.truncate(end);
-        Ok((next < END).then_some(next))
+        self.hits.sort_by_key(|hit| hit.sequence);
+        let end = self.hits.partition_point(|hit| hit.sequence < self.horizon).min(self.count);
+        let next = self.hits.get(end).map_or(self.horizon, |hit| hit.sequence.min(self.horizon));
+        self.hits.truncate(end);
+        Ok((next < SEQUENCE_END).then_some(next))
     }
 }
 
-/// Loads the matches up to the job's byte limit, but at least one. Skips messages removed in the meantime.
-fn page(
+/// Loads matches until the job's byte limit is reached; the first match is loaded whatever its size. Skips
+/// messages that were removed in the meantime.
+fn load_page(
     reader: &Reader,
     job: &mut PeekJob,
     next: Option<Sequence>,
 ) -> Result<Page<PeekedMessage, Sequence>, ReadError> {
     let (mut items, mut bytes) = (Vec::new(), 0);
-    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.found {
+    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.hits {
         let message = match message.take() {
             Some(message) => Some(message),
             None => reader.get_many(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
         };
         let Some(message) = message else { continue };
         bytes += message.content.0.len();
-        if bytes > job.bytes && !items.is_empty() {
+        if bytes > job.bytes_max && !items.is_empty() {
             return Ok(Page { items, next: Some(*sequence) });
         }
         items.push(PeekedMessage {

@@ -1,7 +1,7 @@
 //! Administrative requests for topics and their bindings.
 //!
-//! A topic and all of its bindings count towards the fair share of the caller that created the topic. Routing
-//! messages through a topic is part of publishing; see `publish::route`.
+//! A binding routes a topic's matching messages to one queue; see `publish::route`. A topic and all of its
+//! bindings count towards the limit (`broker.bindings_max`) of the caller that created the topic.
 
 use bbq_engine::{Outcome, Topic, TopicOutcome};
 use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, TopicCommand, TopicName};
@@ -13,7 +13,7 @@ use crate::broker::types::{NamedBinding, Page, PageRequest, TopicView};
 use crate::limits::CallerName;
 
 /// A page of topics ends once their bindings reach this many bytes.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Creates a topic, or returns the existing one.
 pub(crate) fn create(
@@ -28,7 +28,7 @@ pub(crate) fn create(
     }
     state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
     refresh_usage(state, &topic, caller);
-    let view = state.engine().topic(&topic).map(|found| topic_view(state, &topic, found));
+    let view = state.engine().topic(&topic).map(|existing| topic_view(state, &topic, existing));
     view.ok_or(BrokerError::NoTopic(topic))
 }
 
@@ -51,12 +51,12 @@ pub(crate) fn bind(
     topic: &TopicName,
     binding: NamedBinding,
 ) -> Result<(), BrokerError> {
-    let result = resolve(state, topic, &binding).and_then(|resolved| {
+    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
         state.check_disk_space()?;
-        let found = state.engine().topic(topic);
-        if !found.is_some_and(|found| found.has(&resolved)) {
+        let existing = state.engine().topic(topic);
+        if !existing.is_some_and(|existing| existing.has(&resolved)) {
             state.usage().check_topic_entry(state.engine(), topic, caller)?;
-            if found.is_some_and(|found| found.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
+            if existing.is_some_and(|existing| existing.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
                 return Err(BrokerError::TooManyBindings { topic: topic.clone(), limit: BINDINGS_MAX });
             }
         }
@@ -73,7 +73,7 @@ pub(crate) fn unbind(
     topic: &TopicName,
     binding: NamedBinding,
 ) -> Result<(), BrokerError> {
-    let result = resolve(state, topic, &binding).and_then(|resolved| {
+    let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
         change_topic(state, batch, TopicCommand::Unbind(topic.clone(), resolved), topic, Some(binding))
     });
     refresh_usage(state, topic, caller);
@@ -85,14 +85,14 @@ fn refresh_usage(state: &mut State, topic: &TopicName, caller: &CallerName) {
     usage.refresh_topic(engine, topic, caller);
 }
 
-/// Resolves a binding's queue name to its id. If both are missing, reports the topic rather than the queue.
-fn resolve(state: &State, topic: &TopicName, binding: &NamedBinding) -> Result<Binding, BrokerError> {
+/// Resolves a binding's queue name to an id. If neither the topic nor the queue exists, reports the topic.
+fn resolve_binding(state: &State, topic: &TopicName, binding: &NamedBinding) -> Result<Binding, BrokerError> {
     let NamedBinding { queue, pattern, attributes } = binding;
     if state.engine().topic(topic).is_none() {
         return Err(BrokerError::NoTopic(topic.clone()));
     }
-    let found = state.engine().queue_by_name(queue).ok_or_else(|| BrokerError::NoQueue(queue.clone()))?;
-    let queue = found.record().id;
+    let target = state.engine().queue_by_name(queue).ok_or_else(|| BrokerError::NoQueue(queue.clone()))?;
+    let queue = target.record().id;
     Ok(Binding { queue, pattern: pattern.clone(), attributes: attributes.clone() })
 }
 
@@ -121,11 +121,11 @@ fn change_topic(
     }
 }
 
-pub(crate) fn list(state: &State, window: &PageRequest<String>) -> Page<TopicView, TopicName> {
-    let mut topics = state.engine().topics_from(&window.from).peekable();
+pub(crate) fn list(state: &State, page_request: &PageRequest<String>) -> Page<TopicView, TopicName> {
+    let mut topics = state.engine().topics_from(&page_request.from).peekable();
     let (mut items, mut bytes) = (Vec::new(), 0);
-    while items.len() < window.count
-        && let Some((name, topic)) = topics.next_if(|_| bytes < PAGE_BYTES)
+    while items.len() < page_request.count
+        && let Some((name, topic)) = topics.next_if(|_| bytes < PAGE_BYTES_MAX)
     {
         bytes += topic.bytes();
         items.push(topic_view(state, name, topic));

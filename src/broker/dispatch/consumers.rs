@@ -1,6 +1,9 @@
 //! The registry of connected consumers (Subscribe streams and pending Receive calls) and of the deliveries
 //! that are in flight to them.
 //!
+//! A consumer's *credit* is how many messages and bytes it may hold at once. To *settle* a delivery is to ack
+//! or nack it.
+//!
 //! Invariants:
 //! - A queue has a [`QueueConsumers`] entry if and only if it has at least one consumer.
 //! - A delivery that never left the server does not count as an attempt (see [`UnsentBatches`]).
@@ -43,13 +46,13 @@ pub(super) enum DeliveryChannel {
 /// The consumers of one queue, and the dispatch state that they share.
 #[derive(Default)]
 pub struct QueueConsumers {
-    /// The caller of the first consumer. The queue's leases count towards its fair share unless they are
-    /// already attributed to another caller.
+    /// The caller (token name) of the first consumer. The queue's leases count towards that caller's fair
+    /// share, unless they are already attributed to another caller.
     pub(super) caller: CallerName,
     pub ring: ConsumerRing,
     pub(super) read_ahead: ReadAhead,
     /// How many of the consumers are Subscribe streams.
-    pub(super) streams: usize,
+    pub(super) stream_count: usize,
     /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads` at that moment.
     pub(super) timed_out_receives: Vec<(LeaseOwnerId, u64)>,
 }
@@ -57,7 +60,7 @@ pub struct QueueConsumers {
 /// All connected consumers.
 #[derive(Default)]
 pub(crate) struct Consumers {
-    all: HashMap<LeaseOwnerId, ConnectedConsumer>,
+    by_id: HashMap<LeaseOwnerId, ConnectedConsumer>,
     by_queue: HashMap<QueueId, QueueConsumers>,
     /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
@@ -67,8 +70,8 @@ pub(crate) struct Consumers {
 }
 
 impl DeliveryChannel {
-    /// This channel's contribution to `QueueConsumers::streams`.
-    fn streams(&self) -> usize {
+    /// This channel's contribution to `QueueConsumers::stream_count`.
+    fn stream_count(&self) -> usize {
         match self {
             Self::Stream(_) => 1,
             Self::Receive { .. } => 0,
@@ -85,34 +88,34 @@ impl Consumers {
         held: Credit,
         consumer: ConnectedConsumer,
     ) {
-        let group = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
+        let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
             ring: ConsumerRing::default(),
             read_ahead: ReadAhead::new(Arc::clone(&self.read_ahead_bytes)),
-            streams: 0,
+            stream_count: 0,
             timed_out_receives: Vec::new(),
         });
-        group.ring.join(id, credit, held, Arc::clone(&consumer.unsent));
+        queue_consumers.ring.join(id, credit, held, Arc::clone(&consumer.unsent));
         if consumer.unsettled.has_concurrency() {
-            group.ring.set_concurrent(id);
+            queue_consumers.ring.set_concurrent(id);
         }
-        group.streams += consumer.channel.streams();
+        queue_consumers.stream_count += consumer.channel.stream_count();
         if let Some(session) = consumer.identity.session {
             self.sessions.insert((consumer.queue, session), id);
         }
-        self.all.insert(id, consumer);
+        self.by_id.insert(id, consumer);
     }
 
     /// Unregisters a consumer. Its leases are not affected.
     pub(super) fn leave(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
-        let consumer = self.all.remove(&id)?;
+        let consumer = self.by_id.remove(&id)?;
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
         }
-        if let Some(group) = self.by_queue.get_mut(&consumer.queue) {
-            group.ring.leave(id);
-            group.streams -= consumer.channel.streams();
-            if group.ring.is_empty() {
+        if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
+            queue_consumers.ring.leave(id);
+            queue_consumers.stream_count -= consumer.channel.stream_count();
+            if queue_consumers.ring.is_empty() {
                 self.by_queue.remove(&consumer.queue);
             }
         }
@@ -122,7 +125,7 @@ impl Consumers {
     /// The terms for a consumer's next leases. `default_duration` applies unless the consumer chose its own
     /// duration.
     pub(super) fn lease_terms(&self, id: LeaseOwnerId, default_duration: Duration) -> Option<LeaseTerms> {
-        let consumer = self.all.get(&id)?;
+        let consumer = self.by_id.get(&id)?;
         let lease_owner = match consumer.channel {
             DeliveryChannel::Stream(_) => LeaseOwner::Stream(id),
             DeliveryChannel::Receive { .. } => LeaseOwner::Receive(id),
@@ -132,7 +135,7 @@ impl Consumers {
     }
 
     pub(super) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
-        self.all.get(&id)
+        self.by_id.get(&id)
     }
 
     /// The connected stream of a session, if any.
@@ -149,11 +152,14 @@ impl Consumers {
     }
 
     pub(crate) fn ids_of(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
-        self.by_queue.get(&queue).map(|group| group.ring.holders().collect()).unwrap_or_default()
+        self.by_queue
+            .get(&queue)
+            .map(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
+            .unwrap_or_default()
     }
 
     pub(super) fn ids(&self) -> Vec<LeaseOwnerId> {
-        self.all.keys().copied().collect()
+        self.by_id.keys().copied().collect()
     }
 
     /// The number of consumers of a queue.
@@ -163,24 +169,24 @@ impl Consumers {
 
     /// See [`QueueConsumers::caller`].
     pub(crate) fn caller_of(&self, queue: QueueId) -> Option<&CallerName> {
-        self.of_queue(queue).map(|group| &group.caller)
+        self.of_queue(queue).map(|queue_consumers| &queue_consumers.caller)
     }
 
     pub(crate) fn ring(&self, queue: QueueId) -> Option<&ConsumerRing> {
-        self.of_queue(queue).map(|group| &group.ring)
+        self.of_queue(queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
     pub(crate) fn read_ahead(&self, queue: QueueId) -> Option<&ReadAhead> {
-        self.of_queue(queue).map(|group| &group.read_ahead)
+        self.of_queue(queue).map(|queue_consumers| &queue_consumers.read_ahead)
     }
 
     pub(crate) fn declared_concurrency(&self, id: LeaseOwnerId) -> bool {
-        self.all.get(&id).is_some_and(|consumer| consumer.unsettled.has_concurrency())
+        self.by_id.get(&id).is_some_and(|consumer| consumer.unsettled.has_concurrency())
     }
 
     /// The attempts that a connected consumer may have started. See [`Unsettled`].
     pub(crate) fn started_attempts(&self, engine: &Engine, id: LeaseOwnerId) -> Option<CountedAttempts> {
-        self.all.get(&id).map(|consumer| consumer.unsettled.started_attempts(engine, consumer.queue, id))
+        self.by_id.get(&id).map(|consumer| consumer.unsettled.started_attempts(engine, consumer.queue, id))
     }
 
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
@@ -191,7 +197,8 @@ impl Consumers {
         id: LeaseOwnerId,
         deliveries: Vec<Delivery>,
     ) {
-        let Some(ConnectedConsumer { channel, unsent, unsettled, queue, .. }) = self.all.get_mut(&id) else {
+        let Some(ConnectedConsumer { channel, unsent, unsettled, queue, .. }) = self.by_id.get_mut(&id)
+        else {
             return;
         };
         let attempts =
@@ -214,7 +221,7 @@ impl Consumers {
         }
     }
 
-    /// Returns the credit of ended leases, and notifies streams of those that they did not end themselves.
+    /// Returns the credit of ended leases, and notifies each stream of the leases that it did not end itself.
     /// Calls `reschedule` for each queue in which a consumer may have regained credit.
     pub(crate) fn on_leases_ended(
         &mut self,
@@ -224,23 +231,23 @@ impl Consumers {
     ) {
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
         for &EndedLease { receipt, lease_owner, end, size } in ended {
-            let Some(group) = self.by_queue.get_mut(&receipt.queue) else { continue };
+            let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else { continue };
             match end {
                 LeaseEnd::Settled => {
-                    if group.ring.on_settled(lease_owner, size)
-                        && let Some(consumer) = self.all.get_mut(&lease_owner)
+                    if queue_consumers.ring.on_settled(lease_owner, size)
+                        && let Some(consumer) = self.by_id.get_mut(&lease_owner)
                     {
                         consumer.unsettled.on_settled();
                     }
                 }
                 LeaseEnd::Expired => {
-                    group.ring.on_lease_timeout(lease_owner, receipt.sequence, size, batch.now);
-                    if let Some(consumer) = self.all.get_mut(&lease_owner) {
+                    queue_consumers.ring.on_lease_timeout(lease_owner, receipt.sequence, size, batch.now);
+                    if let Some(consumer) = self.by_id.get_mut(&lease_owner) {
                         consumer.unsettled.on_lease_timeout();
                     }
                 }
                 LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {
-                    group.ring.return_credit(lease_owner, size);
+                    queue_consumers.ring.return_credit(lease_owner, size);
                 }
             }
             reschedule(receipt.queue);
@@ -264,28 +271,30 @@ impl Consumers {
         id: LeaseOwnerId,
         lost: Vec<(Receipt, ReceiptFailure)>,
     ) {
-        if let Some(DeliveryChannel::Stream(stream)) = self.all.get(&id).map(|consumer| &consumer.channel) {
+        if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
             batch.send(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
         }
     }
 
-    /// Handles an ack. Returns `true` if it came after the lease timed out and ended a consumer's probation.
+    /// Handles an ack. Returns `true` if the ack arrived after its lease had timed out, and therefore ended
+    /// the consumer's probation (see [`ring`](super::ring)).
     pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
-        let id = self.by_queue.get_mut(&queue).and_then(|group| group.ring.on_ack(sequence));
-        if let Some(consumer) = id.and_then(|id| self.all.get_mut(&id)) {
+        let id =
+            self.by_queue.get_mut(&queue).and_then(|queue_consumers| queue_consumers.ring.on_ack(sequence));
+        if let Some(consumer) = id.and_then(|id| self.by_id.get_mut(&id)) {
             consumer.unsettled.on_settled();
         }
         id.is_some()
     }
 
-    /// Readmits a consumer whose unsent deliveries have dropped below its limit, and returns its queue.
+    /// Puts a consumer back into the rotation after it has sent some deliveries, and returns its queue.
     pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) -> Option<QueueId> {
-        let queue = self.all.get(&id)?.queue;
+        let queue = self.by_id.get(&id)?.queue;
         self.by_queue.get_mut(&queue)?.ring.readmit(id);
         Some(queue)
     }
 
-    /// Ends a consumer's stream or call with `error`. Releasing its leases is up to the caller.
+    /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
     pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
         self.unsent_batches.withdraw_all(id);
         match self.leave(id).map(|consumer| consumer.channel) {
@@ -299,7 +308,7 @@ impl Consumers {
 
     /// Fails every consumer with `error` immediately, bypassing the outbox. For when the broker stops.
     pub(crate) fn close_all(&mut self, error: &BrokerError) {
-        for (_, consumer) in self.all.drain() {
+        for (_, consumer) in self.by_id.drain() {
             // A send fails only if the consumer has already disconnected.
             match consumer.channel {
                 DeliveryChannel::Stream(channel) => _ = channel.send(StreamEvent::End(error.clone())),
@@ -311,7 +320,7 @@ impl Consumers {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.all.len()
+        self.by_id.len()
     }
 
     /// The bytes held or reserved by the read-ahead buffers of all queues.
@@ -332,7 +341,8 @@ pub(super) struct Unsettled {
     /// How many messages the consumer processes concurrently; 0 if undeclared, in which case nothing is
     /// recorded.
     concurrency: usize,
-    /// Leases that timed out since the consumer last settled one. Each presumably still occupies a handler.
+    /// The number of leases that timed out since the consumer last settled one. Each of those messages
+    /// presumably still occupies a handler.
     timed_out: usize,
     sent: VecDeque<(Sequence, Attempt)>,
     /// The length of `sent` above which settled deliveries are swept out.
@@ -369,7 +379,7 @@ impl Unsettled {
         }
         self.sent.extend(messages);
         if self.sent.len() > self.sweep_at {
-            self.sent.retain(|&sent| queue.is_some_and(|queue| holds(queue, lease_owner, sent)));
+            self.sent.retain(|&sent| queue.is_some_and(|queue| holds_lease(queue, lease_owner, sent)));
             self.sweep_at = UNSETTLED_SWEEP_MIN.max(2 * self.sent.len());
         }
     }
@@ -385,15 +395,15 @@ impl Unsettled {
             return CountedAttempts::All;
         }
         let Some(queue) = engine.queue(queue) else { return CountedAttempts::None };
-        let held = self.sent.iter().filter(|&&sent| holds(queue, lease_owner, sent));
-        let busy = self.concurrency.saturating_sub(self.timed_out);
-        let mut started: Vec<_> = held.take(busy).map(|&(sequence, _)| sequence).collect();
+        let held = self.sent.iter().filter(|&&sent| holds_lease(queue, lease_owner, sent));
+        let available_handlers = self.concurrency.saturating_sub(self.timed_out);
+        let mut started: Vec<_> = held.take(available_handlers).map(|&(sequence, _)| sequence).collect();
         started.sort_unstable();
         CountedAttempts::Only(started.into())
     }
 }
 
-fn holds(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (Sequence, Attempt)) -> bool {
+fn holds_lease(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (Sequence, Attempt)) -> bool {
     let delivery_state =
         queue.delivery_state(sequence).filter(|delivery_state| delivery_state.attempt == attempt);
     delivery_state
@@ -413,7 +423,7 @@ const STREAMS_SWEEP_MIN: usize = 1024;
 pub(super) struct UnsentBatches {
     streams: HashMap<LeaseOwnerId, StreamBatches>,
     /// One timer per connected stream, set no later than the lease deadline of its first unsent batch.
-    due: BTreeSet<(Timestamp, LeaseOwnerId)>,
+    timers: BTreeSet<(Timestamp, LeaseOwnerId)>,
     /// Disconnected streams that still have batches to withdraw.
     disconnected: VecDeque<LeaseOwnerId>,
     /// The length of `streams` at which idle streams are swept out.
@@ -426,8 +436,8 @@ struct StreamBatches {
     queue: QueueId,
     /// The batches in send order, each with its withdrawal deadline. Deadlines never decrease.
     batches: VecDeque<(Timestamp, Arc<SendState>)>,
-    /// The stream's timer in `UnsentBatches::due`; `None` once it has disconnected.
-    due: Option<Timestamp>,
+    /// The stream's timer in `UnsentBatches::timers`; `None` once it has disconnected.
+    timer: Option<Timestamp>,
 }
 
 /// Deliveries that were withdrawn before being sent, and must be requeued.
@@ -458,8 +468,8 @@ impl UnsentBatches {
     ) -> DeliveryBatch {
         let first = deliveries.first().map(|delivery| (delivery.receipt.queue, delivery.lease_expires_at));
         let batch = DeliveryBatch::new(deliveries, Arc::clone(unsent));
-        if let (Some((queue, Some(until))), Some(send_state)) = (first, batch.send_state()) {
-            self.add(lease_owner, queue, until, Arc::clone(send_state));
+        if let (Some((queue, Some(deadline))), Some(send_state)) = (first, batch.send_state()) {
+            self.add(lease_owner, queue, deadline, Arc::clone(send_state));
         }
         batch
     }
@@ -468,28 +478,28 @@ impl UnsentBatches {
         &mut self,
         lease_owner: LeaseOwnerId,
         queue: QueueId,
-        until: Timestamp,
+        deadline: Timestamp,
         send_state: Arc<SendState>,
     ) {
         self.sweep_idle();
-        let Self { streams, due, .. } = self;
+        let Self { streams, timers, .. } = self;
         let stream = streams.entry(lease_owner).or_insert_with(|| StreamBatches {
             queue,
             batches: VecDeque::new(),
-            due: None,
+            timer: None,
         });
-        if stream.due.is_none_or(|at| until < at) {
-            if let Some(at) = stream.due.replace(until) {
-                due.remove(&(at, lease_owner));
+        if stream.timer.is_none_or(|at| deadline < at) {
+            if let Some(at) = stream.timer.replace(deadline) {
+                timers.remove(&(at, lease_owner));
             }
-            due.insert((until, lease_owner));
+            timers.insert((deadline, lease_owner));
         }
         while stream.batches.pop_front_if(|(_, first)| !first.is_waiting()).is_some() {}
         // If the lease duration was shortened, withdraw earlier batches together with this one.
-        for (earlier, _) in stream.batches.iter_mut().rev().take_while(|(earlier, _)| *earlier > until) {
-            *earlier = until;
+        for (earlier, _) in stream.batches.iter_mut().rev().take_while(|(earlier, _)| *earlier > deadline) {
+            *earlier = deadline;
         }
-        stream.batches.push_back((until, send_state));
+        stream.batches.push_back((deadline, send_state));
     }
 
     /// Sweeps out streams that have sent everything. No event reports that a Receive call has completed.
@@ -497,11 +507,11 @@ impl UnsentBatches {
         if self.streams.len() < self.sweep_at.max(STREAMS_SWEEP_MIN) {
             return;
         }
-        let due = &mut self.due;
-        self.streams.retain(|&lease_owner, StreamBatches { batches, due: at, .. }| {
-            let Some(at) = *at else { return true };
+        let timers = &mut self.timers;
+        self.streams.retain(|&lease_owner, StreamBatches { batches, timer, .. }| {
+            let Some(at) = *timer else { return true };
             let has_unsent = batches.back().is_some_and(|(_, last)| last.is_waiting());
-            has_unsent || !due.remove(&(at, lease_owner))
+            has_unsent || !timers.remove(&(at, lease_owner))
         });
         self.sweep_at = 2 * self.streams.len();
     }
@@ -510,23 +520,23 @@ impl UnsentBatches {
     /// its other leases are released.
     pub(super) fn on_disconnect(&mut self, lease_owner: LeaseOwnerId) -> bool {
         let Some(stream) = self.streams.get_mut(&lease_owner) else { return false };
-        if let Some(at) = stream.due.take() {
-            self.due.remove(&(at, lease_owner));
+        if let Some(at) = stream.timer.take() {
+            self.timers.remove(&(at, lease_owner));
         }
-        let unsent = stream.batches.back().is_some_and(|(_, last)| last.is_waiting());
-        if unsent {
+        let has_unsent = stream.batches.back().is_some_and(|(_, last)| last.is_waiting());
+        if has_unsent {
             self.disconnected.push_back(lease_owner);
         } else {
             self.streams.remove(&lease_owner);
         }
-        unsent
+        has_unsent
     }
 
     /// Withdraws all unsent batches of a stream that the server is closing.
     pub(super) fn withdraw_all(&mut self, lease_owner: LeaseOwnerId) {
         let Some(stream) = self.streams.remove(&lease_owner) else { return };
-        if let Some(at) = stream.due {
-            self.due.remove(&(at, lease_owner));
+        if let Some(at) = stream.timer {
+            self.timers.remove(&(at, lease_owner));
         }
         for (_, send_state) in stream.batches {
             send_state.withdraw();
@@ -536,7 +546,7 @@ impl UnsentBatches {
     /// When `withdraw` next has work to do.
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         if self.disconnected.is_empty() {
-            self.due.first().map(|&(at, _)| at)
+            self.timers.first().map(|&(at, _)| at)
         } else {
             Some(Timestamp::default())
         }
@@ -550,8 +560,9 @@ impl UnsentBatches {
         is_ordered: impl Fn(QueueId) -> bool,
     ) -> Option<Withdrawn> {
         let disconnected = self.disconnected.front().copied();
-        let due = || self.due.first().filter(|&&(at, _)| at <= now).map(|&(_, lease_owner)| lease_owner);
-        let lease_owner = disconnected.or_else(due)?;
+        let first_overdue =
+            || self.timers.first().filter(|&&(at, _)| at <= now).map(|&(_, lease_owner)| lease_owner);
+        let lease_owner = disconnected.or_else(first_overdue)?;
         let Some(stream) = self.streams.get_mut(&lease_owner) else {
             debug_assert!(false, "a stream with a timer must have an entry");
             return None;
@@ -561,16 +572,16 @@ impl UnsentBatches {
         let withdraw_all = disconnected.is_some() || is_ordered(queue);
         let lease_refs =
             if withdraw_all { stream.withdraw_newest(limit) } else { stream.withdraw_expired(now, limit) };
-        let next = stream.batches.front().map(|&(at, _)| at);
-        if let Some(at) = stream.due {
-            self.due.remove(&(at, lease_owner));
-            self.due.extend(next.map(|at| (at, lease_owner)));
-            stream.due = next;
+        let next_deadline = stream.batches.front().map(|&(at, _)| at);
+        if let Some(at) = stream.timer {
+            self.timers.remove(&(at, lease_owner));
+            self.timers.extend(next_deadline.map(|at| (at, lease_owner)));
+            stream.timer = next_deadline;
         }
-        if next.is_none() {
+        if next_deadline.is_none() {
             self.streams.remove(&lease_owner);
         }
-        let disconnected = disconnected.filter(|_| next.is_none());
+        let disconnected = disconnected.filter(|_| next_deadline.is_none());
         if disconnected.is_some() {
             self.disconnected.pop_front();
         }

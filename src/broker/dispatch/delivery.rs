@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A [`DeliveryBatch`] is either sent by the consumer's task or withdrawn by the broker. An atomic
 //!   [`SendState`] decides which.
-//! - A batch counts towards its consumer's [`Unsent`] until the transport takes it or the stream skips it.
+//! - A batch is counted in its consumer's [`Unsent`] counters until the transport takes the batch, or the
+//!   stream skips it because it was withdrawn.
 //! - Dropping a [`Subscription`] or a [`LeaseGuard`] requeues the consumer's messages.
 
 use std::collections::HashMap;
@@ -61,7 +62,7 @@ pub(crate) struct SendState {
     pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
-/// A batch's part of its consumer's [`Unsent`] counters. Released on drop.
+/// The amount that one batch contributes to its consumer's [`Unsent`] counters. Released on drop.
 #[derive(Debug)]
 pub(crate) struct SendPermit {
     unsent: Arc<Unsent>,
@@ -77,8 +78,8 @@ impl DeliveryBatch {
     pub(crate) fn new(deliveries: Vec<Delivery>, unsent: Arc<Unsent>) -> Self {
         let bytes = deliveries.iter().map(|delivery| u64::from(delivery.message.content.size())).sum();
         let messages = u32::try_from(deliveries.len()).unwrap_or(u32::MAX);
-        let leased = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
-        let send_state = leased.then(|| {
+        let has_leases = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
+        let send_state = has_leases.then(|| {
             let lease_refs = deliveries.iter().map(|delivery| LeaseRef::from(delivery.receipt)).collect();
             Arc::new(SendState { state: AtomicU8::new(WAITING), lease_refs })
         });
@@ -143,7 +144,7 @@ impl SendPermit {
     }
 }
 
-/// Dropped without `release` only when the consumer is gone, so the broker needs no notification.
+/// A permit is dropped without `release` only if the consumer is gone, so the broker is not notified.
 impl Drop for SendPermit {
     fn drop(&mut self) {
         if self.credit.messages > 0 {
@@ -197,24 +198,24 @@ pub struct LeaseGuard {
     events: mpsc::UnboundedSender<BrokerEvent>,
     /// The response of a Receive call, until the transport has taken it.
     pub(crate) unsent: Option<UnsentResponse>,
-    kept: bool,
+    keeps_leases: bool,
 }
 
 impl LeaseGuard {
     pub(crate) fn new(lease_owner: LeaseOwnerId, events: mpsc::UnboundedSender<BrokerEvent>) -> Self {
-        Self { lease_owner, events, unsent: None, kept: false }
+        Self { lease_owner, events, unsent: None, keeps_leases: false }
     }
 
     /// Confirms that the consumer has the messages. Their leases now last until they are settled or time out.
     pub fn keep(mut self) {
-        self.kept = true;
+        self.keeps_leases = true;
         self.unsent.take().into_iter().for_each(UnsentResponse::mark_sent);
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.keeps_leases {
             // If the broker has stopped, the next epoch requeues the messages.
             let _ = self.events.send(BrokerEvent::Disconnected(self.lease_owner));
         }
@@ -224,7 +225,8 @@ impl Drop for LeaseGuard {
 /// The receiving end of a Subscribe stream. Dropping it requeues its leased messages immediately.
 pub struct Subscription {
     receiver: mpsc::UnboundedReceiver<StreamEvent>,
-    /// The permit of the batch returned last. The next poll shows that the transport has taken that batch.
+    /// The permit of the most recently returned batch. It is released at the next poll, because the transport
+    /// polls again only after it has taken that batch.
     last_permit: Option<SendPermit>,
     guard: LeaseGuard,
 }
@@ -244,7 +246,7 @@ impl Subscription {
     /// Closes the stream from the server's side. If the consumer has a session, its leases are kept for
     /// `broker.session_grace_ms` so that it can reconnect.
     pub fn detach(&mut self) {
-        if !std::mem::replace(&mut self.guard.kept, true) {
+        if !std::mem::replace(&mut self.guard.keeps_leases, true) {
             // If the broker has stopped, the next epoch starts the grace period.
             let _ = self.guard.events.send(BrokerEvent::Detached(self.guard.lease_owner));
         }
@@ -299,7 +301,8 @@ impl Stream for Subscription {
 
 /// Counts the deliveries assigned to a consumer that its transport has not taken yet.
 ///
-/// The broker adds and the consumer's task subtracts, so the common case needs no message between them.
+/// The broker increments the counters and the consumer's task decrements them, so in the common case the two
+/// exchange no messages.
 #[derive(Debug, Default)]
 pub struct Unsent {
     messages: AtomicU64,
@@ -313,7 +316,7 @@ pub struct Unsent {
 #[derive(Debug)]
 pub struct CallerUnsent {
     bytes: AtomicU64,
-    all: Arc<AtomicU64>,
+    total_bytes: Arc<AtomicU64>,
     limit: u64,
 }
 
@@ -325,14 +328,14 @@ impl Default for CallerUnsent {
 }
 
 impl CallerUnsent {
-    /// `all` counts the unsent bytes of all callers, and `limit` bounds that total.
+    /// `total_bytes` counts the unsent bytes of all callers, and `limit` bounds that total.
     #[must_use]
-    pub fn new(all: Arc<AtomicU64>, limit: u64) -> Self {
-        Self { bytes: AtomicU64::new(0), all, limit }
+    pub fn new(total_bytes: Arc<AtomicU64>, limit: u64) -> Self {
+        Self { bytes: AtomicU64::new(0), total_bytes, limit }
     }
 
     fn has_capacity(&self, size: u32) -> bool {
-        u64::from(size) <= remaining_share(self.limit, self.all.load(SeqCst), self.bytes.load(SeqCst))
+        u64::from(size) <= remaining_share(self.limit, self.total_bytes.load(SeqCst), self.bytes.load(SeqCst))
     }
 }
 
@@ -352,8 +355,8 @@ impl Unsent {
         self.has_capacity(limit, size)
     }
 
-    /// The first message always fits. A refused consumer therefore has something unsent, and is woken by its
-    /// own progress rather than by that of other consumers.
+    /// The first message always fits. A consumer that is refused a message therefore has unsent deliveries,
+    /// and sending those wakes the broker. It never has to wait for other consumers to make progress.
     fn has_capacity(&self, limit: Credit, size: u32) -> bool {
         let messages = self.messages.load(SeqCst);
         messages == 0
@@ -367,7 +370,7 @@ impl Unsent {
     }
 
     pub(crate) fn add(&self, size: u32) {
-        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.all] {
+        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.total_bytes] {
             bytes.fetch_add(u64::from(size), SeqCst);
         }
         self.messages.fetch_add(1, SeqCst);
@@ -376,7 +379,7 @@ impl Unsent {
     /// Subtracts deliveries that were sent or skipped. Returns whether the broker must be notified.
     #[must_use]
     pub fn sent(&self, credit: Credit) -> bool {
-        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.all] {
+        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.total_bytes] {
             bytes.fetch_sub(credit.bytes, SeqCst);
         }
         self.messages.fetch_sub(u64::from(credit.messages), SeqCst);
@@ -391,7 +394,7 @@ const CALLERS_SWEEP_MIN: usize = 64;
 #[derive(Debug)]
 pub(crate) struct UnsentShares {
     limit: u64,
-    all: Arc<AtomicU64>,
+    total_bytes: Arc<AtomicU64>,
     /// Callers with consumers. Entries of inactive callers are removed lazily.
     callers: HashMap<CallerName, Weak<CallerUnsent>>,
     /// The length of `callers` at which inactive callers are swept out.
@@ -401,7 +404,7 @@ pub(crate) struct UnsentShares {
 impl UnsentShares {
     /// `limit` is the most unsent bytes of all callers together.
     pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, all: Arc::default(), callers: HashMap::new(), sweep_at: CALLERS_SWEEP_MIN }
+        Self { limit, total_bytes: Arc::default(), callers: HashMap::new(), sweep_at: CALLERS_SWEEP_MIN }
     }
 
     /// Creates the counters for a new consumer of `caller`.
@@ -412,7 +415,7 @@ impl UnsentShares {
                 self.callers.retain(|_, caller_share| caller_share.strong_count() > 0);
                 self.sweep_at = CALLERS_SWEEP_MIN.max(2 * self.callers.len());
             }
-            let caller_share = Arc::new(CallerUnsent::new(Arc::clone(&self.all), self.limit));
+            let caller_share = Arc::new(CallerUnsent::new(Arc::clone(&self.total_bytes), self.limit));
             self.callers.insert(Arc::clone(caller), Arc::downgrade(&caller_share));
             caller_share
         });
@@ -428,27 +431,27 @@ mod tests {
 
     #[test]
     fn a_caller_gets_its_fair_share_and_every_consumer_at_least_one_message() {
-        let all = Arc::new(AtomicU64::new(0));
-        let caller_share = || Arc::new(CallerUnsent::new(Arc::clone(&all), 100));
+        let total_bytes = Arc::new(AtomicU64::new(0));
+        let caller_share = || Arc::new(CallerUnsent::new(Arc::clone(&total_bytes), 100));
         let (greedy, other) = (caller_share(), caller_share());
-        let of_greedy = [(); 2].map(|()| Unsent::new(Arc::clone(&greedy)));
+        let greedy_consumers = [(); 2].map(|()| Unsent::new(Arc::clone(&greedy)));
         let fill = |unsent: &Unsent| {
             std::iter::repeat_with(|| unsent.fits(CREDIT, 10))
                 .take_while(|&fits| fits)
                 .map(|_| unsent.add(10))
                 .count()
         };
-        assert_eq!([fill(&of_greedy[0]), fill(&of_greedy[1])], [5, 1]);
+        assert_eq!([fill(&greedy_consumers[0]), fill(&greedy_consumers[1])], [5, 1]);
         let other = Unsent::new(other);
         assert_eq!(fill(&other), 2, "half of what is left");
-        assert!(of_greedy[0].sent(Credit { messages: 5, bytes: 50 }), "the broker must be notified");
-        assert!(fill(&of_greedy[0]) > 0);
+        assert!(greedy_consumers[0].sent(Credit { messages: 5, bytes: 50 }), "the broker must be notified");
+        assert!(fill(&greedy_consumers[0]) > 0);
     }
 
     #[test]
     fn inactive_callers_are_swept_out() {
         let mut shares = UnsentShares::new(1);
-        let _stays = shares.join(&"stays".into());
+        let _active_consumer = shares.join(&"stays".into());
         for name in 0..10_000 {
             drop(shares.join(&name.to_string().into()));
         }

@@ -1,8 +1,9 @@
 //! The dispatch pass for BY_KEY queues, where messages with the same ordering key are delivered in order.
 //!
 //! The pass first assigns the *heads*: requeued or previously blocked messages that are now first for their
-//! key. It then scans the untracked messages. One whose key is busy is marked as blocked and skipped, so that
-//! it neither stalls other keys nor is scanned again.
+//! key. It then scans the *untracked* messages, which no pass has seen yet. If an earlier message with the
+//! same key prevents delivery, the message is marked as *blocked* and skipped, so that it neither stalls
+//! other keys nor is scanned again.
 
 use std::collections::HashMap;
 
@@ -14,9 +15,9 @@ use bbq_types::{
 };
 
 use super::consumers::QueueConsumers;
-use super::read_ahead::{COLD_MAX, RUN_MAX};
+use super::read_ahead::{COLD_HEADS_MAX, FOLLOWERS_MAX};
 use super::ring::{ConsumerRing, Selector};
-use super::{DispatchPass, Flow, MessageSource, PASS_MESSAGES_MAX, PassInput, Step, walk_untracked};
+use super::{DispatchPass, Flow, MessageSource, PASS_MESSAGES_MAX, PassInput, WalkItem, walk_untracked};
 use crate::broker::maintenance::expiry::is_expired;
 use crate::broker::usage::Capacity;
 
@@ -26,12 +27,12 @@ struct KeyedPass<'a, S> {
     queue: &'a Queue,
     epoch: Epoch,
     now: Timestamp,
-    expires: bool,
+    may_expire: bool,
     selector: Selector,
     /// For each key seen in this pass, the consumer that got its latest message; `None` if the key is
     /// blocked.
     assigned: HashMap<OrderingKey, Option<LeaseOwnerId>>,
-    /// `blocked` counts down as messages are blocked.
+    /// How many more messages may be tracked or blocked. `capacity.blocked` counts down during the pass.
     capacity: Capacity,
     pass: DispatchPass,
 }
@@ -39,21 +40,21 @@ struct KeyedPass<'a, S> {
 /// Plans one pass over a BY_KEY queue.
 pub(super) fn plan_pass(
     input: PassInput<'_, impl MessageSource>,
-    group: &mut QueueConsumers,
+    queue_consumers: &mut QueueConsumers,
 ) -> DispatchPass {
     let PassInput { store, queue, epoch, now, capacity } = input;
     let (selector, assigned, pass) = (Selector::new(queue, epoch), HashMap::new(), DispatchPass::default());
-    let expires = queue.may_expire();
-    let mut keyed = KeyedPass { store, queue, epoch, now, expires, selector, assigned, capacity, pass };
-    if keyed.assign_heads(group) == Flow::Continue {
-        let QueueConsumers { ring, read_ahead, .. } = group;
-        walk_untracked(store, queue, Priority::default(), read_ahead, |step| match step {
-            Step::Ready(_, message) => keyed.visit_untracked(ring, message),
-            Step::Cold => {
-                keyed.pass.cold = true;
+    let may_expire = queue.may_expire();
+    let mut keyed = KeyedPass { store, queue, epoch, now, may_expire, selector, assigned, capacity, pass };
+    if keyed.assign_heads(queue_consumers) == Flow::Continue {
+        let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
+        walk_untracked(store, queue, Priority::default(), read_ahead, |item| match item {
+            WalkItem::Ready(_, message) => keyed.visit_untracked(ring, message),
+            WalkItem::Cold => {
+                keyed.pass.needs_read = true;
                 Flow::Stop
             }
-            Step::Isolated => unreachable!("ordered queues do not isolate messages"),
+            WalkItem::Isolated => unreachable!("ordered queues do not isolate messages"),
         });
     }
     keyed.pass
@@ -66,15 +67,15 @@ impl<S: MessageSource> KeyedPass<'_, S> {
 
     /// Assigns the head of each key. Keys are independent, so a head that is on disk is left for a later
     /// pass.
-    fn assign_heads(&mut self, group: &mut QueueConsumers) -> Flow {
-        let mut cold = Vec::new();
+    fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers) -> Flow {
+        let mut cold_heads = Vec::new();
         for head in self.queue.heads() {
-            if self.is_done(&group.ring) || cold.len() == COLD_MAX {
+            if self.is_done(&queue_consumers.ring) || cold_heads.len() == COLD_HEADS_MAX {
                 return Flow::Stop;
             }
-            let Some(message) = self.find(group, head) else {
-                cold.push(head);
-                self.pass.cold = true;
+            let Some(message) = self.find_in_memory(queue_consumers, head) else {
+                cold_heads.push(head);
+                self.pass.needs_read = true;
                 continue;
             };
             let size = message.content.size();
@@ -90,11 +91,13 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 self.assigned.extend(self.queue.key_of(head).map(|key| (key, None)));
                 continue;
             }
-            let Some(lease_owner) = self.selector.assign(&mut group.ring, size) else { return Flow::Stop };
+            let Some(lease_owner) = self.selector.assign(&mut queue_consumers.ring, size) else {
+                return Flow::Stop;
+            };
             let key = self.queue.key_of(head);
-            self.add(group, lease_owner, key, message);
+            self.add(queue_consumers, lease_owner, key, message);
             if let Some(key) = key {
-                let all_assigned = self.assign_followers(group, lease_owner, key, head);
+                let all_assigned = self.assign_followers(queue_consumers, lease_owner, key, head);
                 self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
         }
@@ -105,23 +108,27 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     /// assigned.
     fn assign_followers(
         &mut self,
-        group: &mut QueueConsumers,
+        queue_consumers: &mut QueueConsumers,
         lease_owner: LeaseOwnerId,
         key: OrderingKey,
         head: Sequence,
     ) -> bool {
-        let (run, more) = self.queue.followers(head, RUN_MAX);
-        for next in run {
-            let message = if self.pass.len() < PASS_MESSAGES_MAX { self.find(group, next) } else { None };
+        let (followers, has_more) = self.queue.followers(head, FOLLOWERS_MAX);
+        for follower in followers {
+            let message = if self.pass.len() < PASS_MESSAGES_MAX {
+                self.find_in_memory(queue_consumers, follower)
+            } else {
+                None
+            };
             let Some(message) = message.filter(|message| !self.has_expired(message)) else { return false };
-            if !self.may_track(next)
-                || !self.selector.assign_to(&mut group.ring, lease_owner, message.content.size())
+            if !self.may_track(follower)
+                || !self.selector.assign_to(&mut queue_consumers.ring, lease_owner, message.content.size())
             {
                 return false;
             }
-            self.add(group, lease_owner, Some(key), message);
+            self.add(queue_consumers, lease_owner, Some(key), message);
         }
-        !more
+        !has_more
     }
 
     /// Whether the message can be leased without exceeding the limit on tracked messages.
@@ -133,7 +140,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     }
 
     fn has_expired(&self, message: &StoredMessage) -> bool {
-        self.expires && is_expired(self.queue, message, self.now)
+        self.may_expire && is_expired(self.queue, message, self.now)
     }
 
     fn expire(&mut self, message: &StoredMessage) -> Flow {
@@ -143,21 +150,21 @@ impl<S: MessageSource> KeyedPass<'_, S> {
 
     fn add(
         &mut self,
-        group: &mut QueueConsumers,
+        queue_consumers: &mut QueueConsumers,
         lease_owner: LeaseOwnerId,
         key: Option<OrderingKey>,
         message: StoredMessage,
     ) {
-        group.read_ahead.take(SubQueue::default(), message.sequence);
+        queue_consumers.read_ahead.take(SubQueue::default(), message.sequence);
         self.pass.newly_tracked += usize::from(self.queue.delivery_state(message.sequence).is_none());
         self.pass.add(Some(lease_owner), SubQueue::default(), key, message);
     }
 
-    fn find(&self, group: &QueueConsumers, sequence: Sequence) -> Option<StoredMessage> {
+    fn find_in_memory(&self, queue_consumers: &QueueConsumers, sequence: Sequence) -> Option<StoredMessage> {
         let sub_queue = SubQueue::default();
         match self.store.lookup(SubQueueId::new(self.queue.record().id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
-            Lookup::Cold => group.read_ahead.get(sub_queue, sequence).cloned(),
+            Lookup::Cold => queue_consumers.read_ahead.get(sub_queue, sequence).cloned(),
             Lookup::Gone => unreachable!("a ready message must be in the store"),
         }
     }
@@ -186,8 +193,8 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 lease_owner => lease_owner,
             },
             Eligibility::Only(epoch, lease_owner) => {
-                let assigned = epoch == self.epoch && self.selector.assign_to(ring, lease_owner, size);
-                assigned.then_some(lease_owner)
+                let is_assigned = epoch == self.epoch && self.selector.assign_to(ring, lease_owner, size);
+                is_assigned.then_some(lease_owner)
             }
             Eligibility::Nobody => None,
         };

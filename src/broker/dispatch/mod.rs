@@ -1,8 +1,9 @@
 //! Delivery: leases ready messages to consumers, usually in the same log entry that made them ready.
 //!
-//! For each scheduled queue, the [`Dispatcher`] plans a [`DispatchPass`], applies it as one `Command::Lease`,
-//! and adds the deliveries to the batch. [`ring`] chooses each message's consumer, [`read_ahead`] fetches
-//! messages from disk, [`delivery`] hands them to the transport, and [`streams`] handles (dis)connects.
+//! For each scheduled queue, the [`Dispatcher`] runs a *pass*: one scan that assigns ready messages to
+//! consumers. It applies the resulting [`DispatchPass`] as one `Command::Lease`, and adds the deliveries to
+//! the batch. [`ring`] chooses each message's consumer, [`read_ahead`] fetches messages from disk,
+//! [`delivery`] hands them to the transport, and [`streams`] handles consumers that connect or disconnect.
 //!
 //! Invariant: a pass never waits for the disk. It stops at a message that has not been read yet.
 
@@ -42,11 +43,11 @@ const PASSES_MAX: usize = 1024;
 /// The outcome of one pass.
 struct PassOutcome {
     /// The pass met a message that must be read from disk.
-    cold: bool,
+    needs_read: bool,
     /// Another pass may make further progress.
     needs_another_pass: bool,
     /// The pass blocked at least one message.
-    blocked: bool,
+    has_blocked: bool,
 }
 
 /// Leases ready messages to the consumers of scheduled queues.
@@ -83,10 +84,10 @@ impl Dispatcher {
     }
 
     fn dispatch_queue(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        let (mut cold, mut blocked, mut passes) = (false, false, 0);
+        let (mut needs_read, mut has_blocked, mut passes) = (false, false, 0);
         while let Some(outcome) = run_pass(state, batch, id) {
-            cold = outcome.cold;
-            blocked |= outcome.blocked;
+            needs_read = outcome.needs_read;
+            has_blocked |= outcome.has_blocked;
             passes += 1;
             if !outcome.needs_another_pass {
                 break;
@@ -97,10 +98,11 @@ impl Dispatcher {
             }
         }
         if passes > 0 {
-            if state.consumers().of_queue(id).is_some_and(|group| group.ring.has_timers()) {
+            if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
+            {
                 state.schedule_mut().dispatch_after_tick(id);
             }
-            refill_read_ahead(state, batch, id, cold, blocked);
+            refill_read_ahead(state, batch, id, needs_read, has_blocked);
             self.complete_timed_out_receives(state, batch, id);
         }
     }
@@ -108,18 +110,19 @@ impl Dispatcher {
     /// Sends an empty response to timed-out Receive calls, unless a pending read may still yield their
     /// messages.
     fn complete_timed_out_receives(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        let Some(group) = state.consumers_mut().of_queue_mut(id) else { return };
-        let (loading, reads) = (group.read_ahead.is_loading(), group.read_ahead.reads());
-        let due = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
-            !loading || reads > reads_at_timeout + TIMEOUT_READS_MAX
+        let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) else { return };
+        let (is_loading, reads) =
+            (queue_consumers.read_ahead.is_loading(), queue_consumers.read_ahead.reads());
+        let can_complete = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
+            !is_loading || reads > reads_at_timeout + TIMEOUT_READS_MAX
         };
-        let due: Vec<_> = group.timed_out_receives.extract_if(.., due).collect();
-        if group.timed_out_receives.is_empty() {
+        let completed: Vec<_> = queue_consumers.timed_out_receives.extract_if(.., can_complete).collect();
+        if queue_consumers.timed_out_receives.is_empty() {
             self.timed_out_receives.remove(&id);
         } else {
             self.timed_out_receives.insert(id);
         }
-        for (lease_owner, _) in due {
+        for (lease_owner, _) in completed {
             let (replica, consumers) = state.replica_and_consumers();
             consumers.deliver(&replica.engine, batch, lease_owner, Vec::new());
         }
@@ -130,8 +133,8 @@ impl Dispatcher {
         let Some(queue) = state.consumers().consumer(lease_owner).map(|consumer| consumer.queue) else {
             return;
         };
-        if let Some(group) = state.consumers_mut().of_queue_mut(queue) {
-            group.timed_out_receives.push((lease_owner, group.read_ahead.reads()));
+        if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(queue) {
+            queue_consumers.timed_out_receives.push((lease_owner, queue_consumers.read_ahead.reads()));
             state.schedule_mut().dispatch(queue);
             self.timed_out_receives.insert(queue);
         }
@@ -149,24 +152,25 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     let capacity = state.capacity(id);
     let (replica, consumers) = state.replica_and_consumers();
     let queue = replica.engine.queue(id)?;
-    let group = consumers.of_queue_mut(id)?;
-    group.ring.fire_timers(now);
+    let queue_consumers = consumers.of_queue_mut(id)?;
+    queue_consumers.ring.fire_timers(now);
     if queue.settings().single_active_consumer {
-        group.ring.keep_active(replica.engine.any_session_owner(id), epoch);
+        queue_consumers.ring.keep_active(replica.engine.any_session_owner(id), epoch);
     }
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
-    let mut pass = plan_pass(input, group);
+    let mut pass = plan_pass(input, queue_consumers);
     let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
     if pass.candidates.len() >= PASS_MESSAGES_MAX {
         state.schedule_mut().dispatch(id);
     }
-    let blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
-    let outcome = PassOutcome { cold: pass.cold, needs_another_pass: pass.needs_another_pass, blocked };
+    let has_blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
+    let outcome =
+        PassOutcome { needs_read: pass.needs_read, needs_another_pass: pass.needs_another_pass, has_blocked };
     if !pass.expired.is_empty() {
         expire(state, batch, id, std::mem::take(&mut pass.expired));
     }
     if !pass.candidates.is_empty() {
-        lease(state, batch, id, pass);
+        apply_leases(state, batch, id, pass);
         state.reschedule_if_exclusive(id);
     }
     if hit_tracked_limit {
@@ -179,7 +183,7 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
 }
 
 /// Applies a pass as one `Command::Lease`, and sends each consumer the leases that the engine granted.
-fn lease(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) {
+fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) {
     let DispatchPass { owners, candidates, messages, .. } = pass;
     let Some(queue) = state.engine().queue(id) else { return };
     let (default_duration, has_leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
@@ -204,8 +208,8 @@ fn lease(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) 
         let Some(GrantedLease { attempt, sequence, counted }) =
             granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
-            if let Some(group) = state.consumers_mut().of_queue_mut(id) {
-                group.ring.unassign(owner, candidate.size);
+            if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
+                queue_consumers.ring.unassign(owner, candidate.size);
             }
             continue;
         };
@@ -233,35 +237,43 @@ fn lease(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) 
 }
 
 /// Drops stale messages from the queue's read-ahead buffer, and requests a read if the buffer is running low.
-fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, cold: bool, blocked: bool) {
-    let (window, total_max) = (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
+fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_read: bool, has_blocked: bool) {
+    let (queue_bytes_max, total_bytes_max) =
+        (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
     let (replica, consumers) = state.replica_and_consumers();
     let Some(queue) = replica.engine.queue(id) else { return };
-    let Some(group) = consumers.of_queue_mut(id) else { return };
-    if group.read_ahead.bytes() > 0 {
-        let is_within_window = group.read_ahead.bytes() <= window;
-        let first = |sub_queue: SubQueue| match sub_queue.is_delayed() {
+    let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
+    if queue_consumers.read_ahead.bytes() > 0 {
+        let is_within_limit = queue_consumers.read_ahead.bytes() <= queue_bytes_max;
+        let keep_from = |sub_queue: SubQueue| match sub_queue.is_delayed() {
             true => Sequence(u64::MAX),
             false => queue.sub_queue(sub_queue.priority()).cursor,
         };
-        group.read_ahead.drop_stale(first, |sequence| {
+        queue_consumers.read_ahead.drop_stale(keep_from, |sequence| {
             queue.delivery_state(sequence).is_some_and(DeliveryState::is_ready)
-                || (is_within_window && queue.is_blocked(sequence))
+                || (is_within_limit && queue.is_blocked(sequence))
         });
     }
-    if group.read_ahead.is_loading() || (!cold && group.read_ahead.bytes() == 0) {
+    if queue_consumers.read_ahead.is_loading() || (!needs_read && queue_consumers.read_ahead.bytes() == 0) {
         return;
     }
-    if !cold && group.read_ahead.bytes() > window / 2 {
+    if !needs_read && queue_consumers.read_ahead.bytes() > queue_bytes_max / 2 {
         return;
     }
-    let bytes = if consumers.read_ahead_bytes() < total_max { window } else { 1 };
-    let Some(group) = consumers.of_queue_mut(id) else { return };
+    let bytes = if consumers.read_ahead_bytes() < total_bytes_max { queue_bytes_max } else { 1 };
+    let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
     // The buffer is dropped with the last consumer, so Receive calls read only as much as they can take.
-    let messages = || if group.streams > 0 || blocked { usize::MAX } else { group.ring.free_messages() };
-    let request = group.read_ahead.next_read(&replica.store, queue, &group.ring, bytes, messages);
+    let messages = || {
+        if queue_consumers.stream_count > 0 || has_blocked {
+            usize::MAX
+        } else {
+            queue_consumers.ring.free_messages()
+        }
+    };
+    let request =
+        queue_consumers.read_ahead.next_read(&replica.store, queue, &queue_consumers.ring, bytes, messages);
     let Some(request) = request else { return };
-    group.read_ahead.on_read_started(bytes);
+    queue_consumers.read_ahead.on_read_started(bytes);
     batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ReadAhead });
 }
 
@@ -270,8 +282,8 @@ pub(crate) fn on_read(state: &mut State, read: ReadResult) -> Result<(), Stopped
     state.verify_read(&read)?;
     let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
     let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
-    if let Some(group) = state.consumers_mut().of_queue_mut(id) {
-        group.read_ahead.on_read_finished(sub_queue, first, kind, messages);
+    if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
+        queue_consumers.read_ahead.on_read_finished(sub_queue, first, kind, messages);
         state.schedule_mut().dispatch(id);
     }
     Ok(())
@@ -304,10 +316,10 @@ pub struct DispatchPass {
     pub expired: Vec<MessageRef>,
     /// The pass stopped early, and another is needed once this one is applied.
     pub needs_another_pass: bool,
-    /// The number of tombstones skipped after the first assignment.
-    deleted: usize,
+    /// The number of tombstones (deleted messages that are still stored) skipped after the first assignment.
+    skipped_tombstones: usize,
     /// The pass met a ready message that must be read from disk.
-    cold: bool,
+    needs_read: bool,
     /// How many untracked messages this pass starts to track.
     newly_tracked: usize,
     /// The pass hit the limit on tracked messages.
@@ -344,8 +356,8 @@ impl DispatchPass {
         if self.candidates.is_empty() {
             return self.expire(candidate);
         }
-        self.deleted += 1;
-        self.needs_another_pass = self.deleted >= PASS_MESSAGES_MAX;
+        self.skipped_tombstones += 1;
+        self.needs_another_pass = self.skipped_tombstones >= PASS_MESSAGES_MAX;
         if self.needs_another_pass { Flow::Stop } else { Flow::Continue }
     }
 
@@ -358,9 +370,10 @@ impl DispatchPass {
         message: StoredMessage,
     ) {
         let terms_index = lease_owner.map(|lease_owner| {
-            let next = u32::try_from(self.owners.len()).expect("a pass has a bounded number of consumers");
-            let terms_index = *self.owner_indexes.entry(lease_owner).or_insert(next);
-            if terms_index == next {
+            let next_index =
+                u32::try_from(self.owners.len()).expect("a pass has a bounded number of consumers");
+            let terms_index = *self.owner_indexes.entry(lease_owner).or_insert(next_index);
+            if terms_index == next_index {
                 self.owners.push(lease_owner);
             }
             terms_index
@@ -371,7 +384,7 @@ impl DispatchPass {
     }
 }
 
-/// The in-memory messages that a dispatch pass can read. The engine's scripts implement it without a store.
+/// The in-memory messages that a dispatch pass can read. Scripted tests implement it without a store.
 pub trait MessageSource {
     /// See [`Store::lookup`].
     fn lookup(&self, sub_queue: SubQueueId, sequence: Sequence) -> Lookup;
@@ -397,27 +410,30 @@ impl MessageSource for Store {
 
 /// Decides which messages of a queue to expire, lease and block next, and charges the consumers' credit.
 /// The caller applies the result as an `Expire` command followed by a `Lease` command.
-pub fn plan_pass(input: PassInput<'_, impl MessageSource>, group: &mut QueueConsumers) -> DispatchPass {
+pub fn plan_pass(
+    input: PassInput<'_, impl MessageSource>,
+    queue_consumers: &mut QueueConsumers,
+) -> DispatchPass {
     if input.queue.is_by_key() {
-        return keyed::plan_pass(input, group);
+        return keyed::plan_pass(input, queue_consumers);
     }
     let PassInput { store, queue, epoch, now, capacity } = input;
     let mut pass = DispatchPass::default();
     let has_leases = !queue.at_most_once();
-    let QueueConsumers { ring, read_ahead, .. } = group;
+    let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
     let mut selector = Selector::new(queue, epoch);
-    let (barrier, expires) = (queue.fifo_barrier(), queue.may_expire());
+    let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
     for priority in queue.ready_priorities() {
-        let flow = walk_ready(store, queue, priority, read_ahead, |step| {
+        let flow = walk_ready(store, queue, priority, read_ahead, |item| {
             if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return Flow::Stop;
             }
-            let (sub_queue, message) = match step {
-                Step::Ready(sub_queue, message) => (sub_queue, message),
-                Step::Isolated if selector.has_idle_or_reserve(ring, now) => return Flow::Continue,
-                Step::Isolated => return Flow::SkipIsolated,
-                Step::Cold => {
-                    pass.cold = true;
+            let (sub_queue, message) = match item {
+                WalkItem::Ready(sub_queue, message) => (sub_queue, message),
+                WalkItem::Isolated if selector.has_idle_or_reserve(ring, now) => return Flow::Continue,
+                WalkItem::Isolated => return Flow::SkipIsolated,
+                WalkItem::Cold => {
+                    pass.needs_read = true;
                     return Flow::Stop;
                 }
             };
@@ -432,7 +448,7 @@ pub fn plan_pass(input: PassInput<'_, impl MessageSource>, group: &mut QueueCons
             if newly_tracked && pass.is_at_tracked_limit(capacity) {
                 return Flow::Stop;
             }
-            if expires && is_expired(queue, &message, now) {
+            if may_expire && is_expired(queue, &message, now) {
                 pass.newly_tracked += usize::from(newly_tracked);
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
@@ -454,11 +470,12 @@ pub fn plan_pass(input: PassInput<'_, impl MessageSource>, group: &mut QueueCons
 }
 
 /// What a walk over a queue's ready messages finds next.
-enum Step {
+enum WalkItem {
     Ready(SubQueue, StoredMessage),
     /// A message that has not been read from disk yet.
     Cold,
-    /// The next message needs an idle consumer (see [`ring`]). `Flow::Continue` proceeds to that message.
+    /// The next message may have crashed a consumer, so it needs an idle one (see [`ring`]). If the visitor
+    /// returns `Flow::Continue`, the walk proceeds to that message.
     Isolated,
 }
 
@@ -477,12 +494,12 @@ fn walk_ready(
     queue: &Queue,
     priority: Priority,
     read_ahead: &mut ReadAhead,
-    mut step: impl FnMut(Step) -> Flow,
+    mut visit: impl FnMut(WalkItem) -> Flow,
 ) -> Flow {
     let id = queue.record().id;
     for sequence in queue.requeued_of(priority) {
         if queue.needs_isolation(sequence) {
-            match step(Step::Isolated) {
+            match visit(WalkItem::Isolated) {
                 Flow::Continue => {}
                 Flow::Stop => return Flow::Stop,
                 // Isolated messages sort last among the requeued ones.
@@ -492,18 +509,18 @@ fn walk_ready(
         let sub_queue = queue
             .delivery_state(sequence)
             .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
-        let found = match store.lookup(SubQueueId::new(id, sub_queue), sequence) {
+        let in_memory = match store.lookup(SubQueueId::new(id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
             Lookup::Cold => read_ahead.get(sub_queue, sequence).cloned(),
             Lookup::Gone => unreachable!("a ready message must be in the store"),
         };
-        let Some(message) = found else { return step(Step::Cold) };
-        if step(Step::Ready(sub_queue, message)) == Flow::Stop {
+        let Some(message) = in_memory else { return visit(WalkItem::Cold) };
+        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
         read_ahead.take(sub_queue, sequence);
     }
-    walk_untracked(store, queue, priority, read_ahead, step)
+    walk_untracked(store, queue, priority, read_ahead, visit)
 }
 
 /// Visits the untracked messages of one priority: first those on disk, then the newer ones in the memtable.
@@ -512,16 +529,16 @@ fn walk_untracked(
     queue: &Queue,
     priority: Priority,
     read_ahead: &mut ReadAhead,
-    mut step: impl FnMut(Step) -> Flow,
+    mut visit: impl FnMut(WalkItem) -> Flow,
 ) -> Flow {
     let record = queue.sub_queue(priority);
     let (sub_queue, mut remaining, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
     let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_end = store.cold_end(id);
     while remaining > 0 && from < cold_end {
-        let Some(message) = read_ahead.next(sub_queue, from).cloned() else { return step(Step::Cold) };
+        let Some(message) = read_ahead.next(sub_queue, from).cloned() else { return visit(WalkItem::Cold) };
         let sequence = message.sequence;
-        if step(Step::Ready(sub_queue, message)) == Flow::Stop {
+        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
         read_ahead.take(sub_queue, sequence);
@@ -532,7 +549,7 @@ fn walk_untracked(
         return Flow::Continue;
     }
     for message in store.hot_from(id, from) {
-        if step(Step::Ready(sub_queue, message)) == Flow::Stop {
+        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
         remaining -= 1;

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A queue has at most one read in flight.
-//! - The buffered run of a sub-queue's untracked messages has no gaps.
-//! - The shared total equals the bytes that all queues have buffered or reserved.
+//! - The untracked (never yet dispatched) messages of one priority are buffered as a *run*: a range of
+//!   sequence numbers without gaps.
+//! - The [`SharedBytes`] counter equals the bytes that all queues have buffered or reserved.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -111,14 +112,14 @@ impl ReadAhead {
         }
     }
 
-    /// Drops the messages of each sub-queue that precede its `first`, except those that `keep` accepts.
+    /// Drops the messages before `keep_from(sub_queue)` in each sub-queue, except those that `keep` accepts.
     pub(crate) fn drop_stale(
         &mut self,
-        first: impl Fn(SubQueue) -> Sequence,
+        keep_from: impl Fn(SubQueue) -> Sequence,
         keep: impl Fn(Sequence) -> bool,
     ) {
         for sub_queue in SubQueue::all() {
-            let range = (sub_queue, Sequence(0))..(sub_queue, first(sub_queue));
+            let range = (sub_queue, Sequence(0))..(sub_queue, keep_from(sub_queue));
             let stale = self.buffer.range(range).map(|(&(_, sequence), _)| sequence);
             let stale: Vec<_> = stale.filter(|&sequence| !keep(sequence)).collect();
             for sequence in stale {
@@ -145,18 +146,19 @@ impl Drop for ReadAhead {
     }
 }
 
-/// The most messages of one key that are assigned together with its head.
-pub(super) const RUN_MAX: usize = 64;
+/// In a BY_KEY queue, the most messages that are assigned together with the head (first message) of their
+/// key.
+pub(super) const FOLLOWERS_MAX: usize = 64;
 /// The most on-disk heads that one pass considers, which is enough to fill the next read.
-pub(super) const COLD_MAX: usize = 256;
+pub(super) const COLD_HEADS_MAX: usize = 256;
 /// The most requeued messages that one read fetches.
-const REQUEUED_MAX: usize = 256;
+const REQUEUED_READ_MAX: usize = 256;
 /// The most untracked messages that one read fetches. The byte limit applies as well.
-const READ_MAX: usize = 4096;
+const UNTRACKED_READ_MAX: usize = 4096;
 
 impl ReadAhead {
     /// Chooses the next read, if any: highest priority first, and within a priority, requeued messages before
-    /// untracked ones. It is limited to about `bytes`, and to `messages()` untracked messages.
+    /// untracked ones. The read is limited to about `bytes`, and to `messages()` untracked messages.
     pub(super) fn next_read(
         &self,
         store: &Store,
@@ -166,18 +168,18 @@ impl ReadAhead {
         messages: impl FnOnce() -> usize,
     ) -> Option<ReadRequest> {
         if queue.is_by_key()
-            && let Some(request) = read_heads(store, queue, self, bytes)
+            && let Some(request) = plan_heads_read(store, queue, self, bytes)
         {
             return Some(request);
         }
         for priority in queue.ready_priorities() {
-            if let Some(request) = read_requeued(store, queue, self, ring, priority, bytes) {
+            if let Some(request) = plan_requeued_read(store, queue, self, ring, priority, bytes) {
                 return Some(request);
             }
             if let Some(from) = next_untracked_read(store, queue, priority, self) {
                 let sub_queue = SubQueue::of(priority);
                 let until = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
-                let messages = messages().min(READ_MAX);
+                let messages = messages().min(UNTRACKED_READ_MAX);
                 return Some(ReadRequest::Untracked { sub_queue, from, until, messages, bytes });
             }
         }
@@ -185,23 +187,28 @@ impl ReadAhead {
     }
 }
 
-/// In a BY_KEY queue: the on-disk heads, each with the messages of its key that may be assigned with it.
-fn read_heads(store: &Store, queue: &Queue, read_ahead: &ReadAhead, bytes: usize) -> Option<ReadRequest> {
+/// Plans a read of a BY_KEY queue's on-disk heads, and of the messages that may be assigned with each head.
+fn plan_heads_read(
+    store: &Store,
+    queue: &Queue,
+    read_ahead: &ReadAhead,
+    bytes: usize,
+) -> Option<ReadRequest> {
     let (id, sub_queue) = (SubQueueId::from(queue.record().id), SubQueue::default());
-    let cold = |&sequence: &Sequence| {
+    let needs_read = |&sequence: &Sequence| {
         matches!(store.lookup(id, sequence), Lookup::Cold) && read_ahead.get(sub_queue, sequence).is_none()
     };
     let mut sequences: Vec<_> = Vec::new();
     let mut size = 0;
-    for head in queue.heads().filter(cold).take(COLD_MAX) {
-        let (run, _) = queue.followers(head, RUN_MAX);
-        for sequence in std::iter::once(head).chain(run.into_iter().filter(cold)) {
-            let tracked = queue.delivery_state(sequence).map(|delivery_state| delivery_state.size);
+    for head in queue.heads().filter(needs_read).take(COLD_HEADS_MAX) {
+        let (followers, _) = queue.followers(head, FOLLOWERS_MAX);
+        for sequence in std::iter::once(head).chain(followers.into_iter().filter(needs_read)) {
+            let tracked_size = queue.delivery_state(sequence).map(|delivery_state| delivery_state.size);
             let message_size =
-                tracked.or_else(|| queue.blocked_from(sequence).next().map(|(_, size, _)| size));
+                tracked_size.or_else(|| queue.blocked_from(sequence).next().map(|(_, size, _)| size));
             size += usize::try_from(message_size.unwrap_or(0)).unwrap_or(usize::MAX);
             // Always read at least one message, however large.
-            if sequences.len() == REQUEUED_MAX || (size > bytes && !sequences.is_empty()) {
+            if sequences.len() == REQUEUED_READ_MAX || (size > bytes && !sequences.is_empty()) {
                 break;
             }
             sequences.push(sequence);
@@ -211,8 +218,8 @@ fn read_heads(store: &Store, queue: &Queue, read_ahead: &ReadAhead, bytes: usize
     (!sequences.is_empty()).then_some(ReadRequest::Tracked { sub_queue, sequences })
 }
 
-/// The first requeued on-disk message of a priority, and those that follow it in the same sub-queue.
-fn read_requeued(
+/// Plans a read of a priority's first requeued on-disk message, and of those after it in the same sub-queue.
+fn plan_requeued_read(
     store: &Store,
     queue: &Queue,
     read_ahead: &ReadAhead,
@@ -223,21 +230,21 @@ fn read_requeued(
     let id = queue.record().id;
     // An isolated message is not read until a consumer is idle.
     let is_deliverable = |sequence: &Sequence| !queue.needs_isolation(*sequence) || ring.has_idle_consumer();
-    let tracks = queue
+    let requeued = queue
         .requeued_of(priority)
         .take_while(is_deliverable)
         .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)));
-    let mut cold = tracks
+    let mut unread = requeued
         .filter(|&(sequence, delivery_state)| {
             matches!(store.lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence), Lookup::Cold)
                 && read_ahead.get(delivery_state.sub_queue, sequence).is_none()
         })
         .peekable();
-    let sub_queue = cold.peek()?.1.sub_queue;
+    let sub_queue = unread.peek()?.1.sub_queue;
     let mut size = 0;
     let mut sequences = Vec::new();
     for (sequence, delivery_state) in
-        cold.take_while(|(_, delivery_state)| delivery_state.sub_queue == sub_queue).take(REQUEUED_MAX)
+        unread.take_while(|(_, delivery_state)| delivery_state.sub_queue == sub_queue).take(REQUEUED_READ_MAX)
     {
         size += usize::try_from(delivery_state.size).unwrap_or(usize::MAX);
         // Always read at least one message, however large.

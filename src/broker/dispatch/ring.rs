@@ -1,15 +1,18 @@
 //! Chooses the consumer for each message of a queue: round-robin among the consumers that have credit.
 //!
-//! Consumers without credit leave the ring, so they cost nothing. This state is local to the leader; only
-//! the resulting leases are replicated. Three rules restrict the choice:
+//! A consumer's *credit* is how many more messages and bytes it may hold; it returns when the consumer
+//! *settles* (acks or nacks) a message. Consumers without credit leave the rotation, so they cost nothing.
+//! This state is local to the leader; only the resulting leases are replicated. Three rules restrict the
+//! choice:
 //!
-//! - **Ordering.** A consumer that processes messages concurrently gets one message per ordering group at a
-//!   time, because it would otherwise reorder them.
-//! - **Probation.** A consumer whose lease timed out may be dead. It is suspended for [`SUSPENSION`] and then
-//!   gets one message at a time until it settles one, so that it wastes few attempts. A late ack ends
-//!   probation.
+//! - **Ordering.** A consumer that processes messages concurrently gets only one message at a time from a
+//!   FIFO queue or from one ordering key (an *ordering group*), because it would otherwise reorder them.
+//! - **Probation.** A consumer whose lease timed out may be dead. It is suspended for
+//!   [`SUSPENSION_DURATION`] and then gets one message at a time until it settles one, so that it wastes few
+//!   delivery attempts. A late ack also ends probation.
 //! - **Isolation.** A message that may have crashed a consumer is delivered only to an idle consumer, which
-//!   gets nothing else until it settles it. If none is idle, one is reserved so that it runs out of work.
+//!   gets nothing else until that message is settled. If no consumer is idle, one is *reserved*: it gets no
+//!   new messages, so that it becomes idle.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -39,26 +42,26 @@ pub struct ConsumerRing {
     slots: HashMap<LeaseOwnerId, ConsumerSlot>,
     /// The consumers in the order in which they joined.
     by_join_order: BTreeMap<u64, LeaseOwnerId>,
-    joins: u64,
+    next_join_index: u64,
     /// Consumers that may have credit, next first. Those that have left are removed lazily.
     rotation: VecDeque<LeaseOwnerId>,
     /// Consumers that lacked byte credit for a message, keyed by the bytes that they have left.
     byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
-    reserved: Reserved,
+    reservation: Reservation,
     probation: Probation,
-    /// The single active consumer, if a resumed session holds that role. Otherwise the oldest consumer has
-    /// it.
+    /// The single active consumer, if a resumed session holds that role. If this is `None`, the oldest
+    /// consumer is the active one.
     active: Option<LeaseOwnerId>,
     /// The active session still holds leases but has not reconnected, so no other consumer may take over.
     awaits_active: bool,
 }
 
 impl ConsumerRing {
-    /// Adds a consumer. `held` is the credit used by its resumed leases. A `limit` of zero messages means
-    /// that it gets no new ones.
+    /// Adds a consumer. `held` is the credit used by its resumed leases. If `limit` is zero messages, the
+    /// consumer gets no new messages.
     pub fn join(&mut self, lease_owner: LeaseOwnerId, limit: Credit, held: Credit, unsent: Arc<Unsent>) {
-        let join_index = self.joins;
-        self.joins += 1;
+        let join_index = self.next_join_index;
+        self.next_join_index += 1;
         self.by_join_order.insert(join_index, lease_owner);
         let (liveness, position) = (Liveness::Healthy, SlotPosition::Parked);
         let (has_isolated, is_concurrent) = (false, false);
@@ -81,15 +84,15 @@ impl ConsumerRing {
             self.by_join_order.remove(&slot.join_index);
             self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
         }
-        if self.reserved.lease_owner() == Some(lease_owner) {
-            self.reserved.cancel();
+        if self.reservation.lease_owner() == Some(lease_owner) {
+            self.reservation.cancel();
         }
         if self.rotation.len() > 64 && self.rotation.len() > 2 * self.slots.len() {
             self.rotation.retain(|lease_owner| self.slots.contains_key(lease_owner));
         }
     }
 
-    /// Returns the credit for one message of `size` bytes.
+    /// Gives a consumer back the credit for one message of `size` bytes.
     pub fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
@@ -98,7 +101,7 @@ impl ConsumerRing {
         slot.has_isolated &= slot.held.messages > 0;
     }
 
-    /// Returns the credit for a lease that timed out, and puts the consumer on probation.
+    /// Restores the credit for a lease that timed out, and puts the consumer on probation.
     pub fn on_lease_timeout(
         &mut self,
         lease_owner: LeaseOwnerId,
@@ -115,7 +118,7 @@ impl ConsumerRing {
         self.probation.record_timeout(lease_owner, sequence);
     }
 
-    /// Returns the credit for a settled message and ends any probation. Returns whether there was one.
+    /// Restores the credit for a settled message. Returns whether that ended the consumer's probation.
     pub fn on_settled(&mut self, lease_owner: LeaseOwnerId, size: u32) -> bool {
         let slot = self.slots.get_mut(&lease_owner);
         let before = slot.map(|slot| std::mem::replace(&mut slot.liveness, Liveness::Healthy));
@@ -123,8 +126,8 @@ impl ConsumerRing {
         before.is_some_and(|liveness| liveness != Liveness::Healthy)
     }
 
-    /// Ends the probation of the consumer whose lease on this acked message had timed out, and returns its
-    /// id.
+    /// Handles an ack of a message whose lease had timed out: ends the probation of the consumer that held
+    /// the lease, and returns that consumer.
     pub fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
         let lease_owner = self.probation.on_ack(sequence)?;
         self.slots.get_mut(&lease_owner)?.liveness = Liveness::Healthy;
@@ -141,7 +144,7 @@ impl ConsumerRing {
         }
     }
 
-    /// Puts a consumer back into the ring because it may have credit again.
+    /// Puts a consumer back into the rotation because it may have credit again.
     pub fn readmit(&mut self, lease_owner: LeaseOwnerId) {
         let Some(slot) = self.slots.get_mut(&lease_owner).filter(|slot| slot.limit.messages > 0) else {
             return;
@@ -156,7 +159,7 @@ impl ConsumerRing {
     }
 
     /// Assigns a message of `size` bytes to the next consumer with enough credit, and charges that credit.
-    /// Consumers that lack credit leave the ring until it returns or a smaller message fits.
+    /// A consumer that lacks credit leaves the rotation until it regains credit or a smaller message fits.
     pub fn assign(&mut self, size: u32) -> Option<LeaseOwnerId> {
         // Readmit at most one byte-limited consumer per message, which keeps the amortized cost constant.
         if let Some(&(free, lease_owner)) = self.byte_limited.last()
@@ -166,7 +169,7 @@ impl ConsumerRing {
         }
         while let Some(lease_owner) = self.rotation.pop_front() {
             let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
-            if self.reserved.lease_owner() == Some(lease_owner) {
+            if self.reservation.lease_owner() == Some(lease_owner) {
                 slot.position = SlotPosition::Parked;
                 continue;
             }
@@ -197,7 +200,7 @@ impl ConsumerRing {
                 Some(lease_owner).filter(|&lease_owner| self.may_hold_several(lease_owner))?
             }
         };
-        if self.reserved.lease_owner() == Some(lease_owner) || !self.slots.get(&lease_owner)?.fits(size) {
+        if self.reservation.lease_owner() == Some(lease_owner) || !self.slots.get(&lease_owner)?.fits(size) {
             return None;
         }
         // Take the consumer out of `byte_limited` first, because its key there is about to change.
@@ -211,7 +214,7 @@ impl ConsumerRing {
         if self.find_idle(candidates).is_some() {
             return true;
         }
-        if self.reserved.may_reserve(now) {
+        if self.reservation.may_reserve(now) {
             let first = match candidates {
                 Candidates::All => {
                     self.rotation.iter().copied().find(|lease_owner| self.slots.contains_key(lease_owner))
@@ -220,7 +223,7 @@ impl ConsumerRing {
                 Candidates::Only(lease_owner) => Some(lease_owner),
             };
             if let Some(lease_owner) = first {
-                self.reserved.reserve(lease_owner, now);
+                self.reservation.reserve(lease_owner, now);
             }
         }
         false
@@ -236,7 +239,7 @@ impl ConsumerRing {
                 self.readmit(lease_owner);
             }
         }
-        if let Some(lease_owner) = self.reserved.take_expired(now) {
+        if let Some(lease_owner) = self.reservation.take_expired(now) {
             self.readmit(lease_owner);
         }
     }
@@ -249,13 +252,13 @@ impl ConsumerRing {
     /// Whether a suspension or a reservation is waiting to expire.
     #[must_use]
     pub fn has_timers(&self) -> bool {
-        self.reserved.lease_owner().is_some() || !self.probation.is_empty()
+        self.reservation.lease_owner().is_some() || !self.probation.is_empty()
     }
 
     /// Assigns an isolated message to an idle consumer in `candidates`.
     pub fn assign_isolated(&mut self, candidates: Candidates, size: u32) -> Option<LeaseOwnerId> {
         let lease_owner = self.find_idle(candidates)?;
-        if let Some(reserved) = self.reserved.cancel() {
+        if let Some(reserved) = self.reservation.cancel() {
             self.readmit(reserved);
         }
         self.readmit(lease_owner);
@@ -271,7 +274,7 @@ impl ConsumerRing {
             |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(ConsumerSlot::is_idle);
         match candidates {
             Candidates::All => {
-                let reserved = self.reserved.lease_owner().filter(is_idle);
+                let reserved = self.reservation.lease_owner().filter(is_idle);
                 reserved.or_else(|| self.rotation.iter().take(IDLE_SCAN_MAX).copied().find(is_idle))
             }
             Candidates::Active => self.active_consumer().filter(is_idle),
@@ -300,9 +303,9 @@ impl ConsumerRing {
 
     /// Keeps the session that holds leases (`session_owner`) as the single active consumer, even if others
     /// connect first.
-    pub fn keep_active(&mut self, session_owner: Option<(Epoch, LeaseOwnerId)>, current: Epoch) {
+    pub fn keep_active(&mut self, session_owner: Option<(Epoch, LeaseOwnerId)>, current_epoch: Epoch) {
         let connected = session_owner
-            .filter(|(epoch, lease_owner)| *epoch == current && self.slots.contains_key(lease_owner));
+            .filter(|(epoch, lease_owner)| *epoch == current_epoch && self.slots.contains_key(lease_owner));
         self.awaits_active = connected != session_owner;
         self.active = connected.map(|(_, lease_owner)| lease_owner).or(self.active);
     }
@@ -332,7 +335,7 @@ impl ConsumerRing {
         self.slots.is_empty()
     }
 
-    pub fn holders(&self) -> impl Iterator<Item = LeaseOwnerId> {
+    pub fn consumer_ids(&self) -> impl Iterator<Item = LeaseOwnerId> {
         self.slots.keys().copied()
     }
 }
@@ -367,7 +370,7 @@ enum Liveness {
 enum SlotPosition {
     Rotation,
     ByteLimited,
-    /// None, until it settles a message or its transport takes a batch.
+    /// In neither collection, until the consumer settles a message or its transport takes a batch.
     Parked,
 }
 
@@ -405,8 +408,8 @@ impl ConsumerSlot {
     }
 }
 
-/// How long a consumer is suspended. Both transports detect a dead peer within this time.
-const SUSPENSION: Duration = Duration::seconds(11);
+/// How long a consumer is suspended. Both HTTP/2 and HTTP/3 detect a dead peer within this time.
+const SUSPENSION_DURATION: Duration = Duration::seconds(11);
 /// The most timed-out leases that are remembered in case a late ack arrives.
 const TIMED_OUT_MAX: usize = 4096;
 
@@ -414,14 +417,14 @@ const TIMED_OUT_MAX: usize = 4096;
 #[derive(Debug, Default)]
 struct Probation {
     /// When each suspension ends.
-    until: BTreeSet<(Timestamp, LeaseOwnerId)>,
+    suspensions: BTreeSet<(Timestamp, LeaseOwnerId)>,
     /// The messages whose leases timed out, with their former owners.
     timed_out: BTreeMap<Sequence, LeaseOwnerId>,
 }
 
 impl Probation {
     fn suspend(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.until.insert((now.after(SUSPENSION), lease_owner));
+        self.suspensions.insert((now.after(SUSPENSION_DURATION), lease_owner));
     }
 
     fn record_timeout(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
@@ -435,36 +438,36 @@ impl Probation {
         self.timed_out.remove(&sequence)
     }
 
-    /// Removes the next suspension that has ended. Once none remain, late acks are no longer tracked.
+    /// Removes the next suspension that has ended. Once no suspensions remain, late acks are ignored.
     fn pop_ended(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        if self.until.is_empty() {
+        if self.suspensions.is_empty() {
             self.timed_out.clear();
         }
-        let has_ended = self.until.first().is_some_and(|&(until, _)| until <= now);
-        let (_, lease_owner) = has_ended.then(|| self.until.pop_first())??;
+        let has_ended = self.suspensions.first().is_some_and(|&(ends_at, _)| ends_at <= now);
+        let (_, lease_owner) = has_ended.then(|| self.suspensions.pop_first())??;
         Some(lease_owner)
     }
 
     fn is_empty(&self) -> bool {
-        self.until.is_empty()
+        self.suspensions.is_empty()
     }
 }
 
 /// How long a consumer stays reserved for an isolated message.
-const RESERVATION: Duration = Duration::seconds(30);
+const RESERVATION_DURATION: Duration = Duration::seconds(30);
 /// The pause before the next reservation after one has expired unused.
 const RESERVATION_COOLDOWN: Duration = Duration::seconds(270);
 
 /// The consumer that gets no new messages, so that it becomes idle and can take an isolated one.
 #[derive(Debug, Default)]
-struct Reserved {
+struct Reservation {
     /// The reserved consumer, and when its reservation expires.
     lease_owner: Option<(LeaseOwnerId, Timestamp)>,
     /// The earliest time for the next reservation.
     not_before: Timestamp,
 }
 
-impl Reserved {
+impl Reservation {
     fn lease_owner(&self) -> Option<LeaseOwnerId> {
         self.lease_owner.map(|(lease_owner, _)| lease_owner)
     }
@@ -474,7 +477,7 @@ impl Reserved {
     }
 
     fn reserve(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.lease_owner = Some((lease_owner, now.after(RESERVATION)));
+        self.lease_owner = Some((lease_owner, now.after(RESERVATION_DURATION)));
     }
 
     /// Cancels the reservation and returns the consumer.
@@ -522,7 +525,8 @@ impl Selector {
         self.candidates.is_some_and(|candidates| ring.has_credit(candidates))
     }
 
-    /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if it cannot take it.
+    /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if that consumer cannot
+    /// take the message.
     #[must_use]
     pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
         self.candidates.is_some() && self.assign_among(ring, Candidates::Only(lease_owner), size).is_some()
@@ -611,11 +615,12 @@ mod tests {
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
         let _ = unsent.sent(credit(3, 3));
-        (0..3).for_each(|at| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(at), 1, Timestamp(0)));
-        ring.fire_timers(Timestamp(SUSPENSION.0 - 1));
+        (0..3)
+            .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
+        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0 - 1));
         assert_eq!(ring.assign(1), None, "the consumer is suspended");
         assert!(ring.has_timers() && !ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
-        ring.fire_timers(Timestamp(SUSPENSION.0));
+        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
         assert_eq!((ring.assign(1), ring.assign(1)), (Some(LeaseOwnerId(1)), None));
         let _ = unsent.sent(credit(1, 1));
         ring.on_settled(LeaseOwnerId(1), 1);
@@ -629,7 +634,7 @@ mod tests {
         ring.join(LeaseOwnerId(1), credit(0, 0), credit(2, 2), Arc::default());
         ring.on_settled(LeaseOwnerId(1), 1);
         ring.on_lease_timeout(LeaseOwnerId(1), Sequence(9), 1, Timestamp(0));
-        ring.fire_timers(Timestamp(SUSPENSION.0));
+        ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
         for candidates in [Candidates::All, Candidates::Active, Candidates::Only(LeaseOwnerId(1))] {
             assert!(!ring.has_credit(candidates) && !ring.has_idle_or_reserve(candidates, Timestamp(0)));
             assert_eq!(ring.assign_among(candidates, 1), None);
@@ -738,11 +743,11 @@ mod tests {
         join(&mut ring, 1, credit(3, 100));
         assert_eq!(assign(&mut ring, 1), Some(1));
         assert!(!ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
-        ring.fire_timers(Timestamp(RESERVATION.0 - 1));
+        ring.fire_timers(Timestamp(RESERVATION_DURATION.0 - 1));
         assert_eq!(assign(&mut ring, 1), None);
-        ring.fire_timers(Timestamp(RESERVATION.0));
+        ring.fire_timers(Timestamp(RESERVATION_DURATION.0));
         assert!(
-            !ring.has_idle_or_reserve(Candidates::All, Timestamp(RESERVATION.0)),
+            !ring.has_idle_or_reserve(Candidates::All, Timestamp(RESERVATION_DURATION.0)),
             "no new reservation during the cooldown"
         );
         assert_eq!(assign(&mut ring, 1), Some(1));
@@ -754,7 +759,8 @@ mod tests {
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
         let _ = unsent.sent(credit(3, 3));
-        (0..3).for_each(|at| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(at), 1, Timestamp(0)));
+        (0..3)
+            .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
         assert_eq!(ring.on_ack(Sequence(7)), None);
         assert_eq!(ring.assign(1), None);
         assert_eq!(ring.on_ack(Sequence(1)), Some(LeaseOwnerId(1)));
@@ -769,9 +775,9 @@ mod tests {
             if concurrent {
                 ring.set_concurrent(LeaseOwnerId(id));
             }
-            let lease_owner = Candidates::Only(LeaseOwnerId(id));
-            assert_eq!(ring.has_credit(lease_owner), !concurrent);
-            assert_eq!(ring.assign_among(lease_owner, 1).is_some(), !concurrent);
+            let candidates = Candidates::Only(LeaseOwnerId(id));
+            assert_eq!(ring.has_credit(candidates), !concurrent);
+            assert_eq!(ring.assign_among(candidates, 1).is_some(), !concurrent);
         }
         assert_eq!(
             [assign(&mut ring, 1), assign(&mut ring, 1)],

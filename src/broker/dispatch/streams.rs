@@ -1,7 +1,8 @@
 //! The life cycle of consumers: connecting, resuming a session, disconnecting, and draining at shutdown.
 //!
-//! If the client cancels or its connection breaks, its messages are requeued immediately. If the *server*
-//! closes the stream of a consumer with a session, its leases are kept for `broker.session_grace_ms`.
+//! If the client cancels or its connection breaks, its messages are requeued immediately. A consumer may name
+//! a *session*, an id under which a later stream can take over its leases. If the *server* closes the stream
+//! of such a consumer, the stream is *detached*: its leases are kept for `broker.session_grace_ms`.
 //! Large requeues are split into chunks over several log entries.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -183,7 +184,8 @@ impl Streams {
     }
 
     /// Releases a disconnected consumer's leases. `count_attempts` says whether a stream's started attempts
-    /// count. Those of a Receive call never do, because it is released only if its response was not sent.
+    /// count towards `max_attempts`. The attempts of a Receive call never count, because its leases are
+    /// released only if its response was not sent.
     fn release(
         &mut self,
         state: &mut State,
@@ -271,11 +273,15 @@ impl Streams {
     /// When the next grace period ends or the next unsent batch is overdue.
     pub(crate) fn next_deadline(&self, state: &State) -> Option<Timestamp> {
         let engine = state.engine();
-        let old = engine.has_old_sessions().then(|| engine.record().sessions_until);
-        [self.detached.next(), old, state.consumers().unsent_batches.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
+        [
+            self.detached.next_deadline(),
+            old_sessions_deadline,
+            state.consumers().unsent_batches.next_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Releases the leases of sessions whose grace period has ended.
@@ -309,7 +315,7 @@ fn register(
 /// Streams that the server closed and whose leases are kept during the grace period.
 #[derive(Debug, Default)]
 struct DetachedSessions {
-    until: BTreeSet<(Timestamp, LeaseOwnerId)>,
+    deadlines: BTreeSet<(Timestamp, LeaseOwnerId)>,
     lease_owners: HashSet<LeaseOwnerId>,
 }
 
@@ -321,19 +327,19 @@ impl DetachedSessions {
     /// Starts a grace period that ends at `until`.
     fn insert(&mut self, lease_owner: LeaseOwnerId, until: Timestamp) {
         if self.lease_owners.insert(lease_owner) {
-            self.until.insert((until, lease_owner));
+            self.deadlines.insert((until, lease_owner));
         }
     }
 
     /// When the next grace period ends.
-    fn next(&self) -> Option<Timestamp> {
-        self.until.first().map(|&(at, _)| at)
+    fn next_deadline(&self) -> Option<Timestamp> {
+        self.deadlines.first().map(|&(at, _)| at)
     }
 
     /// Removes a stream whose grace period has ended.
     fn pop_expired(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        let (at, lease_owner) = *self.until.first().filter(|&&(at, _)| at <= now)?;
-        self.until.remove(&(at, lease_owner));
+        let (at, lease_owner) = *self.deadlines.first().filter(|&&(at, _)| at <= now)?;
+        self.deadlines.remove(&(at, lease_owner));
         self.lease_owners.remove(&lease_owner);
         Some(lease_owner)
     }
@@ -347,8 +353,8 @@ struct ResumedLeases {
     failures: Vec<FailedReceipt>,
 }
 
-/// Transfers to a new stream the session's leases for which the consumer still has receipts, and closes the
-/// session's previous stream if it is still connected.
+/// Resumes a session: transfers its leases to the new stream, provided that the consumer presented their
+/// receipts. Closes the session's previous stream if that is still connected.
 fn resume(
     state: &mut State,
     batch: &mut Batch,
@@ -357,8 +363,8 @@ fn resume(
     options: &ConsumerOptions,
 ) -> ResumedLeases {
     let Some(session) = options.consumer.session else { return ResumedLeases::default() };
-    if let Some(old) = state.consumers().of_session(queue, session) {
-        state.consumers_mut().close(batch, old, BrokerError::SessionTaken);
+    if let Some(previous_stream) = state.consumers().of_session(queue, session) {
+        state.consumers_mut().close(batch, previous_stream, BrokerError::SessionTaken);
     }
     let parsed = ParsedReceipts::new(queue, &options.receipts);
     let Some(settings) = state.engine().queue(queue).map(Queue::settings) else {
@@ -377,7 +383,7 @@ fn resume(
     let Outcome::Resumed(Resumed { held, kept, failures: rejected }) = state.apply(batch, command) else {
         return ResumedLeases::default();
     };
-    let kept = kept.into_iter().filter_map(|at| parsed.lease_refs.get(at));
+    let kept = kept.into_iter().filter_map(|index| parsed.lease_refs.get(index));
     let messages = kept.map(|lease_ref| (lease_ref.sequence, lease_ref.attempt)).collect();
     ResumedLeases { held, messages, failures: parsed.into_failures(rejected) }
 }

@@ -1,9 +1,10 @@
-//! Moves dead messages to their queue's dead-letter queue, adding `bbq-dead-dead_letter_move-*` attributes.
+//! Moves dead messages to their queue's dead-letter queue, adding `bbq-dead-letter-*` attributes.
 //!
-//! A message that is in memory normally moves in the entry in which it died; one on disk is read first.
+//! A message *dies* when it runs out of attempts, expires, or is rejected by a consumer. If it is in memory,
+//! it normally moves in the same log entry. If it is only on disk, it is read first.
 //!
 //! Invariants: at most one read is in flight across all queues. If the dead-letter queue does not exist,
-//! dead messages stay in their queue until it does.
+//! dead messages stay in their own queue until the dead-letter queue is created.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,13 +25,13 @@ use crate::broker::schedule::RoundRobin;
 use crate::broker::state::State;
 
 /// The prefix of the attributes that the server adds to a dead letter.
-pub(crate) const PREFIX: &str = "bbq-dead-letter-";
+pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
 /// The attribute that names the queue in which the message died.
-pub(crate) const SOURCE: &str = "bbq-dead-letter-queue";
+pub(crate) const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
 /// The most messages that one read fetches.
-const READ_MAX: usize = 256;
+const READ_MESSAGES_MAX: usize = 256;
 /// The most messages that one command moves.
-const MOVED_MAX: usize = 1024;
+const MOVE_MESSAGES_MAX: usize = 1024;
 
 /// Tracks the queues whose dead messages wait for a disk read or for a missing dead-letter queue.
 #[derive(Debug, Default)]
@@ -38,9 +39,9 @@ pub(crate) struct DeadLetters {
     /// Queues with dead messages that must be read from disk.
     awaiting_read: RoundRobin,
     /// Whether a read is in flight.
-    reading: bool,
+    is_read_in_flight: bool,
     /// Queues whose dead-letter queue is missing, with the name that was last logged for it.
-    missing: BTreeMap<QueueId, Option<QueueName>>,
+    missing_targets: BTreeMap<QueueId, Option<QueueName>>,
 }
 
 impl DeadLetters {
@@ -65,12 +66,14 @@ impl DeadLetters {
         let Some(queue) = state.engine().queue(id).filter(|queue| queue.dead().next().is_some()) else {
             return;
         };
-        let Some(target) = target(state, queue) else { return self.warn_missing_target(state, id) };
-        let (mut moves, mut cold, mut bytes) = (Vec::new(), 0, batch.bytes());
-        let mut more = false;
+        let Some(target) = dead_letter_queue_id(state, queue) else {
+            return self.warn_missing_target(state, id);
+        };
+        let (mut moves, mut cold_count, mut bytes) = (Vec::new(), 0, batch.bytes());
+        let mut has_more = false;
         for sequence in queue.dead() {
-            if bytes >= state.settings().entry_bytes || moves.len() >= MOVED_MAX {
-                more = true;
+            if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX {
+                has_more = true;
                 break;
             }
             let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
@@ -79,29 +82,29 @@ impl DeadLetters {
                     bytes += usize::try_from(delivery_state.size).unwrap_or(0);
                     moves.push(dead_letter_move(queue, &message, target));
                 }
-                Lookup::Cold if cold == READ_MAX => break,
-                Lookup::Cold => cold += 1,
+                Lookup::Cold if cold_count == READ_MESSAGES_MAX => break,
+                Lookup::Cold => cold_count += 1,
                 Lookup::Gone => unreachable!("a dead message must be in the store"),
             }
         }
         if !moves.is_empty() {
             self.apply_moves(state, batch, id, moves);
         }
-        if more {
+        if has_more {
             state.schedule_mut().dead_letter(id);
         }
-        if cold > 0 {
+        if cold_count > 0 {
             self.awaiting_read.insert(id);
         }
     }
 
     /// Requests the next read of dead messages, unless one is in flight or the store is under pressure.
     fn start_next_read(&mut self, state: &State, batch: &mut Batch) {
-        while !self.reading && matches!(state.store().pressure(), Pressure::None) {
+        while !self.is_read_in_flight && matches!(state.store().pressure(), Pressure::None) {
             let Some(id) = self.awaiting_read.next() else { return };
-            let request = state.engine().queue(id).map(|queue| cold_dead(state, queue));
+            let request = state.engine().queue(id).map(|queue| dead_messages_on_disk(state, queue));
             if let Some((sub_queue, sequences)) = request.filter(|(_, sequences)| !sequences.is_empty()) {
-                self.reading = true;
+                self.is_read_in_flight = true;
                 let request = ReadRequest::Tracked { sub_queue, sequences };
                 batch.start_read(DiskRead::Messages {
                     queue: id,
@@ -119,7 +122,7 @@ impl DeadLetters {
         queue: QueueId,
         messages: Vec<MoveEntry>,
     ) {
-        self.missing.remove(&queue);
+        self.missing_targets.remove(&queue);
         let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Dead, messages });
         if let Outcome::Moved { messages } = outcome {
             metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
@@ -133,21 +136,21 @@ impl DeadLetters {
 
     /// Moves the dead messages that were read from disk.
     ///
-    /// Fails if a dead message is missing there: confirmed data has been lost, and continuing would hide
-    /// that.
+    /// Fails if a dead message is missing from the disk. Confirmed data has then been lost, and continuing
+    /// would hide the loss.
     pub(crate) fn on_read(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
         read: ReadResult,
     ) -> Result<(), Stopped> {
-        self.reading = false;
+        self.is_read_in_flight = false;
         let ReadResult { queue: id, sub_queue, first, messages, .. } = read;
         let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
         let Some(queue) = state.engine().queue(id) else { return Ok(()) };
         let is_dead = |sequence| queue.delivery_state(sequence).is_some_and(DeliveryState::is_dead);
-        let found = messages.first().is_some_and(|message| message.sequence == first);
-        if !found
+        let is_found = messages.first().is_some_and(|message| message.sequence == first);
+        if !is_found
             && is_dead(first)
             && matches!(state.store().lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
         {
@@ -155,7 +158,7 @@ impl DeadLetters {
                 format!("message {first} of queue {} is in no state file", id.0).into(),
             ));
         }
-        if let Some(target) = target(state, queue) {
+        if let Some(target) = dead_letter_queue_id(state, queue) {
             let dead = messages.iter().filter(|message| is_dead(message.sequence));
             let moves: Vec<_> = dead.map(|message| dead_letter_move(queue, message, target)).collect();
             if !moves.is_empty() {
@@ -169,7 +172,7 @@ impl DeadLetters {
     fn warn_missing_target(&mut self, state: &State, id: QueueId) {
         let Some(queue) = state.engine().queue(id) else { return };
         let target = &queue.settings().dead_letter_queue;
-        if self.missing.insert(id, target.clone()).as_ref() == Some(target) {
+        if self.missing_targets.insert(id, target.clone()).as_ref() == Some(target) {
             return;
         }
         let (name, dead) = (&queue.record().name, queue.depth().dead);
@@ -187,8 +190,8 @@ impl DeadLetters {
 }
 
 /// The first dead messages of a queue that are only on disk, all from one sub-queue.
-fn cold_dead(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
-    let (mut sub_queue, mut cold, mut bytes) = (None, Vec::new(), 0);
+fn dead_messages_on_disk(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
+    let (mut sub_queue, mut sequences, mut bytes) = (None, Vec::new(), 0);
     for sequence in queue.dead() {
         let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
         let id = SubQueueId::new(queue.record().id, delivery_state.sub_queue);
@@ -196,18 +199,19 @@ fn cold_dead(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
             continue;
         }
         bytes += usize::try_from(delivery_state.size).unwrap_or(0);
-        let fits = cold.is_empty() || (bytes <= state.settings().read_ahead_bytes && cold.len() < READ_MAX);
+        let fits = sequences.is_empty()
+            || (bytes <= state.settings().read_ahead_bytes && sequences.len() < READ_MESSAGES_MAX);
         if !fits || sub_queue.is_some_and(|sub_queue| sub_queue != delivery_state.sub_queue) {
             break;
         }
         sub_queue = Some(delivery_state.sub_queue);
-        cold.push(sequence);
+        sequences.push(sequence);
     }
-    (sub_queue.unwrap_or_default(), cold)
+    (sub_queue.unwrap_or_default(), sequences)
 }
 
 /// The id of the queue's dead-letter queue, if one is set and exists.
-fn target(state: &State, queue: &Queue) -> Option<QueueId> {
+fn dead_letter_queue_id(state: &State, queue: &Queue) -> Option<QueueId> {
     let name = queue.settings().dead_letter_queue.as_ref()?;
     state.engine().queue_by_name(name).map(|target| target.record().id)
 }
@@ -228,7 +232,7 @@ fn dead_letter_move(queue: &Queue, message: &StoredMessage, target: QueueId) -> 
         ("attempts", attempts.to_string()),
         ("sequence", sequence.to_string()),
     ];
-    let attributes = attributes.map(|(key, value)| (format!("{PREFIX}{key}"), value));
+    let attributes = attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value));
     let to = MoveTarget { queue: target, content: content_for_move(content, attributes.into()) };
     let priority =
         delivery_state.map(|delivery_state| delivery_state.sub_queue.priority()).unwrap_or_default();
@@ -239,19 +243,19 @@ fn dead_letter_move(queue: &Queue, message: &StoredMessage, target: QueueId) -> 
 /// all of its envelope except the ordering key.
 pub(crate) fn content_for_move(content: &Content, attributes: Attributes) -> Content {
     let key = content.envelope().and_then(|envelope| envelope.key);
-    let message = replace_attributes(&content.message(), PREFIX, attributes);
+    let message = replace_attributes(&content.message(), ATTRIBUTE_PREFIX, attributes);
     Content::new(&Envelope { key, ..Envelope::default() }, &message)
 }
 
 /// The queue in which a dead letter died; `None` for other messages.
 pub(crate) fn dead_letter_source(content: &Content) -> Option<QueueName> {
-    attribute_value(&content.message(), SOURCE)?.parse().ok()
+    attribute_value(&content.message(), SOURCE_ATTRIBUTE)?.parse().ok()
 }
 
-/// Field numbers of `bbq.v1.Message`.
-const ATTRIBUTES: u32 = 2;
-const DELAY: u32 = 5;
-const TIME_TO_LIVE: u32 = 6;
+// Field numbers of `bbq.v1.Message`.
+const ATTRIBUTES_FIELD: u32 = 2;
+const DELAY_FIELD: u32 = 5;
+const TIME_TO_LIVE_FIELD: u32 = 6;
 
 /// A `bbq.v1.Message` with only its attributes.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -264,11 +268,11 @@ struct AttributesOnly {
 /// which must not apply a second time. All other fields are copied without being decoded.
 pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attributes) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 128);
-    for (number, range) in fields(message) {
+    for (number, range) in split_fields(message) {
         let field = &message[range];
         let is_removed = match number {
-            DELAY | TIME_TO_LIVE => true,
-            ATTRIBUTES => attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
+            DELAY_FIELD | TIME_TO_LIVE_FIELD => true,
+            ATTRIBUTES_FIELD => decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
             _ => false,
         };
         if !is_removed {
@@ -281,25 +285,25 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
 
 /// Looks up an attribute in an encoded message. As in any protobuf map, the last duplicate wins.
 pub(crate) fn attribute_value(message: &[u8], key: &str) -> Option<String> {
-    let attributes = fields(message).filter(|(number, _)| *number == ATTRIBUTES);
-    let mut named = attributes.filter_map(|(_, range)| attribute(&message[range]));
-    named.by_ref().filter(|(other, _)| other == key).last().map(|(_, value)| value)
+    let attributes = split_fields(message).filter(|(number, _)| *number == ATTRIBUTES_FIELD);
+    let mut entries = attributes.filter_map(|(_, range)| decode_attribute(&message[range]));
+    entries.by_ref().filter(|(entry_key, _)| entry_key == key).last().map(|(_, value)| value)
 }
 
 /// Decodes one map entry.
-fn attribute(field: &[u8]) -> Option<(String, String)> {
+fn decode_attribute(field: &[u8]) -> Option<(String, String)> {
     AttributesOnly::decode(field).ok()?.attributes.pop_first()
 }
 
 /// Yields each field's number and byte range. A malformed remainder is yielded as one field with number 0.
-fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
+fn split_fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
     let mut rest = message;
     std::iter::from_fn(move || {
         let start = message.len() - rest.len();
         if rest.is_empty() {
             return None;
         }
-        let number = skip(&mut rest).unwrap_or_else(|_| {
+        let number = skip_next_field(&mut rest).unwrap_or_else(|_| {
             rest = &[];
             0
         });
@@ -308,7 +312,7 @@ fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
 }
 
 /// Skips one field and returns its number.
-fn skip(rest: &mut &[u8]) -> Result<u32, prost::DecodeError> {
+fn skip_next_field(rest: &mut &[u8]) -> Result<u32, prost::DecodeError> {
     let (number, wire_type) = decode_key(rest)?;
     skip_field(wire_type, number, rest, DecodeContext::default())?;
     Ok(number)
@@ -319,7 +323,7 @@ mod tests {
     use super::*;
 
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Plain {
+    struct TestMessage {
         #[prost(bytes = "vec", tag = "1")]
         body: Vec<u8>,
         #[prost(btree_map = "string, string", tag = "2")]
@@ -340,37 +344,50 @@ mod tests {
         pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    fn plain(attributes: &[(&str, &str)]) -> Plain {
+    fn test_message(attributes: &[(&str, &str)]) -> TestMessage {
         let attributes = pairs(attributes);
-        Plain { body: vec![0x12; 300], attributes, number: 7, half: 8, last: 300, ..Plain::default() }
+        TestMessage {
+            body: vec![0x12; 300],
+            attributes,
+            number: 7,
+            half: 8,
+            last: 300,
+            ..TestMessage::default()
+        }
     }
 
     #[test]
     fn attributes_are_added_replaced_and_removed() {
-        let long = "ä".repeat(512);
-        let with =
-            replace_attributes(&plain(&[("kind", "a")]).encode_to_vec(), "bbq-", pairs(&[("bbq-x", &long)]));
-        assert_eq!(Plain::decode(&with[..]).unwrap(), plain(&[("bbq-x", &long), ("kind", "a")]));
-        assert_eq!(attribute_value(&with, "bbq-x"), Some(long));
+        let long_value = "ä".repeat(512);
+        let added = replace_attributes(
+            &test_message(&[("kind", "a")]).encode_to_vec(),
+            "bbq-",
+            pairs(&[("bbq-x", &long_value)]),
+        );
         assert_eq!(
-            (attribute_value(&with, "kind").as_deref(), attribute_value(&with, "bbq-")),
+            TestMessage::decode(&added[..]).unwrap(),
+            test_message(&[("bbq-x", &long_value), ("kind", "a")])
+        );
+        assert_eq!(attribute_value(&added, "bbq-x"), Some(long_value));
+        assert_eq!(
+            (attribute_value(&added, "kind").as_deref(), attribute_value(&added, "bbq-")),
             (Some("a"), None)
         );
-        let again = replace_attributes(&with, "bbq-", pairs(&[("bbq-x", "2"), ("bbq-y", "")]));
+        let replaced = replace_attributes(&added, "bbq-", pairs(&[("bbq-x", "2"), ("bbq-y", "")]));
         assert_eq!(
-            Plain::decode(&again[..]).unwrap(),
-            plain(&[("bbq-x", "2"), ("bbq-y", ""), ("kind", "a")])
+            TestMessage::decode(&replaced[..]).unwrap(),
+            test_message(&[("bbq-x", "2"), ("bbq-y", ""), ("kind", "a")])
         );
-        let bare = replace_attributes(&again, "bbq-", Attributes::new());
-        assert_eq!(Plain::decode(&bare[..]).unwrap(), plain(&[("kind", "a")]));
+        let removed = replace_attributes(&replaced, "bbq-", Attributes::new());
+        assert_eq!(TestMessage::decode(&removed[..]).unwrap(), test_message(&[("kind", "a")]));
     }
 
     #[test]
     fn the_delay_and_ttl_are_removed() {
         let time = Some(prost_types::Duration { seconds: 300, nanos: 1 });
-        let timed = Plain { delay: time, time_to_live: time, ..plain(&[("kind", "a")]) };
+        let timed = TestMessage { delay: time, time_to_live: time, ..test_message(&[("kind", "a")]) };
         let without = replace_attributes(&timed.encode_to_vec(), "bbq-", Attributes::new());
-        assert_eq!(without, plain(&[("kind", "a")]).encode_to_vec());
+        assert_eq!(without, test_message(&[("kind", "a")]).encode_to_vec());
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Removes messages whose time to live (TTL) has ended, and tombstones that have reached the head of a queue.
+//! Removes messages whose time to live (TTL) has ended, and deleted messages that have reached the front of
+//! their queue.
 //!
-//! Only the *heads* of each priority have a timer: its first requeued and its first untracked message. Any
-//! other message is removed when it becomes a head. The dispatcher checks every message as well, so an
-//! expired one is never leased.
+//! Only the *heads* of each priority have a timer: its first requeued message, and its first *untracked*
+//! (never yet dispatched) message. Any other expired message is removed when it becomes a head. The
+//! dispatcher checks every message as well, so an expired message is never leased.
 //!
 //! A head that is only on disk is read once and then cached. At most one such read is in flight.
 
@@ -24,28 +25,28 @@ use crate::broker::state::State;
 const EXPIRED_MAX: usize = 4096;
 /// The most queues whose expiry timers fire in one step.
 const QUEUES_MAX: usize = 1024;
-/// Background expiry pauses while a queue has this many dead messages. They are tracked in memory, and their
-/// dead-letter queue may be missing.
+/// Background expiry pauses while a queue has this many dead messages. Expired messages become dead ones,
+/// which use memory and would pile up if the dead-letter queue is missing.
 const DEAD_MAX: u64 = 4096;
 /// The most untracked messages that one read fetches, once the head is known to have expired.
-const READ_MAX: usize = 4096;
+const UNTRACKED_READ_MAX: usize = 4096;
 /// The most requeued messages that one read fetches.
-const REQUEUED_MAX: usize = 256;
+const REQUEUED_READ_MAX: usize = 256;
 
 /// The expiry timers of all queues in which messages can expire.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
     /// For each queue, when its earliest head expires.
-    due: BTreeSet<(Timestamp, QueueId)>,
-    watched: HashMap<QueueId, QueueExpiry>,
+    timers: BTreeSet<(Timestamp, QueueId)>,
+    queues: HashMap<QueueId, QueueExpiry>,
     /// Queues to check again when the read in flight completes, because they need a read of their own.
     awaiting_read: BTreeSet<QueueId>,
-    reading: bool,
+    is_read_in_flight: bool,
 }
 
 #[derive(Debug, Default)]
 struct QueueExpiry {
-    due: Option<Timestamp>,
+    timer: Option<Timestamp>,
     heads: BTreeMap<(Priority, ReadKind), Head>,
 }
 
@@ -72,7 +73,7 @@ struct ExpiryCheck {
     /// The most messages that may expire in this check.
     limit: usize,
     expired: Vec<MessageRef>,
-    next: Option<Timestamp>,
+    next_expiry: Option<Timestamp>,
     heads: BTreeMap<(Priority, ReadKind), Head>,
     /// The read that is needed before the check can continue.
     request: Option<ReadRequest>,
@@ -81,21 +82,21 @@ struct ExpiryCheck {
 impl Expiry {
     /// When the earliest timer fires.
     fn first_timer(&self) -> Option<Timestamp> {
-        self.due.first().map(|&(at, _)| at)
+        self.timers.first().map(|&(at, _)| at)
     }
 
     /// Stops watching a queue.
-    fn unwatch(&mut self, queue: QueueId) {
-        if let Some(QueueExpiry { due: Some(at), .. }) = self.watched.remove(&queue) {
-            self.due.remove(&(at, queue));
+    fn remove_queue(&mut self, queue: QueueId) {
+        if let Some(QueueExpiry { timer: Some(at), .. }) = self.queues.remove(&queue) {
+            self.timers.remove(&(at, queue));
         }
         self.awaiting_read.remove(&queue);
     }
 
-    fn set(&mut self, queue: QueueId, watch: QueueExpiry) {
-        self.unwatch(queue);
-        self.due.extend(watch.due.map(|at| (at, queue)));
-        self.watched.insert(queue, watch);
+    fn set_queue(&mut self, queue: QueueId, queue_expiry: QueueExpiry) {
+        self.remove_queue(queue);
+        self.timers.extend(queue_expiry.timer.map(|at| (at, queue)));
+        self.queues.insert(queue, queue_expiry);
     }
 
     /// When the next message expires. `None` while the memtable is too full for the resulting writes.
@@ -108,7 +109,7 @@ impl Expiry {
         if self.next_expiry(state).is_none_or(|at| at > batch.now) {
             return;
         }
-        let due = self.due.iter().take_while(|(at, _)| *at <= batch.now).take(QUEUES_MAX);
+        let due = self.timers.iter().take_while(|(at, _)| *at <= batch.now).take(QUEUES_MAX);
         let due: Vec<_> = due.copied().collect();
         for (_, id) in due {
             // The next entry handles the rest.
@@ -128,23 +129,23 @@ impl Expiry {
         read: Option<&ReadResult>,
     ) {
         let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) else {
-            return self.unwatch(id);
+            return self.remove_queue(id);
         };
         let limit = expiry_limit(queue);
         if limit == 0 {
             // The queue is scheduled again once some of its dead messages have moved.
-            return self.set(id, QueueExpiry::default());
+            return self.set_queue(id, QueueExpiry::default());
         }
-        let ExpiryCheck { expired, next, heads, request, .. } =
+        let ExpiryCheck { expired, next_expiry, heads, request, .. } =
             self.check_heads(state, queue, batch.now, limit, read);
-        self.set(id, QueueExpiry { due: next, heads });
+        self.set_queue(id, QueueExpiry { timer: next_expiry, heads });
         if !expired.is_empty() {
             expire(state, batch, id, expired);
         }
         match request {
-            Some(_) if self.reading => _ = self.awaiting_read.insert(id),
+            Some(_) if self.is_read_in_flight => _ = self.awaiting_read.insert(id),
             Some(request) => {
-                self.reading = true;
+                self.is_read_in_flight = true;
                 batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::HeadRead });
             }
             None => {}
@@ -158,10 +159,10 @@ impl Expiry {
         batch: &mut Batch,
         read: &ReadResult,
     ) -> Result<(), Stopped> {
-        self.reading = false;
+        self.is_read_in_flight = false;
         state.verify_read(read)?;
         self.check(state, batch, read.queue, Some(read));
-        while !self.reading
+        while !self.is_read_in_flight
             && let Some(id) = self.awaiting_read.pop_first()
         {
             self.check(state, batch, id, None);
@@ -200,7 +201,7 @@ impl Expiry {
                 .delivery_state(sequence)
                 .map_or(SubQueue::default(), |delivery_state| delivery_state.sub_queue);
             let Some(info) = self.requeued_ttl_info(state, queue, sub_queue, sequence, read) else {
-                return check.need_read(|| self.requeued_read(state, queue, sub_queue, sequence));
+                return check.request_read(|| self.plan_requeued_read(state, queue, sub_queue, sequence));
             };
             if !check.try_expire(queue, now, key, Head { from: sequence, sequence, info }) {
                 return;
@@ -221,7 +222,7 @@ impl Expiry {
         if let Lookup::Hot(message) = state.store().lookup(SubQueueId::new(id, sub_queue), sequence) {
             return Some(TtlInfo::of(queue, &message));
         }
-        let heads = self.watched.get(&id).map(|watch| &watch.heads);
+        let heads = self.queues.get(&id).map(|queue_expiry| &queue_expiry.heads);
         let head = heads.and_then(|heads| heads.get(&(sub_queue.priority(), ReadKind::Tracked)));
         if let Some(head) = head.filter(|head| head.sequence == sequence) {
             return Some(head.info);
@@ -235,7 +236,7 @@ impl Expiry {
     }
 
     /// A read of the requeued message `first` and of the on-disk messages that follow it.
-    fn requeued_read(
+    fn plan_requeued_read(
         &self,
         state: &State,
         queue: &Queue,
@@ -259,7 +260,7 @@ impl Expiry {
                 .map_or(0, |delivery_state| usize::try_from(delivery_state.size).unwrap_or(0));
             *sequence == first || bytes <= state.settings().read_ahead_bytes
         };
-        let sequences = following.take_while(is_cold).take(REQUEUED_MAX).take_while(fits).collect();
+        let sequences = following.take_while(is_cold).take(REQUEUED_READ_MAX).take_while(fits).collect();
         ReadRequest::Tracked { sub_queue, sequences }
     }
 
@@ -279,11 +280,14 @@ impl Expiry {
         while remaining > 0 && from < cold_end {
             let Some(head) = self.untracked_head(state, queue, sub_queue, from, read) else {
                 // Read only the head at first; read in bulk once it turns out to have expired.
-                let bulk = read.is_some() && !check.expired.is_empty();
-                let (messages, bytes) =
-                    if bulk { (READ_MAX, state.settings().read_ahead_bytes) } else { (1, 1) };
+                let read_in_bulk = read.is_some() && !check.expired.is_empty();
+                let (messages, bytes) = if read_in_bulk {
+                    (UNTRACKED_READ_MAX, state.settings().read_ahead_bytes)
+                } else {
+                    (1, 1)
+                };
                 let until = cold_end;
-                return check.need_read(|| ReadRequest::Untracked {
+                return check.request_read(|| ReadRequest::Untracked {
                     sub_queue: sub_queue.sub_queue,
                     from,
                     until,
@@ -317,7 +321,7 @@ impl Expiry {
         from: Sequence,
         read: Option<&ReadResult>,
     ) -> Option<Head> {
-        let heads = self.watched.get(&sub_queue.queue).map(|watch| &watch.heads);
+        let heads = self.queues.get(&sub_queue.queue).map(|queue_expiry| &queue_expiry.heads);
         let cached =
             heads.and_then(|heads| heads.get(&(sub_queue.sub_queue.priority(), ReadKind::Untracked)));
         if let Some(head) = cached.filter(|head| head.from <= from && from <= head.sequence) {
@@ -325,8 +329,10 @@ impl Expiry {
         }
         let buffer = state.consumers().read_ahead(sub_queue.queue);
         let read_ahead = buffer.and_then(|buffer| buffer.next(sub_queue.sub_queue, from));
-        let read = read.filter(|it| {
-            it.kind == ReadKind::Untracked && it.sub_queue == sub_queue.sub_queue && it.first <= from
+        let read = read.filter(|result| {
+            result.kind == ReadKind::Untracked
+                && result.sub_queue == sub_queue.sub_queue
+                && result.first <= from
         });
         let read = read.and_then(|read| {
             let messages = read.messages.as_ref().ok()?;
@@ -369,8 +375,8 @@ pub(crate) fn is_expired(queue: &Queue, message: &StoredMessage, now: Timestamp)
 }
 
 impl ExpiryCheck {
-    /// Expires a head if it is overdue or deleted, and returns whether it did. Otherwise sets the timer for
-    /// it.
+    /// Expires a head if it is overdue or deleted, and returns `true`. Otherwise caches the head, sets the
+    /// timer for its expiry, and returns `false`.
     fn try_expire(&mut self, queue: &Queue, now: Timestamp, key: (Priority, ReadKind), head: Head) -> bool {
         let Head { sequence, info: TtlInfo { size, published_at, own_ttl }, .. } = head;
         let expires_at = queue.settings().expires_at(published_at, own_ttl);
@@ -379,13 +385,13 @@ impl ExpiryCheck {
             self.expired.push(MessageRef { sequence, size, priority: key.0 });
             return true;
         }
-        // If the head is overdue but over the limit, the timer is in the past and fires immediately.
-        self.next = self.next.into_iter().chain(expires_at).min();
+        // If the head is overdue but `limit` was reached, the timer is in the past and fires immediately.
+        self.next_expiry = self.next_expiry.into_iter().chain(expires_at).min();
         self.heads.insert(key, head);
         false
     }
 
-    fn need_read(&mut self, request: impl FnOnce() -> ReadRequest) {
+    fn request_read(&mut self, request: impl FnOnce() -> ReadRequest) {
         if self.request.is_none() {
             self.request = Some(request());
         }

@@ -39,21 +39,24 @@ impl Purges {
         self.0.is_empty()
     }
 
-    /// Removes all messages of a queue that are not leased, and responds with their number when done.
+    /// Removes all messages of a queue that are not leased. When done, responds with how many were removed.
     pub(crate) fn purge(&mut self, state: &mut State, batch: &mut Batch, name: QueueName, reply: Reply<u64>) {
         let queue = match state.queue_by_name(&name) {
             Ok(queue) => queue,
             Err(error) => return batch.send(respond(reply, Err(error))),
         };
         let (id, until) = (queue.record().id, queue.next_sequence());
-        let large = is_large(queue);
-        let command =
-            if large { Command::PurgeUntracked { queue: id } } else { Command::PurgeQueue { queue: id } };
+        let needs_chunks = is_large(queue);
+        let command = if needs_chunks {
+            Command::PurgeUntracked { queue: id }
+        } else {
+            Command::PurgeQueue { queue: id }
+        };
         let Outcome::Purged { messages } = state.apply(batch, command) else {
             let error = Err(BrokerError::NoQueue(name));
             return batch.send(respond(reply, error));
         };
-        if large {
+        if needs_chunks {
             let purge = Purge { queue: id, name, from: Sequence(0), until, messages, reply };
             return self.0.push_back(purge);
         }
@@ -66,12 +69,12 @@ impl Purges {
         let Purge { queue, name, from, until, messages, reply } = purge;
         let outcome = state.apply(batch, Command::PurgeTracked { queue, from, until, limit: CHUNK_MESSAGES });
         let result = match outcome {
-            Outcome::PurgedPart { messages: more, next: Some(from) } => {
-                let purge = Purge { queue, name, from, until, messages: messages + more, reply };
+            Outcome::PurgedPart { messages: purged, next: Some(from) } => {
+                let purge = Purge { queue, name, from, until, messages: messages + purged, reply };
                 self.0.push_back(purge);
                 return true;
             }
-            Outcome::PurgedPart { messages: more, next: None } => Ok(messages + more),
+            Outcome::PurgedPart { messages: purged, next: None } => Ok(messages + purged),
             _ => Err(BrokerError::NoQueue(name)),
         };
         batch.send(respond(reply, result));
@@ -92,27 +95,27 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// Requests a backup from the next checkpoint. It includes every command applied so far, even in this
-    /// batch.
+    /// Requests a backup from the next checkpoint. The backup includes every command applied so far, even
+    /// those in the current batch.
     pub(crate) fn start(
         &mut self,
         store: &mut Store,
-        made_at: WallTime,
+        created_at: WallTime,
         messages_bytes: u64,
     ) -> Result<oneshot::Receiver<Result<Backup, ReadError>>, BrokerError> {
         if self.running.strong_count() > 0 {
             return Err(BrokerError::BackupRunning);
         }
-        let hold = Arc::new(());
-        self.running = Arc::downgrade(&hold);
-        let (reply, started) = oneshot::channel();
+        let pin = Arc::new(());
+        self.running = Arc::downgrade(&pin);
+        let (reply, receiver) = oneshot::channel();
         store.request_backup(BackupRequest {
-            data_pin: hold,
+            data_pin: pin,
             journal_pin: None,
-            created_at: made_at,
+            created_at,
             messages_bytes,
             reply,
         });
-        Ok(started)
+        Ok(receiver)
     }
 }

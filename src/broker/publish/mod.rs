@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A call is applied atomically as one `Command::Publish`, or not at all.
 //! - A repeated call with the same idempotency key gets the original result.
-//! - A call waits if a DROP_OLDEST queue must be trimmed first; later calls to that queue wait behind it.
+//! - If a queue with the DROP_OLDEST overflow policy must first be *trimmed* (have its oldest messages
+//!   dropped), the call waits. Later calls to that queue wait behind it.
 
 mod overflow;
 
@@ -28,45 +29,45 @@ use super::state::State;
 use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
 use crate::limits::{CallerName, MemtableUsage, NamespaceChange};
 
-/// A publish that stores more message copies than this is large.
-const LARGE_COPIES: u64 = 4096;
+/// A publish that stores more message copies than this is deferred; see [`Publisher::admit_next`].
+const LARGE_PUBLISH_COPIES: u64 = 4096;
 
 /// A large publish that waits for earlier entries to become durable.
 struct LargePublish {
     caller: CallerName,
     call: PublishCall,
     /// The log index that must be durable first.
-    after: u64,
+    after_index: u64,
 }
 
 /// Admits publishes from the inbox and applies them. Holds those that have to wait.
 #[derive(Default)]
 pub(crate) struct Publisher {
     /// An admitted publish that must not start yet. Other publishes wait behind it, to keep their order.
-    large: Option<LargePublish>,
+    deferred_large: Option<LargePublish>,
     /// The bytes that each caller has added to the memtable.
     memtable_usage: MemtableUsage,
     /// Publishes that wait for a queue to be trimmed, by queue.
     waiting: HashMap<QueueId, VecDeque<PublishCall>>,
     /// The number of calls in `waiting`.
-    count: usize,
+    waiting_count: usize,
     sizes: SizeCache,
 }
 
 impl Publisher {
     /// Whether no admitted publish is waiting.
     pub(crate) fn is_idle(&self) -> bool {
-        self.count == 0 && self.large.is_none()
+        self.waiting_count == 0 && self.deferred_large.is_none()
     }
 
-    /// Whether `caller` may publish now. Once the memtable is half full, a caller that already occupies more
-    /// of it than remains free must wait for a checkpoint.
+    /// Whether `caller` may publish now. Once the memtable is half full, a caller must wait for a checkpoint
+    /// if its own bytes in the memtable exceed the free space.
     pub(crate) fn admits(&self, state: &State, caller: &CallerName) -> bool {
         let limit = state.store().options().memtable_publish_bytes_max;
         let free = limit.saturating_sub(state.store().memtable_bytes());
         let is_half_full = free < limit / 2;
-        self.large.is_none()
-            && self.count < state.settings().inbox_calls
+        self.deferred_large.is_none()
+            && self.waiting_count < state.settings().inbox_calls
             && free > 0
             && state.store().disk_space() != DiskSpace::Unknown
             && (!is_half_full || self.memtable_usage.held_by(caller) <= free)
@@ -82,15 +83,15 @@ impl Publisher {
         state: &State,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
-        let durable = state.replica().journal.commit_index();
-        if self.large.is_some() {
-            let large = self.large.take_if(|large| large.after <= durable)?;
-            return Some((large.caller, large.call));
+        let commit_index = state.replica().journal.commit_index();
+        if self.deferred_large.is_some() {
+            let publish = self.deferred_large.take_if(|publish| publish.after_index <= commit_index)?;
+            return Some((publish.caller, publish.call));
         }
         let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
-        let after = state.replica().last().index + u64::from(!batch.is_empty());
-        if after > durable && is_large(state, &call) {
-            self.large = Some(LargePublish { caller, call, after });
+        let after_index = state.replica().last().index + u64::from(!batch.is_empty());
+        if after_index > commit_index && is_large(state, &call) {
+            self.deferred_large = Some(LargePublish { caller, call, after_index });
             return None;
         }
         Some((caller, call))
@@ -121,14 +122,14 @@ impl Publisher {
         };
         if let Some((queue, call)) = waiting {
             self.waiting.entry(queue).or_default().push_back(call);
-            self.count += 1;
+            self.waiting_count += 1;
         }
         self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
     }
 
     /// Finds a target queue of `call` that earlier calls are waiting for.
     fn waiting_target(&self, state: &State, call: &PublishCall) -> Option<QueueId> {
-        if self.count == 0 {
+        if self.waiting_count == 0 {
             return None;
         }
         let queues = route(state, call).ok()?;
@@ -161,15 +162,15 @@ impl Publisher {
     /// Retries the calls that wait for a queue, in order, until one has to wait again.
     pub(crate) fn retry_waiting(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         while let Some(call) = self.waiting.get_mut(&id).and_then(VecDeque::pop_front) {
-            // The original of a repeated call may have been waiting ahead of it.
+            // If this call is a retry, its original may have been ahead of it in the list and applied by now.
             let call = respond_if_repeated(state, batch, call);
             match call.and_then(|call| try_publish(state, &self.sizes, batch, call)) {
-                Some((still, call)) if still == id => {
+                Some((queue, call)) if queue == id => {
                     return self.waiting.entry(id).or_default().push_front(call);
                 }
                 // The call now waits for a different queue.
                 Some((other, call)) => self.waiting.entry(other).or_default().push_back(call),
-                None => self.count -= 1,
+                None => self.waiting_count -= 1,
             }
         }
         self.waiting.remove(&id);
@@ -186,8 +187,8 @@ fn respond_if_repeated(state: &State, batch: &mut Batch, call: PublishCall) -> O
     let (result, durability) = match prior {
         PriorResult::Completed(stored) => {
             let (fanouts, published) = stored.unpack();
-            let results = results(state, &fanouts, published, &call.targets);
-            (Ok(results), durability(state, &call, &fanouts))
+            let results = part_results(state, &fanouts, published, &call.targets);
+            (Ok(results), required_durability(state, &call, &fanouts))
         }
         other => (Err(idempotency_error(id, &other)), Durability::Synced),
     };
@@ -204,8 +205,8 @@ fn try_publish(
 ) -> Option<(QueueId, PublishCall)> {
     let (result, durability) = match publish(state, sizes, batch, &mut call) {
         Ok((fanouts, published)) => {
-            let results = results(state, &fanouts, published, &call.targets);
-            (Ok(results), durability(state, &call, &fanouts))
+            let results = part_results(state, &fanouts, published, &call.targets);
+            (Ok(results), required_durability(state, &call, &fanouts))
         }
         Err(NotApplied::Rejected(error)) => (Err(error), Durability::Synced),
         Err(NotApplied::Wait(queue)) => return Some((queue, call)),
@@ -234,10 +235,10 @@ fn publish(
     batch: &mut Batch,
     call: &mut PublishCall,
 ) -> Result<(SmallList<Fanout>, SmallList<Published>), NotApplied> {
-    let acks = lease_refs(state, call)?;
+    let acks = resolve_acks(state, call)?;
     let fanouts = route(state, call)?;
     if let Some(stale) = state.engine().find_stale_ack(&acks) {
-        return Err(stale_receipt(&call.acks, stale).into());
+        return Err(stale_receipt_error(&call.acks, stale).into());
     }
     let is_transaction = matches!(call.id, Some(IdempotencyKey::Transaction(_)));
     if fanouts.is_empty() && acks.is_empty() && !is_transaction {
@@ -258,18 +259,19 @@ fn publish(
                 state.activity_mut(queue).acked += count;
             }
             let stored = fanouts.iter().zip(&published);
-            let stored = stored.map(|(fanout, one)| u64::from(fanout.count) - one.duplicates.len() as u64);
+            let stored =
+                stored.map(|(fanout, result)| u64::from(fanout.count) - result.duplicates.len() as u64);
             metrics::counter!("bbq_messages_published_total").increment(stored.sum());
             Ok((fanouts, published))
         }
-        Outcome::PublishFailed(reason) => Err(rejection(state, call, reason).into()),
+        Outcome::PublishFailed(reason) => Err(rejection_error(state, call, reason).into()),
         other => unreachable!("unexpected outcome of a publish: {other:?}"),
     }
 }
 
 /// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.
 fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
-    let mut all = SmallList::new();
+    let mut all_fanouts = SmallList::new();
     let mut budget = RouteBudget { copies: state.settings().routed_messages, comparisons: COMPARISONS_MAX };
     for TargetRange { target, from, count, attributes } in &call.targets {
         match target {
@@ -278,7 +280,7 @@ fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerE
                 let fanout = Fanout { queue: queue.record().id, from: *from, count: *count };
                 check_envelopes(queue, fanout.slice(&call.messages).unwrap_or_default())?;
                 budget.copies = budget.copies.saturating_sub(u64::from(*count));
-                all.push(fanout);
+                all_fanouts.push(fanout);
             }
             Target::Topic(topic, key) => {
                 let fanouts = state.engine().route(topic, key, attributes, &mut budget);
@@ -290,24 +292,26 @@ fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerE
                         BrokerError::RoutedMessages { topic: topic.clone(), limit }
                     }
                 })?;
-                all.extend(fanouts.into_iter().map(|fanout| Fanout { from: from + fanout.from, ..fanout }));
+                all_fanouts
+                    .extend(fanouts.into_iter().map(|fanout| Fanout { from: from + fanout.from, ..fanout }));
             }
         }
     }
-    Ok(all)
+    Ok(all_fanouts)
 }
 
 /// Resolves the call's acks to lease references, grouped by queue.
-fn lease_refs(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<LeaseRef>)>, BrokerError> {
-    let lease_refs = |(ack, (name, receipts)): (usize, &(QueueName, Vec<_>))| {
+fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<LeaseRef>)>, BrokerError> {
+    let resolve_queue = |(ack, (name, receipts)): (usize, &(QueueName, Vec<_>))| {
         let id = state.queue_id(name)?;
         let lease_ref = |(ref_index, receipt): (usize, &Result<Receipt, ReceiptFailure>)| {
-            leases::lease_ref(id, receipt)
-                .map_err(|reason| stale_receipt(&call.acks, StaleAck { queue_index: ack, ref_index, reason }))
+            leases::lease_ref(id, receipt).map_err(|reason| {
+                stale_receipt_error(&call.acks, StaleAck { queue_index: ack, ref_index, reason })
+            })
         };
         Ok((id, receipts.iter().enumerate().map(lease_ref).collect::<Result<_, _>>()?))
     };
-    call.acks.iter().enumerate().map(lease_refs).collect()
+    call.acks.iter().enumerate().map(resolve_queue).collect()
 }
 
 /// Rejects a priority, ordering key or deduplication id that would have no effect in this queue.
@@ -315,13 +319,13 @@ fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerErro
     let name = || queue.record().name.clone();
     for envelope in messages.iter().filter_map(Content::envelope) {
         if queue.is_ordered() && envelope.priority != Priority::default() {
-            return Err(BrokerError::NoPriorities(name()));
+            return Err(BrokerError::PriorityNotSupported(name()));
         }
         if !queue.is_by_key() && envelope.key.is_some() {
-            return Err(BrokerError::NoKeys(name()));
+            return Err(BrokerError::OrderingKeyNotSupported(name()));
         }
         if queue.settings().deduplication_window == Duration::default() && envelope.deduplication.is_some() {
-            return Err(BrokerError::NoDeduplication(name()));
+            return Err(BrokerError::DeduplicationDisabled(name()));
         }
     }
     Ok(())
@@ -343,7 +347,7 @@ impl From<BrokerError> for NotApplied {
 /// Checks disk space, fair shares, quotas and queue limits, counting the call's own acks as freed space.
 ///
 /// Drops the oldest messages of DROP_OLDEST queues only if the whole call then fits. A queue that is already
-/// over its limit is trimmed regardless.
+/// over its limit is trimmed even if the call does not fit.
 fn check_limits(
     state: &mut State,
     sizes: &SizeCache,
@@ -382,7 +386,7 @@ fn check_limits(
         per_queue.iter().map(|(queue, deduplicated)| (*queue, deduplicated)),
     )?;
     let freed = state.engine().removed_by_acks(&publication.acks);
-    let (mut drops, none) = (Vec::new(), Removals::default());
+    let (mut drops, no_removals) = (Vec::new(), Removals::default());
     let mut change = NamespaceChange::default();
     freed.values().for_each(|acked| change.remove(acked.messages, acked.bytes));
     for (queue, deduplicated) in per_queue {
@@ -391,7 +395,7 @@ fn check_limits(
         }
         change.add(queue, deduplicated.messages, deduplicated.bytes);
         let record = queue.record();
-        let acked = freed.get(&record.id).unwrap_or(&none);
+        let acked = freed.get(&record.id).unwrap_or(&no_removals);
         let mut plan = DropPlan::None;
         if record.settings.overflow == Overflow::DropOldest {
             plan = plan_drops(state, sizes, queue, acked, deduplicated.messages, deduplicated.bytes);
@@ -409,9 +413,9 @@ fn check_limits(
                 );
                 drops.push((record.id, candidates));
             }
-            later @ (DropPlan::TrimAndRetry(_) | DropPlan::ReadSizes(..)) => {
+            deferred @ (DropPlan::TrimAndRetry(_) | DropPlan::ReadSizes(..)) => {
                 let id = record.id;
-                start_deferred(state, batch, id, later);
+                start_deferred(state, batch, id, deferred);
                 return Err(NotApplied::Wait(id));
             }
         }
@@ -437,13 +441,13 @@ fn check_result_size(publication: &Publication, duplicates: usize) -> Result<(),
 /// Rejects a delay in an ordered queue, and a delay that outlasts the queue's TTL.
 fn check_delays(state: &State, publication: &Publication) -> Result<(), BrokerError> {
     for fanout in &publication.fanouts {
-        let own = fanout.slice(&publication.messages).unwrap_or_default();
-        let longest = own.iter().filter_map(Content::envelope).map(|envelope| envelope.delay).max();
+        let messages = fanout.slice(&publication.messages).unwrap_or_default();
+        let longest = messages.iter().filter_map(Content::envelope).map(|envelope| envelope.delay).max();
         let Some(delay) = longest.filter(|delay| *delay > Duration::default()) else { continue };
         let Some(queue) = state.engine().queue(fanout.queue) else { continue };
         let (name, limit) = (&queue.record().name, queue.settings().time_to_live);
         if !queue.supports_delays() {
-            return Err(BrokerError::NoDelays(name.clone()));
+            return Err(BrokerError::DelayNotSupported(name.clone()));
         }
         if limit > Duration::default() && delay >= limit {
             return Err(BrokerError::DelayTooLong { queue: name.clone(), delay, limit });
@@ -453,7 +457,7 @@ fn check_delays(state: &State, publication: &Publication) -> Result<(), BrokerEr
 }
 
 /// The durability that the response must wait for: the strictest among the call's queues.
-fn durability(state: &State, call: &PublishCall, fanouts: &[Fanout]) -> Durability {
+fn required_durability(state: &State, call: &PublishCall, fanouts: &[Fanout]) -> Durability {
     let is_buffered = |fanout: &Fanout| {
         let queue = state.engine().queue(fanout.queue);
         queue.is_some_and(|queue| queue.settings().durability == Durability::Buffered)
@@ -462,8 +466,9 @@ fn durability(state: &State, call: &PublishCall, fanouts: &[Fanout]) -> Durabili
     if buffered { Durability::Buffered } else { Durability::Synced }
 }
 
-/// Builds the result of each part. The fan-outs of one part are adjacent in `fanouts`.
-fn results(
+/// Builds the result of each part. A fan-out is a range of messages that goes to one queue; the fan-outs of
+/// one part are adjacent in `fanouts`.
+fn part_results(
     state: &State,
     fanouts: &[Fanout],
     published: impl IntoIterator<Item = Published>,
@@ -471,48 +476,49 @@ fn results(
 ) -> SmallList<PartResult> {
     let mut stored = fanouts.iter().zip(published).peekable();
     let result = |TargetRange { target, from, count, .. }: &TargetRange| {
-        let mut own =
+        let mut part_fanouts =
             std::iter::from_fn(|| stored.next_if(|(fanout, _)| (*from..from + count).contains(&fanout.from)));
         match target {
             Target::Queue(_) => {
-                let (_, published) = own.next().expect("a part addressed to a queue has one result");
+                let (_, published) = part_fanouts.next().expect("a part addressed to a queue has one result");
                 PartResult::Queue(published)
             }
-            Target::Topic(..) => PartResult::Topic(routed(state, own, *from, *count)),
+            Target::Topic(..) => PartResult::Topic(topic_results(state, part_fanouts, *from, *count)),
         }
     };
     targets.iter().map(result).collect()
 }
 
 /// For each of a topic part's `count` messages, lists the queues that stored or deduplicated it.
-fn routed<'a>(
+fn topic_results<'a>(
     state: &State,
     stored: impl Iterator<Item = (&'a Fanout, Published)>,
     first: u32,
     count: u32,
 ) -> Vec<TopicResult> {
-    let size = |count: u32| usize::try_from(count).unwrap_or(0);
-    let mut results = vec![TopicResult { routed: Vec::new(), duplicate: true }; size(count)];
+    let to_usize = |count: u32| usize::try_from(count).unwrap_or(0);
+    let mut results = vec![TopicResult { routed: Vec::new(), duplicate: true }; to_usize(count)];
     for (fanout, published) in stored {
         let Some(queue) = state.engine().queue(fanout.queue) else { continue };
-        let own = results.iter_mut().skip(size(fanout.from - first));
-        for (result, (sequence, duplicate)) in own.zip(published.sequences(size(fanout.count))) {
+        let fanout_results = results.iter_mut().skip(to_usize(fanout.from - first));
+        for (result, (sequence, duplicate)) in fanout_results.zip(published.sequences(to_usize(fanout.count)))
+        {
             result.routed.push(Routed { queue: queue.record().name.clone(), sequence });
             result.duplicate &= duplicate;
         }
     }
-    results.iter_mut().filter(|result| result.routed.is_empty()).for_each(|none| none.duplicate = false);
+    results.iter_mut().filter(|result| result.routed.is_empty()).for_each(|result| result.duplicate = false);
     results
 }
 
 /// Converts the engine's rejection to the caller's error.
-fn rejection(state: &State, call: &PublishCall, reason: PublishError) -> BrokerError {
+fn rejection_error(state: &State, call: &PublishCall, reason: PublishError) -> BrokerError {
     match reason {
         PublishError::Full(id, full) => match state.engine().queue(id) {
             Some(queue) => BrokerError::Full(queue.record().name.clone(), full),
             None => unreachable!("a full queue must exist"),
         },
-        PublishError::Stale(stale) => stale_receipt(&call.acks, stale),
+        PublishError::Stale(stale) => stale_receipt_error(&call.acks, stale),
         PublishError::Repeated(prior) => match &call.id {
             Some(id) => idempotency_error(id, &prior),
             None => unreachable!("only a call with an idempotency key can be a repeat"),
@@ -521,7 +527,8 @@ fn rejection(state: &State, call: &PublishCall, reason: PublishError) -> BrokerE
     }
 }
 
-/// The error for a call whose idempotency key can be neither accepted nor answered with an earlier result.
+/// The error for a call that can be neither applied nor answered with the earlier result of its idempotency
+/// key.
 fn idempotency_error(id: &IdempotencyKey, prior: &PriorResult) -> BrokerError {
     let call = match id {
         IdempotencyKey::Transaction(id) => return BrokerError::TransactionIdReused(id.name.id.clone()),
@@ -540,7 +547,7 @@ fn idempotency_error(id: &IdempotencyKey, prior: &PriorResult) -> BrokerError {
     }
 }
 
-fn stale_receipt(
+fn stale_receipt_error(
     acks: &[Receipts],
     StaleAck { queue_index: ack, ref_index, reason }: StaleAck,
 ) -> BrokerError {
@@ -550,7 +557,7 @@ fn stale_receipt(
     }
 }
 
-/// Whether a call stores more than `LARGE_COPIES` message copies.
+/// Whether a call stores more than `LARGE_PUBLISH_COPIES` message copies.
 fn is_large(state: &State, call: &PublishCall) -> bool {
     let upper_bound = |TargetRange { target, count, .. }: &TargetRange| match target {
         Target::Queue(_) => u64::from(*count),
@@ -560,8 +567,8 @@ fn is_large(state: &State, call: &PublishCall) -> bool {
         }
     };
     // The cheap upper bound rules out most calls without routing them.
-    call.targets.iter().map(upper_bound).sum::<u64>() > LARGE_COPIES
+    call.targets.iter().map(upper_bound).sum::<u64>() > LARGE_PUBLISH_COPIES
         && route(state, call).is_ok_and(|fanouts| {
-            fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_COPIES
+            fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_PUBLISH_COPIES
         })
 }

@@ -1,7 +1,8 @@
 //! The DROP_OLDEST overflow policy: chooses the messages to drop so that a publish fits into a full queue.
 //!
-//! `Command::Drop` lists each message with its size, because the engine does not know the sizes of untracked
-//! messages. If a size is only on disk, the publish waits until it has been read.
+//! `Command::Drop` lists each message with its size, because the engine does not know the sizes of
+//! *untracked* (never yet dispatched) messages. If a size is only on disk, the publish waits until it has
+//! been read.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,9 +15,10 @@ use crate::broker::state::State;
 
 /// The most messages that are dropped from a queue in one step, if the drop can be split.
 const TRIM_MAX: usize = 4096;
-/// Bounds on the number of sizes that one read fetches. A cached size takes 12 bytes.
-const SIZES_MIN: usize = 512;
-const SIZES_MAX: usize = 65_536;
+/// The fewest message sizes that one read fetches.
+const SIZES_READ_MIN: usize = 512;
+/// The most message sizes that one read fetches. A cached size takes 12 bytes.
+const SIZES_READ_MAX: usize = 65_536;
 
 /// What must happen before a publish fits into a queue.
 pub(crate) enum DropPlan {
@@ -26,7 +28,8 @@ pub(crate) enum DropPlan {
     DropNow(Vec<MessageRef>),
     /// Drop these messages now and retry the publish later; more may have to be dropped.
     TrimAndRetry(Vec<MessageRef>),
-    /// Read about this many sizes from the sub-queue, starting at this sequence number, and retry.
+    /// Read message sizes from disk, and retry. The fields are the sub-queue, the first sequence number, and
+    /// the approximate number of sizes to read.
     ReadSizes(SubQueueId, Sequence, usize),
 }
 
@@ -48,8 +51,9 @@ impl Selection {
     }
 }
 
-/// Chooses the messages to drop so that `messages` and `bytes` more fit once `acked` has been removed: lowest
-/// priority first, then oldest first. A queue that is already over its limits is trimmed first, in steps.
+/// Chooses the messages to drop so that a publish of `messages` and `bytes` fits, assuming that the messages
+/// in `acked` are removed too. The lowest priority is dropped first, and within it the oldest message. A
+/// queue that is already over its limits is first trimmed to those limits, over several steps if necessary.
 pub(crate) fn plan_drops(
     state: &State,
     sizes: &SizeCache,
@@ -62,16 +66,17 @@ pub(crate) fn plan_drops(
     if excess.is_zero() || !queue.record().settings.limits().excess(messages, bytes).is_zero() {
         return DropPlan::None;
     }
-    // One large message can displace many small ones. Drop them in steps only if there are certainly enough.
+    // One large message can displace many small ones. Split the drop into steps only if the queue certainly
+    // has enough droppable messages; otherwise messages could be dropped for a publish that never fits.
     let sub_queues = &queue.record().sub_queues;
-    let (messages, bytes) = (queue.deleted_count() as u64, queue.deleted_bytes());
-    let has_enough =
-        sub_queues.messages() - messages >= excess.messages && sub_queues.bytes() - bytes >= excess.bytes;
+    let (deleted_messages, deleted_bytes) = (queue.deleted_count() as u64, queue.deleted_bytes());
+    let has_enough = sub_queues.messages() - deleted_messages >= excess.messages
+        && sub_queues.bytes() - deleted_bytes >= excess.bytes;
     let (excess, limit) = match current_excess.is_zero() {
         true => (excess, if has_enough { TRIM_MAX } else { usize::MAX }),
         false => (current_excess, TRIM_MAX),
     };
-    match choose(state, sizes, queue, acked, Selection { candidates: Vec::new(), excess, limit }) {
+    match choose_messages(state, sizes, queue, acked, Selection { candidates: Vec::new(), excess, limit }) {
         Ok(selection) if current_excess.is_zero() && selection.excess.is_zero() => {
             DropPlan::DropNow(selection.candidates)
         }
@@ -81,7 +86,7 @@ pub(crate) fn plan_drops(
 }
 
 /// Chooses messages from all priorities. Fails if sizes must be read first, or if there are too few messages.
-fn choose(
+fn choose_messages(
     state: &State,
     sizes: &SizeCache,
     queue: &Queue,
@@ -109,7 +114,8 @@ fn choose(
     Err(DropPlan::None)
 }
 
-/// Chooses from the untracked messages of one priority. Returns `None` if they are not enough.
+/// Adds the untracked messages of one priority to `selection`. Returns `ReadSizes` if sizes must be read
+/// first, an empty `DropNow` once the selection is complete, and `None` if more messages are needed.
 fn choose_untracked(
     state: &State,
     sizes: &SizeCache,
@@ -122,8 +128,12 @@ fn choose_untracked(
     let (mut from, cold_end) = (record.cursor, state.store().cold_end(sub_queue));
     while record.messages > 0 && from < cold_end {
         let Some((sequence, size)) = sizes.next(sub_queue, from) else {
-            let messages = usize::try_from(selection.excess.messages).unwrap_or(SIZES_MAX);
-            return Some(DropPlan::ReadSizes(sub_queue, from, messages.clamp(SIZES_MIN, SIZES_MAX)));
+            let messages = usize::try_from(selection.excess.messages).unwrap_or(SIZES_READ_MAX);
+            return Some(DropPlan::ReadSizes(
+                sub_queue,
+                from,
+                messages.clamp(SIZES_READ_MIN, SIZES_READ_MAX),
+            ));
         };
         if !queue.is_deleted(priority, sequence) && selection.push(sequence, size, priority) {
             return Some(DropPlan::DropNow(Vec::new()));
@@ -148,7 +158,7 @@ pub(crate) fn drop_oldest(state: &mut State, batch: &mut Batch, queue: QueueId, 
     state.schedule_mut().dispatch(queue);
 }
 
-/// Starts the trim or the read that a publish must wait for. Either ends in an event that retries it.
+/// Starts the trim or the read that a publish must wait for. Both end in an event that retries the publish.
 pub(crate) fn start_deferred(state: &mut State, batch: &mut Batch, queue: QueueId, plan: DropPlan) {
     match plan {
         DropPlan::None | DropPlan::DropNow(_) => {}

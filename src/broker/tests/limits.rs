@@ -107,11 +107,11 @@ async fn priorities_and_keys_are_rejected_where_they_have_no_effect() {
         rig.handle.publish(queue.clone(), vec![Content::new(&envelope, b"m")]).await.map(|_| ())
     };
     let urgent = Envelope { priority: Priority::new(3).unwrap(), ..Envelope::default() };
-    assert_eq!(publish(urgent).await, Err(BrokerError::NoPriorities(queue.clone())));
+    assert_eq!(publish(urgent).await, Err(BrokerError::PriorityNotSupported(queue.clone())));
     rig.handle.delete(queue.clone()).await.unwrap();
     rig.create(QueueSettings::default()).await;
     let keyed = Envelope { key: Some(1.into()), ..Envelope::default() };
-    assert_eq!(publish(keyed).await, Err(BrokerError::NoKeys(queue.clone())));
+    assert_eq!(publish(keyed).await, Err(BrokerError::OrderingKeyNotSupported(queue.clone())));
     rig.stop().await;
 }
 

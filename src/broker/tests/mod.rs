@@ -472,7 +472,7 @@ async fn deduplication_ids_survive_a_restart_and_are_limited() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let plain = rig.create(QueueSettings::default()).await;
-    assert_eq!(publish(&rig, &plain, &[3]).await, Err(BrokerError::NoDeduplication(plain.clone())));
+    assert_eq!(publish(&rig, &plain, &[3]).await, Err(BrokerError::DeduplicationDisabled(plain.clone())));
     rig.stop().await;
 }
 
