@@ -39,7 +39,7 @@ async fn other_callers_cannot_evict_a_transaction_id() {
         all(8, transactions).await;
 
         assert_eq!(pay().await, paid);
-        assert_eq!(stats(&payer, "the payment must be stored once").await.ready, 1, "it is paid once");
+        assert_eq!(stats(&payer, "payments").await.ready, 1, "the payment must be stored once");
     })
     .await;
 }
