@@ -33,7 +33,8 @@ pub(crate) struct Directory {
 pub(crate) struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
-    /// Unlocks explicitly, because a child process between fork and exec shares the descriptor.
+    /// Releases the lock. Closing the file is not enough, because a child process shares the descriptor
+    /// between fork and exec.
     fn drop(&mut self) {
         _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
     }
@@ -220,7 +221,8 @@ pub(crate) fn is_mid_swap(root: &Path) -> bool {
     !state.is_dir() && old.is_dir()
 }
 
-/// A marker file: the staged snapshot is complete and must replace the live directories.
+/// The name of a marker file. If the file exists, the staged snapshot is complete and must replace the live
+/// directories.
 const INSTALL_MARKER: &str = "install";
 const STAGED_DIRECTORIES: [&str; 3] = ["journal", "state", "bodies"];
 

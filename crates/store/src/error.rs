@@ -45,7 +45,7 @@ pub enum OpenError {
     )]
     UnsupportedFormat { directory: PathBuf, found: u32 },
     #[error(
-        "{} is damaged at byte {offset}: {reason}. The server does not start, because confirmed \
+        "{} is damaged at byte {offset}: {reason}. The server refuses to start, because confirmed \
             messages may be lost. Restore a backup, or a copy of the file from before the damage",
         .file.display()
     )]
@@ -64,7 +64,8 @@ pub enum OpenError {
         /// The operation that failed.
         action: &'static str,
         path: PathBuf,
-        /// Part of the message and not the `source`, so that error chains do not print it twice.
+        /// The cause. It is part of the message and not the `source`, so that error chains do not print it
+        /// twice.
         error: io::Error,
     },
     #[error("store.{field} is {value}, it must be {bound}")]
@@ -77,7 +78,7 @@ pub enum ReadError {
     /// The state database failed. This is fatal for the store.
     #[error("state database: {0}")]
     State(String),
-    #[error("{tree} of queue {queue} at message {first} is damaged: {reason}; restore a backup")]
+    #[error("the `{tree}` row of queue {queue} at message {first} is damaged: {reason}; restore a backup")]
     Corrupt {
         tree: &'static str,
         queue: u32,

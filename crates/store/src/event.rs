@@ -57,7 +57,7 @@ pub enum StoreEvent {
         messages: u64,
         /// The number of chunks that it wrote.
         chunks: u64,
-        /// The number of chunks whose last live message is gone, so that they are removed.
+        /// The number of chunks that it removed because they no longer hold a live message.
         removed: u64,
         /// The number of files in `state/blobs`. Should be 0, because sled does not fsync them.
         sled_blobs: u64,

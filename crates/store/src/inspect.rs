@@ -59,7 +59,7 @@ pub fn inspect(path: &Path) -> Result<Inspection, OpenError> {
     let journal_path = directory.journal();
     let state = StateDb::open(directory, &options)?;
     let open_error = |error: ReadError| state.open_error(&error);
-    let snapshot = recovery::snapshot(&state).map_err(open_error)?;
+    let snapshot = recovery::load_snapshot(&state).map_err(open_error)?;
     let (journal, replay) = journal::summarize(&journal_path, snapshot.applied)?;
     Ok(Inspection {
         queues: count_chunks(&state).map_err(open_error)?,
@@ -98,7 +98,7 @@ fn count_chunks(state: &StateDb) -> Result<Vec<QueueChunks>, ReadError> {
     let mut queues: Vec<QueueChunks> = Vec::new();
     for row in &state.chunks {
         let (key, value) = row?;
-        let Some(value) = state.value(&key, value)? else { continue };
+        let Some(value) = state.resolve_value(&key, value)? else { continue };
         let key = chunk_key(&key)?;
         chunk_info(key, &value)?;
         let decoded = chunk::decode(&value, key.first)

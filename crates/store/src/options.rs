@@ -26,7 +26,7 @@ pub struct StoreOptions {
     /// 200,000.
     pub memtable_tracked_max: u64,
     /// Memtable size above which publishes wait. Above half of this size, a caller already waits if its own
-    /// messages take more than the space that remains. 1 MiB to 1 TiB; default 512 MiB.
+    /// messages take up more space than is still free. 1 MiB to 1 TiB; default 512 MiB.
     pub memtable_publish_bytes_max: u64,
     /// Memtable size above which new leases wait too. At least the limit for publishes; default 640 MiB.
     pub memtable_lease_bytes_max: u64,

@@ -91,8 +91,8 @@ impl SpaceTracker {
         }
     }
 
-    /// Whether a checkpoint should flush `pending` bytes before more is accepted. sled needs up to twice
-    /// that many bytes of disk space, and may take at most half of the reserve.
+    /// Whether a checkpoint should flush `pending` bytes of messages before more are accepted. sled needs up
+    /// to twice that many bytes of disk space, and it may use at most half of the reserve.
     pub(crate) fn needs_checkpoint(&self, pending: u64) -> bool {
         let needed = self.required_free();
         let extra = pending.saturating_mul(2).saturating_sub(self.reserve / 2);
@@ -114,7 +114,7 @@ impl SpaceTracker {
     }
 
     /// The journal size that forces a checkpoint. Unlimited unless space is low.
-    pub(crate) fn journal_max(&self) -> u64 {
+    pub(crate) fn journal_bytes_limit(&self) -> u64 {
         if self.last_check.free < self.reserve.saturating_mul(2) { self.reserve / 8 } else { u64::MAX }
     }
 
@@ -197,7 +197,7 @@ struct MonitorWorker {
     /// The path of the spare file. A custom environment has none.
     spare: Option<PathBuf>,
     reserve: u64,
-    /// The value from the latest request.
+    /// The value of `SpaceTracker::written` that the latest request carried.
     written: u64,
 }
 

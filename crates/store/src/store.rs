@@ -18,7 +18,7 @@ use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
 use crate::encoding::to_u64;
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::{self, Context};
-use crate::memtable::{Found, Memtable, drop_in_background};
+use crate::memtable::{Memtable, MemtableLookup, drop_in_background};
 use crate::state::recovery::{self, Recovered};
 use crate::state::{SharedStateDb, StateDb, compaction};
 use crate::{
@@ -44,7 +44,7 @@ pub struct Store {
     /// The number of pending rollbacks.
     pending_rollbacks: u32,
     /// For each sub-queue with messages in the state database, the sequence after the last of them.
-    cold: BTreeMap<SubQueueId, Sequence>,
+    cold_ends: BTreeMap<SubQueueId, Sequence>,
     /// A backup to start after the next checkpoint.
     backup_request: Option<BackupRequest>,
     growth: JournalGrowth,
@@ -93,9 +93,9 @@ impl Store {
         let memtables = [Some(&self.active), self.frozen_memtable()];
         for memtable in memtables.into_iter().flatten() {
             match memtable.find(sub_queue, sequence) {
-                Found::Present(message) => return Lookup::Hot(message),
-                Found::Gone => return Lookup::Gone,
-                Found::Unknown => {}
+                MemtableLookup::Present(message) => return Lookup::Hot(message),
+                MemtableLookup::Gone => return Lookup::Gone,
+                MemtableLookup::Unknown => {}
             }
         }
         Lookup::Cold
@@ -105,7 +105,7 @@ impl Store {
     /// none.
     #[must_use]
     pub fn cold_end(&self, sub_queue: SubQueueId) -> Sequence {
-        self.cold.get(&sub_queue).copied().unwrap_or_default()
+        self.cold_ends.get(&sub_queue).copied().unwrap_or_default()
     }
 
     /// The sub-queue's messages in the memtables, in order, starting at `from`.
@@ -130,12 +130,12 @@ impl Store {
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
-        let disk_limits = (self.space.free(), self.space.journal_max());
+        let disk_limits = (self.space.free(), self.space.journal_bytes_limit());
         !self.checkpoint_running()
             && (self.backup_request.is_some()
                 || !self.active.is_empty() && self.space.needs_checkpoint(self.memtable_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
-                || self.active.tracked() >= memtable_tracked_max
+                || self.active.delta_count() >= memtable_tracked_max
                 || self.active.bytes() >= memtable_publish_bytes_max / 4)
     }
 
@@ -211,14 +211,14 @@ impl Store {
             StoreEvent::Checkpointed { bytes, .. } => {
                 self.space.record_write(bytes.saturating_mul(2));
                 if let Some((memtable, _)) = self.frozen.take() {
-                    self.finish_flush(&memtable);
+                    self.update_cold_ends(&memtable);
                     drop_in_background(memtable);
                 }
                 self.growth.finish_flush();
             }
             // `roll_back` has already cleared the memtables.
             StoreEvent::RolledBack(recovered) => {
-                self.cold.clone_from(&recovered.cold);
+                self.cold_ends.clone_from(&recovered.cold_ends);
                 self.pending_rollbacks = self.pending_rollbacks.saturating_sub(1);
             }
             StoreEvent::DiskChecked(check) => self.space.record_check(*check),
@@ -230,16 +230,16 @@ impl Store {
         }
     }
 
-    /// Updates `cold` for a memtable that a checkpoint has flushed.
-    fn finish_flush(&mut self, memtable: &Memtable) {
-        for queue in &memtable.deleted {
+    /// Updates `cold_ends` for a memtable that a checkpoint has flushed.
+    fn update_cold_ends(&mut self, memtable: &Memtable) {
+        for queue in &memtable.deleted_queues {
             for sub_queue in SubQueue::all() {
-                self.cold.remove(&SubQueueId::new(*queue, sub_queue));
+                self.cold_ends.remove(&SubQueueId::new(*queue, sub_queue));
             }
         }
         for (&sub_queue, changes) in &memtable.sub_queues {
-            if let Some(last) = changes.stored_last {
-                self.cold.insert(sub_queue, last.next());
+            if let Some(last) = changes.last_published {
+                self.cold_ends.insert(sub_queue, last.next());
             }
         }
     }
@@ -248,7 +248,7 @@ impl Store {
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let bytes = self.memtable_bytes();
-        if bytes > self.options.memtable_lease_bytes_max || self.tracked() > self.tracked_limit() {
+        if bytes > self.options.memtable_lease_bytes_max || self.delta_count() > self.delta_count_limit() {
             Pressure::Leases
         } else if bytes > self.options.memtable_publish_bytes_max {
             Pressure::Publishers
@@ -257,25 +257,26 @@ impl Store {
         }
     }
 
-    /// Whether `queue` may lease messages now. Above the tracked-message threshold, a queue must wait if it
-    /// accounts for more than three times the remaining budget, which leaves some for other queues.
+    /// Whether `queue` may lease messages now. Once more than `memtable_tracked_max` delivery states have
+    /// changed, a queue must wait if its own changes exceed three times the remaining budget. This leaves
+    /// part of the budget for other queues.
     #[must_use]
     pub fn may_lease(&self, queue: QueueId) -> bool {
-        let tracked = self.tracked();
-        if tracked <= self.options.memtable_tracked_max {
+        let delta_count = self.delta_count();
+        if delta_count <= self.options.memtable_tracked_max {
             return true;
         }
-        let queue_share = self.active.tracked_of(queue)
-            + self.frozen_memtable().map_or(0, |memtable| memtable.tracked_of(queue));
-        queue_share / 3 <= self.tracked_limit().saturating_sub(tracked)
+        let queue_share = self.active.delta_count_of(queue)
+            + self.frozen_memtable().map_or(0, |memtable| memtable.delta_count_of(queue));
+        queue_share / 3 <= self.delta_count_limit().saturating_sub(delta_count)
     }
 
     /// The number of messages whose delivery state changed since the last completed checkpoint.
-    fn tracked(&self) -> u64 {
-        self.active.tracked() + self.frozen_memtable().map_or(0, Memtable::tracked)
+    fn delta_count(&self) -> u64 {
+        self.active.delta_count() + self.frozen_memtable().map_or(0, Memtable::delta_count)
     }
 
-    fn tracked_limit(&self) -> u64 {
+    fn delta_count_limit(&self) -> u64 {
         self.options.memtable_tracked_max.saturating_mul(2)
     }
 
@@ -285,7 +286,7 @@ impl Store {
     pub fn is_checkpoint_lagging(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
         self.memtable_bytes() > memtable_publish_bytes_max
-            || self.tracked() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
+            || self.delta_count() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
     }
 
     /// Whether the disk has enough space for more messages.
@@ -329,12 +330,12 @@ impl Store {
     }
 }
 
-/// Messages count as large if their mean size is at least this.
-const LARGE_BYTES: u64 = 16 << 10;
-/// With large, mostly acked messages, the journal may grow this many times larger before a checkpoint.
-/// Otherwise checkpoints would be so frequent that every message is flushed before it can be acked.
+/// The mean message size from which messages count as large.
+const LARGE_MESSAGE_BYTES: u64 = 16 << 10;
+/// The factor by which the checkpoint threshold grows while messages are large and mostly acked. Otherwise
+/// checkpoints would be so frequent that every message is flushed before it can be acked.
 const LARGE_MESSAGE_FACTOR: u64 = 8;
-/// The larger threshold is capped at the free disk space divided by this.
+/// The threshold for large messages is capped at the free disk space divided by this number.
 const FREE_SPACE_DIVISOR: u64 = 8;
 
 /// Tracks how much of the journal no checkpoint covers yet, to decide when the next one is due.
@@ -370,7 +371,7 @@ impl JournalGrowth {
         (free, max_bytes): (u64, u64),
     ) -> bool {
         let threshold = options.checkpoint_journal_bytes;
-        let is_large = self.bytes / self.messages.max(1) >= LARGE_BYTES;
+        let is_large = self.bytes / self.messages.max(1) >= LARGE_MESSAGE_BYTES;
         let large_threshold =
             threshold.saturating_mul(LARGE_MESSAGE_FACTOR).min(free / FREE_SPACE_DIVISOR).max(threshold);
         // Use the larger threshold only while the checkpoint would stay small, because another process may
@@ -420,7 +421,7 @@ pub fn open_with_disk(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) 
     options.validate()?;
     let directory = directory::Directory::open(Arc::clone(&disk), path, options.sled_segment_bytes)?;
     let journal = directory.journal();
-    let (state, compacted) = compaction::at_startup(StateDb::open(directory, options)?, options)?;
+    let (state, compacted) = compaction::compact_at_startup(StateDb::open(directory, options)?, options)?;
     let mut opened = open_state(state, (disk, journal), options)?;
     opened.store.compacted = compacted;
     Ok(opened)
@@ -452,7 +453,7 @@ fn open_state(
     let state = Arc::new(state);
     let recovered =
         error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
-    let (Recovered { snapshot, cold }, sweeps) = recovered;
+    let (Recovered { snapshot, cold_ends }, sweeps) = recovered;
     let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)));
     let (sender, events) = unbounded_channel();
     let env = (&disk, &shared.threads);
@@ -481,7 +482,7 @@ fn open_state(
         active: Memtable::default(),
         frozen: None,
         pending_rollbacks: 0,
-        cold,
+        cold_ends,
         backup_request: None,
         growth: JournalGrowth::new(bytes),
     };

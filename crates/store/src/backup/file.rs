@@ -27,11 +27,11 @@ pub(super) const HEADER_BYTES: usize = 40;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
 /// The part of a block header that `length` includes: block number and kind.
-const HEADER_IN_LENGTH: usize = 5;
+const HEADER_BYTES_IN_LENGTH_FIELD: usize = 5;
 /// A block is closed once its payload reaches this size.
-pub(super) const PAYLOAD_BYTES: usize = 256 << 10;
-/// Upper bound on a payload: `PAYLOAD_BYTES` plus one more row (a key and at most 32 KiB of value).
-const PAYLOAD_MAX: usize = PAYLOAD_BYTES + (64 << 10);
+pub(super) const PAYLOAD_BYTES_TARGET: usize = 256 << 10;
+/// Upper bound on a payload: `PAYLOAD_BYTES_TARGET` plus one more row (a key and at most 32 KiB of value).
+const PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_TARGET + (64 << 10);
 
 const ROWS_KIND: u8 = 1;
 const TRAILER_KIND: u8 = 2;
@@ -52,7 +52,7 @@ pub(super) struct Encoder {
 }
 
 /// Accumulates the payload of one block. All its rows belong to the same tree.
-pub(super) struct BlockRows {
+pub(super) struct BlockBuilder {
     payload: Vec<u8>,
     count: u64,
     prefix_length: usize,
@@ -98,7 +98,7 @@ impl Encoder {
         bytes
     }
 
-    pub(super) fn block(&mut self, rows: &BlockRows) -> Vec<u8> {
+    pub(super) fn block(&mut self, rows: &BlockBuilder) -> Vec<u8> {
         self.rows += rows.count;
         self.frame_block(ROWS_KIND, &rows.payload)
     }
@@ -109,7 +109,8 @@ impl Encoder {
     }
 
     fn frame_block(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
-        let length_field = u32::try_from(payload.len() + HEADER_IN_LENGTH).expect("blocks are small");
+        let length_field =
+            u32::try_from(payload.len() + HEADER_BYTES_IN_LENGTH_FIELD).expect("blocks are small");
         let mut block = Vec::with_capacity(BLOCK_HEADER_BYTES + payload.len());
         block.extend_from_slice(&length_field.to_be_bytes());
         block.extend_from_slice(&[0; 4]);
@@ -130,7 +131,7 @@ impl Encoder {
     }
 }
 
-impl BlockRows {
+impl BlockBuilder {
     pub(super) fn new(tree: &str) -> Self {
         let mut payload = Vec::new();
         put_bytes(&mut payload, tree.as_bytes());
@@ -145,7 +146,7 @@ impl BlockRows {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.payload.len() >= PAYLOAD_BYTES
+        self.payload.len() >= PAYLOAD_BYTES_TARGET
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -246,7 +247,9 @@ impl<R: Read> Decoder<R> {
         self.reader.by_ref().take(8).read_to_end(&mut block).map_err(DecodeError::Io)?;
         let Some(&[a, b, c, d]) = block.first_chunk() else { return Err(truncated) };
         let length_field = to_usize(u32::from_be_bytes([a, b, c, d]).into());
-        if !(HEADER_IN_LENGTH..=PAYLOAD_MAX + HEADER_IN_LENGTH).contains(&length_field) {
+        if !(HEADER_BYTES_IN_LENGTH_FIELD..=PAYLOAD_BYTES_MAX + HEADER_BYTES_IN_LENGTH_FIELD)
+            .contains(&length_field)
+        {
             return Err(DecodeError::Damaged { offset, reason: "invalid block length" });
         }
         self.reader.by_ref().take(to_u64(length_field)).read_to_end(&mut block).map_err(DecodeError::Io)?;
@@ -308,7 +311,7 @@ mod tests {
         let mut file = encoder.header(HEADER);
         let mut boundaries = vec![0, file.len()];
         for (tree, rows) in [("queues", &[(&b"k"[..], &b"value"[..]), (b"l", b"")][..]), ("chunks", &[])] {
-            let mut block = BlockRows::new(tree);
+            let mut block = BlockBuilder::new(tree);
             rows.iter().for_each(|(key, value)| block.push(key, value));
             file.extend(encoder.block(&block));
             boundaries.push(file.len());
@@ -389,7 +392,7 @@ mod tests {
         );
         let mut other = Encoder::default();
         let mut foreign = other.header(HEADER);
-        let mut rows = BlockRows::new("queues");
+        let mut rows = BlockBuilder::new("queues");
         rows.push(b"k", b"other");
         rows.push(b"l", b"");
         foreign.extend(other.block(&rows));

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
-use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
+use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockBuilder, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{advance_epoch, insert_block};
 use crate::encoding::chunk;
 use crate::encoding::rows::ChunkKey;
@@ -61,7 +61,7 @@ pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     }
     writer.flush().ok()?;
     advance_epoch(&state, 1).ok()?;
-    let check_result = check::rows(&state);
+    let check_result = check::check_rows(&state);
     let read_result = count_messages(Arc::new(state));
     if let Err(error) = &read_result {
         assert!(!error.to_string().contains("panic in the state database"), "{error}");
@@ -100,7 +100,7 @@ pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
         rest = &rest[end.min(rest.len())..];
         // Skips the trailer and undecodable blocks.
         let Ok(Block { tree, rows }) = Block::decode(payload) else { continue };
-        let mut repaired = BlockRows::new(&tree);
+        let mut repaired = BlockBuilder::new(&tree);
         for (key, value) in rows {
             match level {
                 RepairLevel::File => repaired.push(&key, &value),
@@ -123,13 +123,18 @@ fn repair_value(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
 }
 
 impl MemoryKvStore {
-    fn rows(&self) -> MutexGuard<'_, Trees> {
+    fn lock_trees(&self) -> MutexGuard<'_, Trees> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The first or last row within the bounds. Unlike `BTreeMap::range`, accepts an inverted range.
-    fn edge_row(&self, tree: &str, (from, to): (Bound<&[u8]>, Bound<&[u8]>), take_last: bool) -> Option<Row> {
-        let rows = self.rows();
+    fn first_or_last_row(
+        &self,
+        tree: &str,
+        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        take_last: bool,
+    ) -> Option<Row> {
+        let rows = self.lock_trees();
         let rows = rows.get(tree)?;
         let is_before_end = |key: &Vec<u8>| match to {
             Bound::Included(to) => key.as_slice() <= to,
@@ -145,19 +150,19 @@ impl MemoryKvStore {
 
 impl KvStore for MemoryKvStore {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
-        self.rows().get(tree)?.get(key).cloned()
+        self.lock_trees().get(tree)?.get(key).cloned()
     }
 
     fn first(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row> {
-        self.edge_row(tree, bounds, false)
+        self.first_or_last_row(tree, bounds, false)
     }
 
     fn last(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row> {
-        self.edge_row(tree, bounds, true)
+        self.first_or_last_row(tree, bounds, true)
     }
 
     fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()> {
-        let mut rows = self.rows();
+        let mut rows = self.lock_trees();
         for RowChange { tree, key, value } in changes {
             let tree = rows.entry(tree.to_owned()).or_default();
             match value {

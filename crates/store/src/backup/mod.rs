@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bbq_types::{LogId, QueueId, Sequence, WallTime};
 use bytes::Bytes;
-use file::{BackupHeader, BlockRows, Encoder, PAYLOAD_BYTES};
+use file::{BackupHeader, BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
 pub use restore::{
     BackupInfo, RestoreError, install_snapshot, restore, restore_with_env, stage_snapshot, verify,
 };
@@ -50,7 +50,8 @@ pub struct BackupRequest {
 /// A backup in progress, read with [`Backup::next_bytes`]. Pins the messages that it needs until dropped.
 pub struct Backup {
     state: Arc<StateDb>,
-    /// The file header and the blocks of all trees that are updated in place, copied when the backup started.
+    /// A temporary file with the backup's header and the blocks of all trees that are updated in place. The
+    /// trees were copied when the backup started.
     spool: Box<dyn Spool>,
     spooled_bytes: u64,
     encoder: Encoder,
@@ -99,7 +100,7 @@ impl Backup {
             if name == "chunks" || name == "parts" {
                 continue;
             }
-            let mut rows = BlockRows::new(&name);
+            let mut rows = BlockBuilder::new(&name);
             for row in &tree {
                 let (key, value) = row?;
                 // A backup inlines all values, so it omits the rows that describe blob files.
@@ -177,7 +178,7 @@ impl Backup {
 
     fn read_spool(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
         let mut bytes = Vec::new();
-        let result = (&mut self.spool).take(to_u64(PAYLOAD_BYTES)).read_to_end(&mut bytes);
+        let result = (&mut self.spool).take(to_u64(PAYLOAD_BYTES_TARGET)).read_to_end(&mut bytes);
         result.map_err(|error| ReadError::State(format!("cannot read the backup's spool file: {error}")))?;
         if bytes.is_empty() {
             self.stage = BackupStage::Chunks(Vec::new());
@@ -188,7 +189,7 @@ impl Backup {
 
     /// Encodes the next block of `tree`, starting at the key `from`.
     fn next_block(&mut self, name: &str, tree: &Tree, from: Vec<u8>) -> Result<NextBlock, ReadError> {
-        let mut rows = BlockRows::new(name);
+        let mut rows = BlockBuilder::new(name);
         let mut from = Some(from);
         while let Some(begin) = from.take() {
             for row in tree.range(begin..) {
@@ -196,7 +197,7 @@ impl Backup {
                 let chunk = chunk_key(&key)?;
                 if self.next_sequences.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
                     // The rest of this sub-queue is newer than the backup, or its queue was deleted.
-                    from = next_prefix(&key);
+                    from = next_sub_queue_key(&key);
                     break;
                 }
                 if rows.is_full() {
@@ -205,7 +206,7 @@ impl Backup {
                         resume_key: Some(key.to_vec()),
                     });
                 }
-                if let Some(value) = self.state.value(&key, value)? {
+                if let Some(value) = self.state.resolve_value(&key, value)? {
                     rows.push(&key, &value);
                 }
             }
@@ -215,7 +216,7 @@ impl Backup {
 }
 
 /// The smallest key after all keys of the same sub-queue, or `None` if there is none.
-fn next_prefix(key: &[u8]) -> Option<Vec<u8>> {
+fn next_sub_queue_key(key: &[u8]) -> Option<Vec<u8>> {
     let mut prefix = key.get(..5)?.to_vec();
     while let Some(last_byte) = prefix.pop() {
         if let Some(incremented) = last_byte.checked_add(1) {
@@ -240,8 +241,8 @@ mod tests {
     #[test]
     fn next_prefix_skips_to_the_following_sub_queue() {
         let key = ChunkKey::new(QueueId(0x0102_03ff), Sequence(9)).encode();
-        assert_eq!(next_prefix(&key), Some(vec![1, 2, 3, 0xff, 1]));
-        assert_eq!(next_prefix(&[1, 2, 0xff, 0xff, 0xff, 7]), Some(vec![1, 3]));
-        assert_eq!(next_prefix(&[0xff; 13]), None);
+        assert_eq!(next_sub_queue_key(&key), Some(vec![1, 2, 3, 0xff, 1]));
+        assert_eq!(next_sub_queue_key(&[1, 2, 0xff, 0xff, 0xff, 7]), Some(vec![1, 3]));
+        assert_eq!(next_sub_queue_key(&[0xff; 13]), None);
     }
 }

@@ -16,7 +16,7 @@ use crate::encoding::rows::{self, ChunkKey};
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::Context as _;
 use crate::state::blob_writer::BlobWriter;
-use crate::state::{DRAIN_BYTES, StateDb};
+use crate::state::{BYTES_PER_FLUSH, StateDb};
 use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 
 /// A restore advances the epoch by this much. Lease receipts contain the epoch, so the receipts that the
@@ -74,7 +74,7 @@ pub enum RestoreError {
     /// A file or directory operation failed.
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("restoring to {}: {error}", .directory.display())]
+    #[error("cannot restore to {}: {error}", .directory.display())]
     Write {
         /// The directory under construction.
         directory: PathBuf,
@@ -224,12 +224,12 @@ fn load_backup(
 ) -> Result<BackupInfo, RestoreError> {
     let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
     let mut writer = BlobWriter::new(state, options.blob_file_bytes());
-    let mut undrained_bytes = 0;
+    let mut unflushed_bytes = 0;
     let info = read_blocks(file, progress, |block| {
-        undrained_bytes += insert_block(state, &mut writer, block).map_err(write_error)?;
-        if undrained_bytes >= DRAIN_BYTES {
-            undrained_bytes = 0;
-            state.drain().map_err(write_error)?;
+        unflushed_bytes += insert_block(state, &mut writer, block).map_err(write_error)?;
+        if unflushed_bytes >= BYTES_PER_FLUSH {
+            unflushed_bytes = 0;
+            state.flush().map_err(write_error)?;
         }
         Ok(())
     })?;
@@ -239,7 +239,10 @@ fn load_backup(
         return Err(RestoreError::Damaged {
             file: file.to_owned(),
             offset: 0,
-            reason: format!("the header names entry {}, but the state is at entry {applied}", info.applied),
+            reason: format!(
+                "the header says that the backup ends at entry {}, but its rows end at entry {applied}",
+                info.applied
+            ),
         });
     }
     state.persist().map_err(write_error)?;

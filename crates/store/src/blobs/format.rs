@@ -9,7 +9,7 @@ use crate::encoding::rows::ChunkKey;
 use crate::encoding::{Input, Malformed, chunk, put_bytes};
 
 pub(super) const HEADER_BYTES: usize = 16;
-/// Sanity limit for the size of a file's index.
+/// The maximum size of a file's index. A larger size is treated as corruption.
 const INDEX_BYTES_MAX: u32 = 4 << 20;
 const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 14;
 
@@ -24,16 +24,18 @@ const POINTER_BYTES: usize = 8 + chunk::HEADER_BYTES + 14;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pointer {
     /// A copy of the chunk header, so that a checkpoint does not have to read the blob file.
-    pub(crate) head: [u8; chunk::HEADER_BYTES],
+    pub(crate) chunk_header: [u8; chunk::HEADER_BYTES],
     pub(crate) file: u64,
     pub(crate) offset: u32,
+    /// The length of the value.
     pub(crate) bytes: u16,
 }
 
 impl Pointer {
     pub(crate) fn encode(&self, key: ChunkKey) -> Vec<u8> {
-        let Self { head, file, offset, bytes } = self;
-        let fields = [&head[..], &file.to_be_bytes(), &offset.to_be_bytes(), &bytes.to_be_bytes()].concat();
+        let Self { chunk_header, file, offset, bytes } = self;
+        let fields =
+            [&chunk_header[..], &file.to_be_bytes(), &offset.to_be_bytes(), &bytes.to_be_bytes()].concat();
         [&(!xxh3_64_with_seed(&fields, key.first.0)).to_be_bytes()[..], &fields].concat()
     }
 
@@ -43,10 +45,10 @@ impl Pointer {
         if !u64::from_be_bytes(*checksum) != xxh3_64_with_seed(fields, ChunkKey::decode(key).ok()?.first.0) {
             return None;
         }
-        let (&head, location) = fields.split_first_chunk()?;
+        let (&chunk_header, location) = fields.split_first_chunk()?;
         let mut location = Input::new(location);
         Some(Self {
-            head,
+            chunk_header,
             file: location.u64().ok()?,
             offset: location.u32().ok()?,
             bytes: location.u16().ok()?,
@@ -54,7 +56,7 @@ impl Pointer {
     }
 
     pub(super) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
-        if !value.starts_with(&self.head) {
+        if !value.starts_with(&self.chunk_header) {
             return Err(Malformed("the value does not match its pointer"));
         }
         chunk::verify_checksum(value, ChunkKey::decode(key)?.first).map(drop)
@@ -85,7 +87,7 @@ pub(crate) fn encode_index<'a>(
     index
 }
 
-pub(super) fn index_bytes(header: &[u8]) -> Result<u64, Malformed> {
+pub(super) fn decode_index_length(header: &[u8]) -> Result<u64, Malformed> {
     let mut header = Input::new(header);
     header.u64()?;
     match header.u32()? {
@@ -117,7 +119,7 @@ mod tests {
     #[test]
     fn pointer_matches_golden_bytes_and_differs_from_any_inline_value() {
         let key = ChunkKey::new(QueueId(1), Sequence(7));
-        let pointer = Pointer { head: [9; 19], file: 2, offset: 0x0304, bytes: 0x0506 };
+        let pointer = Pointer { chunk_header: [9; 19], file: 2, offset: 0x0304, bytes: 0x0506 };
         let row = pointer.encode(key);
         assert_eq!(row[8..], [&[9; 19][..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 3, 4, 5, 6]].concat());
         assert_eq!(Pointer::decode(&key.part(1), &row), Some(pointer));
@@ -130,7 +132,7 @@ mod tests {
     fn index_matches_golden_bytes_and_is_bound_to_its_file_number() {
         let bytes = encode_index(5, [&b"ab"[..], b"c"].into_iter(), 258);
         assert_eq!(bytes[8..], [0, 0, 0, 21, 0, 0, 1, 2, 2, b'a', b'b', 1, b'c']);
-        assert_eq!(index_bytes(&bytes), Ok(21));
+        assert_eq!(decode_index_length(&bytes), Ok(21));
         assert_eq!(decode_index(5, &bytes), Ok((vec![b"ab".to_vec(), b"c".to_vec()], 258)));
         assert!(decode_index(6, &bytes).is_err());
         assert!((0..bytes.len()).all(|cut| decode_index(5, &bytes[..cut]).is_err()));

@@ -36,17 +36,23 @@ pub(crate) fn file_key(file: u64) -> Vec<u8> {
 pub(crate) struct BlobFiles {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// For each file, the bytes that became garbage since the last `take_released`. Only a hint for `BlobGc`.
-    released: Mutex<BTreeMap<u64, u64>>,
+    /// For each file, the bytes that became garbage since the last `take_new_garbage`. `BlobGc` uses them
+    /// only as a hint.
+    new_garbage: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl BlobFiles {
     pub(crate) fn new(disk: Arc<dyn Disk>, directory: PathBuf) -> Self {
-        Self { disk, directory, released: Mutex::default() }
+        Self { disk, directory, new_garbage: Mutex::default() }
     }
 
     /// Resolves a row of `tree` to its value. Returns `None` if the row was removed concurrently.
-    pub(crate) fn value(&self, tree: &Tree, key: &[u8], mut row: IVec) -> Result<Option<IVec>, ReadError> {
+    pub(crate) fn resolve_value(
+        &self,
+        tree: &Tree,
+        key: &[u8],
+        mut row: IVec,
+    ) -> Result<Option<IVec>, ReadError> {
         while let Some(pointer) = Pointer::decode(key, &row) {
             let error = match self.read(key, &pointer) {
                 Ok(value) => return Ok(Some(value.into())),
@@ -66,15 +72,15 @@ impl BlobFiles {
     pub(crate) fn read(&self, key: &[u8], pointer: &Pointer) -> Result<Vec<u8>, ReadError> {
         let offset = u64::from(pointer.offset);
         let value = self.read_at(pointer.file, offset, usize::from(pointer.bytes))?;
-        pointer.verify(key, &value).map_err(|error| self.damaged(pointer.file, offset, error))?;
+        pointer.verify(key, &value).map_err(|error| self.damage_error(pointer.file, offset, error))?;
         Ok(value)
     }
 
     /// Reads a file's index: the keys that it was written for, and the total length of their values.
-    pub(crate) fn keys(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
-        let damaged = |error| self.damaged(file, 0, error);
+    pub(crate) fn read_index(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
+        let damaged = |error| self.damage_error(file, 0, error);
         let index_length =
-            format::index_bytes(&self.read_at(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
+            format::decode_index_length(&self.read_at(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
         format::decode_index(file, &self.read_at(file, 0, to_usize(index_length))?).map_err(damaged)
     }
 
@@ -83,16 +89,16 @@ impl BlobFiles {
         match self.disk.reader(&path, offset).and_then(|mut reader| reader.read_exact(&mut buffer)) {
             Ok(()) => Ok(buffer),
             Err(error) => Err(match error.kind() {
-                io::ErrorKind::NotFound => self.damaged(file, offset, Malformed("the file is missing")),
+                io::ErrorKind::NotFound => self.damage_error(file, offset, Malformed("the file is missing")),
                 io::ErrorKind::UnexpectedEof => {
-                    self.damaged(file, offset, Malformed("the file is truncated"))
+                    self.damage_error(file, offset, Malformed("the file is truncated"))
                 }
                 _ => io_error("read", &path, &error),
             }),
         }
     }
 
-    fn damaged(&self, file: u64, offset: u64, error: Malformed) -> ReadError {
+    fn damage_error(&self, file: u64, offset: u64, error: Malformed) -> ReadError {
         ReadError::BlobFile { file: self.path(file), offset, reason: error.0 }
     }
 
@@ -109,7 +115,8 @@ impl BlobFiles {
         write().map_err(|error| io_error("write", &path, &error))
     }
 
-    /// Does not fsync the directory: if a power loss resurrects the file, `BlobGc` deletes it again.
+    /// Deletes a blob file. Does not fsync the directory: if a power loss brings the file back, `BlobGc`
+    /// deletes it again.
     pub(crate) fn remove(&self, file: u64) -> Result<(), ReadError> {
         let path = self.path(file);
         self.disk.remove(&path).map_err(|error| io_error("remove", &path, &error))
@@ -136,7 +143,7 @@ impl BlobFiles {
             self.list()?.iter().for_each(|file| _ = missing.remove(file));
         }
         let error = Malformed("the file is missing, or state/ is older than bodies/");
-        missing.first().map_or(Ok(()), |&file| Err(self.damaged(file, 0, error)))
+        missing.first().map_or(Ok(()), |&file| Err(self.damage_error(file, 0, error)))
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
@@ -144,15 +151,15 @@ impl BlobFiles {
     }
 
     /// Records that `row` was removed. If it was a pointer, its value is now garbage.
-    pub(crate) fn release(&self, key: &[u8], row: Option<IVec>) {
+    pub(crate) fn record_garbage(&self, key: &[u8], row: Option<IVec>) {
         if let Some(Pointer { file, bytes, .. }) = row.and_then(|row| Pointer::decode(key, &row)) {
-            let mut released = self.released.lock().unwrap_or_else(PoisonError::into_inner);
-            *released.entry(file).or_default() += u64::from(bytes);
+            let mut new_garbage = self.new_garbage.lock().unwrap_or_else(PoisonError::into_inner);
+            *new_garbage.entry(file).or_default() += u64::from(bytes);
         }
     }
 
-    pub(crate) fn take_released(&self) -> BTreeMap<u64, u64> {
-        std::mem::take(&mut self.released.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn take_new_garbage(&self) -> BTreeMap<u64, u64> {
+        std::mem::take(&mut self.new_garbage.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn path(&self, file: u64) -> PathBuf {

@@ -23,7 +23,7 @@ use crate::{OpenError, ReadError, StoreOptions};
 const FINDINGS_MAX: usize = 1000;
 
 const ADVICE_RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
-const ADVICE_AUTOMATIC: &str = "the next start cleans it up";
+const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
 
 /// One problem found by [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -210,7 +210,7 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
 fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadError> {
     let newest = state.last_blob_file()?;
     for number in state.blobs.list()?.into_iter().filter(|&number| number <= newest) {
-        match state.blobs.keys(number) {
+        match state.blobs.read_index(number) {
             Err(ReadError::BlobFile { file, reason, .. }) => {
                 let advice = "its disk space cannot be reclaimed; back up and restore to free it";
                 report.add_leftover(&file, "the index".to_owned(), reason, advice);
@@ -223,7 +223,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
 }
 
 /// Checks only the rows of an open state database.
-pub(crate) fn rows(state: &StateDb) -> Result<Report, ReadError> {
+pub(crate) fn check_rows(state: &StateDb) -> Result<Report, ReadError> {
     let mut report = Report::default();
     let mut progress = CheckProgress { read_bytes: 0, total_bytes: 0, callback: &mut |_, _| {} };
     rows::check(state, &state.path().join("db"), &mut report, &mut progress)?;
@@ -240,7 +240,7 @@ fn directory_size(directory: &Path) -> Result<u64, OpenError> {
 }
 
 const ADVICE_TORN: &str =
-    "harmless after a power loss or crash, because it was never confirmed; otherwise check a backup";
+    "harmless after a power loss or crash, because the write was never confirmed; otherwise check a backup";
 const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 
 /// Verifies that the journal's segments are contiguous, that every record decodes, and that it covers the

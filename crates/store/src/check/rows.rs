@@ -32,7 +32,7 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut checker = RowCheck { state, file, report, progress, queues, sweeps: Vec::new() };
+    let mut checker = RowChecker { state, file, report, progress, queues, sweeps: Vec::new() };
     checker.check_metadata()?;
     checker.check_chunks()?;
     checker.check_records()?;
@@ -41,7 +41,7 @@ pub(super) fn check(
     Ok(())
 }
 
-struct RowCheck<'a, 'b> {
+struct RowChecker<'a, 'b> {
     state: &'a StateDb,
     file: &'a Path,
     report: &'a mut Report,
@@ -59,7 +59,7 @@ struct SubQueueTally {
     bytes: u64,
 }
 
-impl RowCheck<'_, '_> {
+impl RowChecker<'_, '_> {
     fn add_damage(&mut self, location: String, problem: impl Into<String>) {
         self.report.add_damage(self.file, location, problem);
     }
@@ -87,7 +87,7 @@ impl RowCheck<'_, '_> {
         location: impl Fn() -> String,
     ) -> Result<Option<IVec>, ReadError> {
         self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
-        match self.state.value(key, row) {
+        match self.state.resolve_value(key, row) {
             Err(ReadError::BlobFile { file, offset, reason }) => {
                 self.report.add_damage(&file, format!("byte {offset}, {}", location()), reason);
                 Ok(None)
@@ -104,7 +104,7 @@ impl RowCheck<'_, '_> {
         let next_queue = self.state.applied()?.1.next_queue;
         for record in records {
             if record.id >= next_queue {
-                self.add_damage(format!("queue {}", record.name), "its id was never allocated");
+                self.add_damage(format!("queue {}", record.name), "the queue's id was never allocated");
             }
             if self.queues.values().any(|other| other.name == record.name) {
                 self.add_damage(format!("queue {}", record.name), "duplicate queue name");
@@ -125,9 +125,9 @@ impl RowCheck<'_, '_> {
         {
             let location = format!("binding {binding_id} of topic {name}");
             if topics.binary_search(&name).is_err() {
-                self.add_damage(location, "there is no such topic");
+                self.add_damage(location, "the binding's topic does not exist");
             } else if !self.queues.contains_key(&binding.queue) {
-                self.add_damage(location, format!("there is no queue {}", binding.queue.0));
+                self.add_damage(location, format!("the binding's queue {} does not exist", binding.queue.0));
             }
         }
         self.decode_tree(&self.state.transactions, "transactions", transaction::decode)?;
@@ -165,7 +165,8 @@ impl RowCheck<'_, '_> {
                 continue;
             };
             let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else {
-                orphans += u64::from(!self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue)));
+                orphans +=
+                    u64::from(!self.sweeps.iter().any(|sweep| sweep.covers_whole_queue(key.sub_queue.queue)));
                 continue;
             };
             if key.first >= queue.next_sequence {
@@ -185,7 +186,7 @@ impl RowCheck<'_, '_> {
             }
             let Some(tally) = &mut tally else { continue };
             if key.first < tally.end {
-                self.add_damage(location(), "it overlaps the previous chunk");
+                self.add_damage(location(), "the chunk overlaps the previous chunk");
             }
             tally.end = decoded.slots.last().map_or(key.first, |slot| slot.sequence).next();
             if !self.check_chunk(&queue, key, &decoded.slots, tally)? {
@@ -208,13 +209,14 @@ impl RowCheck<'_, '_> {
         tally: &mut SubQueueTally,
     ) -> Result<bool, ReadError> {
         // `check_records` reports undecodable records.
-        let states = self.state.record(key).map_or_else(|_| DeliveryStates::new(), |(states, _)| states);
+        let states =
+            self.state.delivery_record(key).map_or_else(|_| DeliveryStates::new(), |(states, _)| states);
         let cursor = queue.sub_queues.get(key.sub_queue.sub_queue.priority()).cursor;
         for (sequence, delivery_state) in &states {
             match slots.binary_search_by_key(sequence, |slot| slot.sequence) {
                 Err(_) => self.add_damage(
                     chunk_location(queue, key),
-                    format!("its delivery record lists message {sequence}, which the chunk lacks"),
+                    format!("message {sequence} is in the delivery record but not in the chunk"),
                 ),
                 Ok(index) if content_size(&slots[index]) != u64::from(delivery_state.size) => {
                     let problem = format!(
@@ -297,14 +299,14 @@ impl RowCheck<'_, '_> {
             let location = || format!("tree records, key {}", hex(&key_bytes));
             let Some(key) = self.ok_or_report(location, ChunkKey::decode(&key_bytes)) else { continue };
             let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else { continue };
-            let location = || format!("record of the {}", chunk_location(&queue, key));
+            let location = || format!("delivery record of the {}", chunk_location(&queue, key));
             let Some(pieces) =
                 self.ok_or_report(location, record::decode(&value, key, &mut DeliveryStates::new()))
             else {
                 continue;
             };
             if !self.state.chunks.contains_key(key.encode())? {
-                self.add_damage(location(), "there is no such chunk");
+                self.add_damage(location(), "the record's chunk does not exist");
             }
             for piece in 1..pieces {
                 if key_bytes.len() == 13 && !self.state.records.contains_key(key.part(piece))? {
@@ -325,19 +327,21 @@ impl RowCheck<'_, '_> {
             if Pointer::decode(&key_bytes, &value).is_none() {
                 self.ok_or_report(location, chunk::verify_checksum(&value, key.first));
             }
-            let has_pending_sweep = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue));
+            let has_pending_sweep =
+                self.sweeps.iter().any(|sweep| sweep.covers_whole_queue(key.sub_queue.queue));
             orphans += u64::from(!has_pending_sweep && !self.state.chunks.contains_key(key.encode())?);
         }
         self.add_leftover(orphans, "message parts left by an interrupted checkpoint");
         Ok(())
     }
 
-    /// sled does not fsync its own `blobs/` directory, so values are kept small enough to leave it empty.
+    /// Reports any files in sled's own `blobs/` directory. sled does not fsync them, so the store keeps its
+    /// values small enough that sled never creates one.
     fn check_sled_blobs(&mut self) {
         let blobs = self.file.with_file_name("blobs");
         let count = std::fs::read_dir(&blobs).map_or(0, Iterator::count);
         if count > 0 {
-            let problem = format!("{count} files that sled does not fsync");
+            let problem = format!("the directory contains {count} files, which sled does not fsync");
             self.report.add_leftover(
                 &blobs,
                 "the directory".to_owned(),

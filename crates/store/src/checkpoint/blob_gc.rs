@@ -12,9 +12,10 @@ use crate::state::StateDb;
 use crate::state::blob_writer::BlobWriter;
 use crate::{ReadError, StoreOptions};
 
-/// The most files that one step examines. This bounds how long garbage collection can delay a checkpoint.
+/// The maximum number of files that one step examines. This bounds how long garbage collection can delay a
+/// checkpoint.
 const FILES_PER_STEP: usize = 64;
-/// A step also ends once it has looked up this many rows.
+/// The number of row lookups after which a step ends, even if it has examined fewer files.
 const ROWS_PER_STEP: usize = 20_000;
 
 #[derive(Debug)]
@@ -52,7 +53,7 @@ impl BlobGc {
                 self.waiting_for_space.extract_if(.., |_, needed| *needed <= free).map(|(file, _)| file),
             );
         }
-        for (file, bytes) in state.blobs.take_released() {
+        for (file, bytes) in state.blobs.take_new_garbage() {
             match self.garbage_needed.remove(&file).filter(|&garbage_needed| garbage_needed > bytes) {
                 Some(garbage_needed) => _ = self.garbage_needed.insert(file, garbage_needed - bytes),
                 None => _ = self.candidates.insert(file),
@@ -75,9 +76,9 @@ impl BlobGc {
         for _ in 0..FILES_PER_STEP {
             let Some(file) = self.candidates.pop_first() else { break };
             self.waiting_for_space.remove(&file);
-            let Some((keys, total_bytes)) = skip_if_corrupt(state.blobs.keys(file))? else { continue };
+            let Some((keys, total_bytes)) = skip_if_corrupt(state.blobs.read_index(file))? else { continue };
             rows_examined += keys.len();
-            let live = live_values(state, file, keys)?;
+            let live = find_live_values(state, file, keys)?;
             // Leave half of the disk space reserve free, so that acks and purges can still write.
             let free_bytes_needed = live.bytes + options.reserve_bytes / 2;
             if live.bytes > total_bytes / 2 {
@@ -106,10 +107,10 @@ impl BlobGc {
     }
 }
 
-fn live_values(state: &StateDb, file: u64, keys: Vec<Vec<u8>>) -> Result<LiveValues, ReadError> {
+fn find_live_values(state: &StateDb, file: u64, keys: Vec<Vec<u8>>) -> Result<LiveValues, ReadError> {
     let mut live = LiveValues { rows: Vec::new(), bytes: 0 };
     for key in keys {
-        let pointer = state.tree_of(&key).get(&key)?.and_then(|row| Pointer::decode(&key, &row));
+        let pointer = state.tree_for_key(&key).get(&key)?.and_then(|row| Pointer::decode(&key, &row));
         if let Some(pointer) = pointer.filter(|pointer| pointer.file == file) {
             live.bytes += u64::from(pointer.bytes);
             live.rows.push((key, pointer));

@@ -21,7 +21,8 @@ use crate::state::blob_writer::BlobWriter;
 use crate::state::{StateDb, chunk_info, chunk_key, corrupt};
 use crate::{ReadError, StoreOptions};
 
-/// Limit per step, which bounds how long compaction can delay a checkpoint.
+/// The maximum number of chunks that one step examines. This bounds how long compaction can delay a
+/// checkpoint.
 const CHUNKS_PER_STEP: usize = 2_000;
 
 /// Tracks the chunks whose delivery record has changed since they were last examined.
@@ -54,7 +55,7 @@ impl ChunkCompactor {
             let Some(key) = self.candidates.pop_first() else { break };
             let Some(SparseChunk { row, states }) = SparseChunk::find(state, key)? else { continue };
             let encoded_key = key.encode();
-            let compacted = state.value(&encoded_key, row.clone()).and_then(|value| {
+            let compacted = state.resolve_value(&encoded_key, row.clone()).and_then(|value| {
                 let Some(value) = value else { return Ok(None) };
                 bytes_read += value.len();
                 chunk::retain(&value, key.first, |sequence| states.contains_key(&sequence))
@@ -63,7 +64,7 @@ impl ChunkCompactor {
             match compacted {
                 Ok(Some(value)) => {
                     writer.put(&encoded_key, value)?;
-                    state.blobs.release(&encoded_key, Some(row));
+                    state.blobs.record_garbage(&encoded_key, Some(row));
                 }
                 Ok(None) => {}
                 Err(error @ ReadError::State(_)) => return Err(error),
@@ -91,10 +92,10 @@ impl SparseChunk {
             return Ok(None);
         }
         let (count, bytes) = match Pointer::decode(&key.encode(), &row) {
-            Some(pointer) => (chunk::count(&pointer.head), u64::from(pointer.bytes)),
+            Some(pointer) => (chunk::count(&pointer.chunk_header), u64::from(pointer.bytes)),
             None => (chunk::count(&row), to_u64(row.len())),
         };
-        let (states, _) = state.record(key)?;
+        let (states, _) = state.delivery_record(key)?;
         let live_bytes: u64 = states.values().map(|delivery_state| u64::from(delivery_state.size)).sum();
         let is_sparse = states.len() <= count / 2 || live_bytes <= bytes / 2;
         Ok(((1..count).contains(&states.len()) && is_sparse).then_some(Self { row, states }))

@@ -29,7 +29,8 @@ use crate::{ReadError, StoreEvent, StoreOptions};
 /// The input of one checkpoint.
 pub(crate) struct CheckpointJob {
     pub(crate) applied: LogId,
-    /// `Progress::truncations` when the memtable was frozen. A later truncation cancels the checkpoint.
+    /// The number of journal truncations when the memtable was frozen. A later truncation cancels the
+    /// checkpoint.
     pub(crate) truncations: u64,
     pub(crate) engine: EngineRecord,
     pub(crate) memtable: Arc<Memtable>,

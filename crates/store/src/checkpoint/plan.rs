@@ -19,12 +19,12 @@ use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{producer, topic, transaction};
-use crate::env::tree::{self, TransactionalTree, Write};
-use crate::memtable::{Delta, Span, SubQueueChanges};
+use crate::env::tree::{self, TransactionResult, TransactionalTree};
+use crate::memtable::{Delta, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
 use crate::state::sweep::{self, Sweep};
-use crate::state::{ChunkInfo, DRAIN_ROWS, StateDb, chunk_info};
+use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
 
 /// Writes to one tree. A `None` value deletes the key.
 pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
@@ -39,7 +39,7 @@ pub(super) struct Plan {
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
     /// Chunks before the cursor that have no delivery record left.
-    pub(super) dead: Vec<ChunkInfo>,
+    pub(super) dead_chunks: Vec<ChunkInfo>,
     pub(super) sweeps: Vec<Sweep>,
     /// Checksum deltas for rows that were written ahead of the transaction.
     pub(super) checksums: Checksums,
@@ -73,15 +73,15 @@ impl Plan {
     /// Turns dead chunks into background sweeps if there are too many for one transaction, or if a backup has
     /// pinned them.
     pub(super) fn defer_removals(&mut self, is_pinned: bool) {
-        let rows: usize = self.dead.iter().map(|chunk| 1 + usize::from(chunk.parts)).sum();
+        let rows: usize = self.dead_chunks.iter().map(|chunk| 1 + usize::from(chunk.parts)).sum();
         if is_pinned {
             // Starting at 0 merges the sweeps of successive checkpoints into one per sub-queue.
-            for chunk in std::mem::take(&mut self.dead) {
+            for chunk in std::mem::take(&mut self.dead_chunks) {
                 sweep::add(&mut self.sweeps, Sweep::new(chunk.key.sub_queue, Sequence(0), chunk.last.next()));
             }
-        } else if rows > DRAIN_ROWS {
-            self.dead.sort_unstable_by_key(|chunk| chunk.key);
-            sweep::add_covering(&mut self.sweeps, &std::mem::take(&mut self.dead));
+        } else if rows > REMOVALS_PER_FLUSH {
+            self.dead_chunks.sort_unstable_by_key(|chunk| chunk.key);
+            sweep::add_for_dead_chunks(&mut self.sweeps, &std::mem::take(&mut self.dead_chunks));
         }
     }
 }
@@ -125,14 +125,14 @@ pub(super) fn commit(
         |[meta_tree, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers]| {
             meta_tree.insert(rows::STATE_KEY, meta.clone())?;
             let mut checksums = plan.checksums.clone();
-            write_all(&queues, ("queues", &plan.queues), &mut checksums)?;
-            write_all(&topics, ("topics", &plan.topics), &mut checksums)?;
-            write_all(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
-            write_all(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
-            write_all(&producers, ("producers", &plan.producers), &mut checksums)?;
-            write_all(&records, ("records", &plan.records), &mut checksums)?;
+            apply_row_writes(&queues, ("queues", &plan.queues), &mut checksums)?;
+            apply_row_writes(&topics, ("topics", &plan.topics), &mut checksums)?;
+            apply_row_writes(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
+            apply_row_writes(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
+            apply_row_writes(&producers, ("producers", &plan.producers), &mut checksums)?;
+            apply_row_writes(&records, ("records", &plan.records), &mut checksums)?;
             checksums.write(&meta_tree)?;
-            for chunk in &plan.dead {
+            for chunk in &plan.dead_chunks {
                 state.remove_chunk([&chunks, &parts], *chunk)?;
             }
             for sweep in &plan.sweeps {
@@ -151,17 +151,17 @@ pub(super) fn commit(
     }
 }
 
-fn write_all(
+fn apply_row_writes(
     tree: &TransactionalTree<'_>,
     (name, rows): (&str, &RowWrites),
     checksums: &mut Checksums,
-) -> Write {
+) -> TransactionResult {
     for (key, value) in rows {
         let old = match value {
             Some(value) => tree.insert(key.clone(), value.clone())?,
             None => tree.remove(key.clone())?,
         };
-        checksums.change(name, key, old.as_deref(), value.as_deref());
+        checksums.record_row_change(name, key, old.as_deref(), value.as_deref());
     }
     Ok(())
 }
@@ -179,12 +179,12 @@ pub(super) struct PackStats {
 /// Parts are written before their chunk, so a reader that finds a chunk also finds its parts. Rows are
 /// inserted individually: they need no atomicity before the transaction commits, and sled batches block
 /// readers.
-pub(super) struct Packer<'a> {
+pub(super) struct ChunkPacker<'a> {
     writer: BlobWriter<'a>,
     stats: PackStats,
 }
 
-impl<'a> Packer<'a> {
+impl<'a> ChunkPacker<'a> {
     pub(super) fn new(writer: BlobWriter<'a>) -> Self {
         Self { writer, stats: PackStats::default() }
     }
@@ -215,7 +215,7 @@ impl<'a> Packer<'a> {
 
 /// Packs the new messages of a sub-queue (sequence `next` and up) and plans their delivery records.
 pub(super) fn pack_new_messages(
-    packer: &mut Packer<'_>,
+    packer: &mut ChunkPacker<'_>,
     plan: &mut Plan,
     id: SubQueueId,
     changes: &SubQueueChanges,
@@ -299,7 +299,8 @@ impl Plan {
     }
 }
 
-/// Purged ranges longer than this are left to a background sweep instead of being visited in the checkpoint.
+/// The length of a purged range, in sequences, above which a background sweep removes its chunks. The
+/// checkpoint itself handles shorter ranges.
 const SWEEP_THRESHOLD: u64 = 16 << 10;
 
 /// The cursor of a sub-queue and the next sequence of its queue.
@@ -336,10 +337,17 @@ pub(super) fn merge_changes(
     new: SubQueueBounds,
 ) -> Result<(), CheckpointError> {
     let mut chunks = ChunksBySequence::new();
-    collect_changed(state, id, changes, old, &mut chunks)?;
-    collect_passed(state, plan, id, changes, old.cursor..new.cursor.min(old.next), &mut chunks)?;
+    collect_changed_chunks(state, id, changes, old, &mut chunks)?;
+    collect_chunks_passed_by_cursor(
+        state,
+        plan,
+        id,
+        changes,
+        old.cursor..new.cursor.min(old.next),
+        &mut chunks,
+    )?;
     for chunk in chunks.values() {
-        let (mut states, pieces) = state.record(chunk.key)?;
+        let (mut states, pieces) = state.delivery_record(chunk.key)?;
         let deltas = changes.deltas.range(chunk.key.first..=chunk.last);
         for (&sequence, delta) in deltas {
             match delta {
@@ -360,14 +368,14 @@ pub(super) fn merge_changes(
             plan.put_record(chunk.key, Vec::new(), pieces);
         }
         if chunk.last < new.cursor {
-            plan.dead.push(*chunk);
+            plan.dead_chunks.push(*chunk);
         }
     }
     Ok(())
 }
 
 /// Collects the chunks of messages whose delivery state changed.
-fn collect_changed(
+fn collect_changed_chunks(
     state: &StateDb,
     id: SubQueueId,
     changes: &SubQueueChanges,
@@ -380,7 +388,7 @@ fn collect_changed(
         if current.as_ref().is_some_and(contains) {
             continue;
         }
-        current = chunk_at_or_before(state, id, sequence)?.filter(contains);
+        current = chunk_info_at_or_before(state, id, sequence)?.filter(contains);
         match (current, delta) {
             (Some(chunk), _) => _ = chunks.insert(chunk.key.first, chunk),
             (None, Delta::Settled) => {}
@@ -396,7 +404,7 @@ fn collect_changed(
 }
 
 /// Collects the chunks that the cursor moved into or past. Large purged ranges become sweeps instead.
-fn collect_passed(
+fn collect_chunks_passed_by_cursor(
     state: &StateDb,
     plan: &mut Plan,
     id: SubQueueId,
@@ -407,32 +415,32 @@ fn collect_passed(
     if cursor_range.is_empty() {
         return Ok(());
     }
-    let first_chunk =
-        chunk_at_or_before(state, id, cursor_range.start)?.filter(|chunk| chunk.last >= cursor_range.start);
+    let first_chunk = chunk_info_at_or_before(state, id, cursor_range.start)?
+        .filter(|chunk| chunk.last >= cursor_range.start);
     let mut from = first_chunk.map_or(cursor_range.start, |chunk| chunk.key.first);
-    let is_large = |span: &&Span| span.until.0 - span.from.0 > SWEEP_THRESHOLD;
+    let is_large = |span: &&SequenceRange| span.until.0 - span.from.0 > SWEEP_THRESHOLD;
     for span in changes.purged.iter().filter(is_large) {
         let until = span.until.min(cursor_range.end);
         if from >= until {
             continue;
         }
         let sweep_start = span.from.max(from);
-        collect_range(state, id, from..sweep_start, chunks)?;
+        collect_chunks_in_range(state, id, from..sweep_start, chunks)?;
         // A sweep skips chunks that have a delivery record, so visit those chunks now. Their records hold
         // tombstones from before the purge.
-        for chunk in state.recorded_between(id, sweep_start, until) {
+        for chunk in state.chunks_with_records_between(id, sweep_start, until) {
             let chunk = chunk?;
             chunks.insert(chunk.key.first, chunk);
         }
         sweep::add(&mut plan.sweeps, Sweep::new(id, sweep_start, until));
         // A chunk that extends past the purged range needs no visit here. If its first message after the
-        // range was leased, `collect_changed` has found it. Otherwise the chunk is still live.
+        // range was leased, `collect_changed_chunks` has found it. Otherwise the chunk is still live.
         from = until;
     }
-    collect_range(state, id, from..cursor_range.end, chunks)
+    collect_chunks_in_range(state, id, from..cursor_range.end, chunks)
 }
 
-fn collect_range(
+fn collect_chunks_in_range(
     state: &StateDb,
     id: SubQueueId,
     range: std::ops::Range<Sequence>,
@@ -445,11 +453,11 @@ fn collect_range(
     Ok(())
 }
 
-fn chunk_at_or_before(
+fn chunk_info_at_or_before(
     state: &StateDb,
     id: SubQueueId,
     sequence: Sequence,
 ) -> Result<Option<ChunkInfo>, CheckpointError> {
-    let found = state.chunk_before(id, sequence)?;
+    let found = state.chunk_at_or_before(id, sequence)?;
     Ok(found.map(|(key, value)| chunk_info(key, &value)).transpose()?)
 }

@@ -30,7 +30,8 @@ use crate::state::sweep::{self, Sweep};
 use crate::state::{SharedStateDb, StateDb, compaction, deduplication, recovery};
 use crate::{ReadError, StoreEvent, StoreOptions};
 
-/// Minimum per-queue budget for removing expired deduplication ids after a checkpoint.
+/// How many expired deduplication ids a checkpoint may remove per queue. A checkpoint that wrote many new
+/// ids may remove more.
 const ID_REMOVAL_BUDGET: usize = 50_000;
 /// Poll interval while maintenance is waiting for a backup to finish.
 const PINNED_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,8 +45,9 @@ pub(super) struct CheckpointWorker {
     options: StoreOptions,
     /// When the need for a database compaction was last checked.
     last_compaction_check: Instant,
-    /// A compaction check was skipped, so the thread must wake up for it even when idle.
+    /// Whether a compaction check was skipped, so that the thread must wake up for it even when idle.
     compaction_check_pending: bool,
+    /// The last failed attempt to compact the database, if any.
     failed_copy: Option<compaction::FailedCopy>,
     recycler: SegmentRecycler,
     sweeps: Vec<Sweep>,
@@ -53,7 +55,7 @@ pub(super) struct CheckpointWorker {
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Requests that arrived while a checkpoint was waiting for the journal.
-    postponed: VecDeque<CheckpointRequest>,
+    postponed_requests: VecDeque<CheckpointRequest>,
     pins: Pins,
 }
 
@@ -77,7 +79,7 @@ impl CheckpointWorker {
             chunk_compactor: ChunkCompactor::default(),
             progress,
             events,
-            postponed: VecDeque::new(),
+            postponed_requests: VecDeque::new(),
             pins: Pins::default(),
         }
     }
@@ -90,7 +92,7 @@ impl CheckpointWorker {
             Ok(()) | Err(CheckpointError::Journal) => {}
             Err(CheckpointError::Failed(reason)) => {
                 progress.fail();
-                let error = with_advice(format!("checkpoint in {}: {reason}", path.display()));
+                let error = with_advice(format!("checkpoint failed in {}: {reason}", path.display()));
                 _ = events.send(StoreEvent::Failed { error });
             }
         }
@@ -106,7 +108,7 @@ impl CheckpointWorker {
             self.chunk_compactor.add_candidate(&row.map_err(ReadError::from)?.0)?;
         }
         loop {
-            let next = match self.postponed.pop_front() {
+            let next = match self.postponed_requests.pop_front() {
                 Some(request) => Action::Request(request),
                 None => self.next_action(&blob_gc, &mut requests).await,
             };
@@ -117,20 +119,20 @@ impl CheckpointWorker {
                     self.reclaim_space(&mut blob_gc).await?;
                 }
                 Action::Request(CheckpointRequest::RollBack) => self.roll_back().await?,
-                Action::Request(CheckpointRequest::BackUp(request)) => self.back_up(request)?,
-                Action::Sweep => self.sweep().await?,
-                Action::Maintain => self.reclaim_space(&mut blob_gc).await?,
-                Action::Poll => {}
-                Action::Exit => return self.recycler.finish(),
+                Action::Request(CheckpointRequest::BackUp(request)) => self.start_backup(request)?,
+                Action::Sweep => self.run_sweep_step().await?,
+                Action::ReclaimSpace => self.reclaim_space(&mut blob_gc).await?,
+                Action::Recheck => {}
+                Action::Exit => return self.recycler.delete_free_segments(),
             }
-            self.recycler.trim(&self.options)?;
+            self.recycler.trim_free_segments(&self.options)?;
             blob_gc.update_candidates(&self.state);
-            self = self.compact()?;
+            self = self.compact_if_due()?;
         }
     }
 
     /// Compacts the state database if a check is due, no sweep is pending and no backup is in progress.
-    fn compact(mut self) -> Result<Self, CheckpointError> {
+    fn compact_if_due(mut self) -> Result<Self, CheckpointError> {
         if !self.sweeps.is_empty() || self.pins.has_backup() {
             return Ok(self);
         }
@@ -141,7 +143,8 @@ impl CheckpointWorker {
             return Ok(self);
         }
         self.last_compaction_check = Instant::now();
-        let result = compaction::at_runtime(&self.shared, self.state, &self.options, &mut self.failed_copy);
+        let result =
+            compaction::compact_at_runtime(&self.shared, self.state, &self.options, &mut self.failed_copy);
         let (state, compacted) = result.map_err(|error| CheckpointError::Failed(error.to_string()))?;
         if let Some(compacted) = compacted {
             _ = self.events.send(StoreEvent::Compacted(compacted));
@@ -176,12 +179,12 @@ impl CheckpointWorker {
             return match tokio::time::timeout(timeout, requests.recv()).await {
                 Ok(Some(request)) => Action::Request(request),
                 Ok(None) => Action::Exit,
-                Err(_) => Action::Poll,
+                Err(_) => Action::Recheck,
             };
         }
         match requests.try_recv() {
             Ok(request) => Action::Request(request),
-            Err(TryRecvError::Empty) if self.sweeps.is_empty() => Action::Maintain,
+            Err(TryRecvError::Empty) if self.sweeps.is_empty() => Action::ReclaimSpace,
             Err(TryRecvError::Empty) => Action::Sweep,
             Err(TryRecvError::Disconnected) => Action::Exit,
         }
@@ -195,7 +198,7 @@ impl CheckpointWorker {
 
     /// Starts a backup of the last checkpoint. If that fails, the requester gets the error and the thread
     /// continues.
-    fn back_up(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
+    fn start_backup(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
         let BackupRequest { data_pin, journal_pin, created_at, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
@@ -220,9 +223,9 @@ impl CheckpointWorker {
                 biased;
                 committed = &mut committed => return Ok(committed),
                 Some(request) = requests.recv() => match request {
-                    CheckpointRequest::BackUp(request) => self.back_up(request)?,
+                    CheckpointRequest::BackUp(request) => self.start_backup(request)?,
                     CheckpointRequest::Checkpoint(_) | CheckpointRequest::RollBack => {
-                        self.postponed.push_back(request);
+                        self.postponed_requests.push_back(request);
                     }
                 },
             }
@@ -241,7 +244,7 @@ impl CheckpointWorker {
         yield_point(&self.state.threads).await;
     }
 
-    async fn sweep(&mut self) -> Result<(), CheckpointError> {
+    async fn run_sweep_step(&mut self) -> Result<(), CheckpointError> {
         self.yield_point().await;
         if let Some(sweep) = self.sweeps.last_mut()
             && sweep::step(&self.state, sweep)?
@@ -284,17 +287,17 @@ impl CheckpointWorker {
         let CheckpointJob { applied, truncations, engine, memtable, dirty, backup } = job;
         let mut plan = Plan::new(&self.state, &dirty)?;
         let dirty = dirty.queues;
-        let mut packer = plan::Packer::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
+        let mut packer = plan::ChunkPacker::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
         let changed_queues =
             memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
         for id in changed_queues.collect::<BTreeSet<_>>() {
             self.yield_point().await;
             self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan)?;
         }
-        for &id in &memtable.deleted {
+        for &id in &memtable.deleted_queues {
             if self.state.queue(id)?.is_some() {
                 plan.queues.push((rows::queue_key(id).to_vec(), None));
-                sweep::add(&mut plan.sweeps, Sweep::all_of(id));
+                sweep::add(&mut plan.sweeps, Sweep::whole_queue(id));
             }
         }
         deduplication::write(&self.state, memtable.ids.iter())?;
@@ -305,7 +308,7 @@ impl CheckpointWorker {
             &mut plan.checksums,
         )?;
         let packed = packer.finish()?;
-        let removed = to_u64(plan.dead.len());
+        let removed = to_u64(plan.dead_chunks.len());
         // The checkpoint must not include an entry that a crash or a truncation could still remove.
         if !self.wait_for_commit((applied.index, truncations), requests).await? {
             // After a truncation, the rollback removes the chunks that were written ahead.
@@ -323,7 +326,7 @@ impl CheckpointWorker {
             sweep::add(&mut sweeps, sweep);
         }
         plan.sweeps.clone_from(&sweeps);
-        self.state.drain()?;
+        self.state.flush()?;
         self.yield_point().await;
         plan::commit(&self.state, applied, engine, &plan)?;
         self.sweeps = sweeps;
@@ -336,7 +339,7 @@ impl CheckpointWorker {
         self.yield_point().await;
         self.purge_journal(applied.index)?;
         if let Some(request) = backup {
-            self.back_up(request)?;
+            self.start_backup(request)?;
         }
         let plan::PackStats { messages, bytes, chunks } = packed;
         let took = started.elapsed();
@@ -363,7 +366,7 @@ impl CheckpointWorker {
             return Ok(());
         }
         let max_rows = ID_REMOVAL_BUDGET.max(2 * memtable.ids.len());
-        for &id in &memtable.deleted {
+        for &id in &memtable.deleted_queues {
             deduplication::remove_before(&self.state, id, Sequence(u64::MAX), max_rows)?;
         }
         for record in dirty.values() {
@@ -378,7 +381,7 @@ impl CheckpointWorker {
         id: QueueId,
         memtable: &Memtable,
         record: Option<&QueueRecord>,
-        packer: &mut plan::Packer<'_>,
+        packer: &mut plan::ChunkPacker<'_>,
         plan: &mut Plan,
     ) -> Result<(), CheckpointError> {
         let old_record = self.state.queue(id)?;
@@ -389,7 +392,7 @@ impl CheckpointWorker {
         for sub_queue in SubQueue::all() {
             let id = SubQueueId::new(id, sub_queue);
             let changes = memtable.sub_queues.get(&id).unwrap_or(&no_changes);
-            if changes.stored_last.is_some_and(|last| last >= record.next_sequence) {
+            if changes.last_published.is_some_and(|last| last >= record.next_sequence) {
                 let next = record.next_sequence;
                 let error = format!("queue {} has messages past its next sequence {next}", id.queue.0);
                 return Err(CheckpointError::Failed(error));
@@ -414,8 +417,8 @@ impl CheckpointWorker {
 enum Action {
     Request(CheckpointRequest),
     Sweep,
-    Maintain,
-    Poll,
+    ReclaimSpace,
+    Recheck,
     Exit,
 }
 
@@ -468,7 +471,7 @@ impl SegmentRecycler {
         let disk = &*self.disk;
         let retained =
             if self.progress.is_replicated() { options.retained_segments(disk, &self.directory) } else { 0 };
-        journal::purgeable(disk, &self.directory, (applied, retained), self.progress.newest())
+        journal::list_purgeable(disk, &self.directory, (applied, retained), self.progress.newest_segment())
             .and_then(|segments| {
                 self.free.add(disk, &segments, options.segment_bytes, self.max_free_segments(options))
             })
@@ -479,11 +482,11 @@ impl SegmentRecycler {
         !self.free.is_empty()
     }
 
-    pub(super) fn trim(&self, options: &StoreOptions) -> Result<(), CheckpointError> {
+    pub(super) fn trim_free_segments(&self, options: &StoreOptions) -> Result<(), CheckpointError> {
         if self.has_free_segments() { self.trim_to(self.max_free_segments(options)) } else { Ok(()) }
     }
 
-    pub(super) fn finish(&self) -> Result<(), CheckpointError> {
+    pub(super) fn delete_free_segments(&self) -> Result<(), CheckpointError> {
         self.trim_to(0)
     }
 
@@ -494,13 +497,17 @@ impl SegmentRecycler {
         self.free.trim(&*self.disk, max_files).map_err(|error| self.removal_error(&error))
     }
 
-    /// Free segments may use at most a tenth of the free disk space.
+    /// The maximum number of segment files to keep for reuse. They may take up at most a tenth of the free
+    /// disk space.
     fn max_free_segments(&self, options: &StoreOptions) -> usize {
         let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         if compaction::is_disk_low(free, options) { 0 } else { to_usize(free / 10 / options.segment_bytes) }
     }
 
     fn removal_error(&self, error: &io::Error) -> CheckpointError {
-        CheckpointError::Failed(format!("removing from {}: {error}", self.directory.display()))
+        CheckpointError::Failed(format!(
+            "cannot remove journal segments from {}: {error}",
+            self.directory.display()
+        ))
     }
 }

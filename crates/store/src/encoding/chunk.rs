@@ -89,8 +89,8 @@ impl ChunkBuilder {
     pub(crate) fn finish(self) -> Vec<u8> {
         let Self { value, first, last, count } = self;
         match compress(&value) {
-            Some(value) => seal(value, 2, first, last, count),
-            None => seal(value, 0, first, last, count),
+            Some(value) => write_header(value, 2, first, last, count),
+            None => write_header(value, 0, first, last, count),
         }
     }
 }
@@ -129,7 +129,7 @@ fn compress(value: &[u8]) -> Option<Vec<u8>> {
     (compressed_bytes.len() <= value.len() - value.len() / 8).then_some(compressed_bytes)
 }
 
-fn seal(mut value: Vec<u8>, kind: u8, first: Sequence, last: Sequence, count: u16) -> Vec<u8> {
+fn write_header(mut value: Vec<u8>, kind: u8, first: Sequence, last: Sequence, count: u16) -> Vec<u8> {
     value[8] = kind;
     value[9..17].copy_from_slice(&last.0.to_be_bytes());
     value[17..19].copy_from_slice(&count.to_be_bytes());
@@ -150,7 +150,7 @@ pub(crate) fn encode_large(message: &StoredMessage) -> (Vec<u8>, Vec<Vec<u8>>) {
     value.extend_from_slice(&xxh3_64_with_seed(content, message.sequence.0).to_be_bytes());
     let count = u16::try_from(parts.len()).expect("messages are limited far below 2 GiB");
     value.extend_from_slice(&count.to_be_bytes());
-    (seal(value, 1, message.sequence, message.sequence, 1), parts)
+    (write_header(value, 1, message.sequence, message.sequence, 1), parts)
 }
 
 /// Prefixes `content` with its checksum.
@@ -171,15 +171,15 @@ pub(crate) fn verify_checksum(value: &[u8], first: Sequence) -> Result<&[u8], Ma
     Ok(content)
 }
 
-/// What can be read from a chunk without decoding its messages.
+/// The properties of a chunk that can be read without decoding its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub(crate) struct ChunkExtent {
     pub(crate) last: Sequence,
     /// The number of its rows in the `parts` tree.
     pub(crate) parts: u16,
 }
 
-pub(crate) fn extent(value: &[u8]) -> Result<Extent, Malformed> {
+pub(crate) fn extent(value: &[u8]) -> Result<ChunkExtent, Malformed> {
     let mut input = Input::new(value);
     input.range(8)?;
     let kind = input.u8()?;
@@ -192,7 +192,7 @@ pub(crate) fn extent(value: &[u8]) -> Result<Extent, Malformed> {
         }
         _ => return Err(Malformed("unknown chunk kind")),
     };
-    Ok(Extent { last, parts })
+    Ok(ChunkExtent { last, parts })
 }
 
 /// Reads the last sequence. Rejects `u64::MAX`, because callers compute its successor.
@@ -207,7 +207,7 @@ fn read_last_sequence(input: &mut Input<'_>) -> Result<Sequence, Malformed> {
 /// Where a message's content is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ContentLocation {
-    /// A range of `Decoded::data`.
+    /// A range of `DecodedChunk::data`.
     Inline(Range<usize>),
     /// In the `parts` tree.
     Parts { length: u64, checksum: u64, count: u16 },
@@ -223,14 +223,14 @@ pub(crate) struct Slot {
 
 /// A decoded chunk.
 #[derive(Clone, Debug)]
-pub(crate) struct Decoded {
+pub(crate) struct DecodedChunk {
     /// In ascending order of sequence.
     pub(crate) slots: Vec<Slot>,
     /// The decompressed body, if the chunk was compressed.
     decompressed: Option<Vec<u8>>,
 }
 
-impl Decoded {
+impl DecodedChunk {
     /// The bytes that the slots point into. `value` is the value that was decoded.
     pub(crate) fn data<'a>(&'a self, value: &'a [u8]) -> &'a [u8] {
         self.decompressed.as_deref().unwrap_or(value)
@@ -238,7 +238,7 @@ impl Decoded {
 }
 
 /// Verifies and decodes a chunk. `first` is the sequence in its key.
-pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<Decoded, Malformed> {
+pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<DecodedChunk, Malformed> {
     verify_checksum(value, first)?;
     let mut input = Input::new(value);
     input.range(8)?;
@@ -247,7 +247,7 @@ pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<Decoded, Malformed
     let count = input.u16()?;
     if kind != 2 {
         let slots = read_slots(input, kind, (first, last), count)?;
-        return Ok(Decoded { slots, decompressed: None });
+        return Ok(DecodedChunk { slots, decompressed: None });
     }
     let length = encoding::to_usize(u64::from(input.u32()?));
     if length > VALUE_BYTES_MAX {
@@ -257,7 +257,7 @@ pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<Decoded, Malformed
     let decompressed = block::decompress(&value[compressed_range], length);
     let decompressed = decompressed.map_err(|_| Malformed("invalid LZ4 data"))?;
     let slots = read_slots(Input::new(&decompressed), 0, (first, last), count)?;
-    Ok(Decoded { slots, decompressed: Some(decompressed) })
+    Ok(DecodedChunk { slots, decompressed: Some(decompressed) })
 }
 
 fn read_slots(
@@ -332,7 +332,7 @@ mod tests {
         let golden: [&[u8]; 3] =
             [&[0, 0, 0, 0, 0, 0, 0, 0, 8, 0, 2], &[0, 0xac, 2, 2, b'a', b'b'], &[3, 0xac, 2, 0]];
         assert_eq!(value[8..], golden.concat());
-        assert_eq!(extent(&value), Ok(Extent { last: Sequence(8), parts: 0 }));
+        assert_eq!(extent(&value), Ok(ChunkExtent { last: Sequence(8), parts: 0 }));
         let slots = decode(&value, Sequence(5)).unwrap().slots;
         assert_eq!(slots.iter().map(|slot| slot.sequence.0).collect::<Vec<_>>(), [5, 8]);
         assert_eq!(slots[0].published_at, Timestamp(300));
@@ -350,7 +350,7 @@ mod tests {
             value[8..],
             [&[1, 0, 0, 0, 0, 0, 0, 0, 5, 0, 1, 0, 0xac, 2, 0xa0, 0x8d, 6][..], &value[25..]].concat()
         );
-        assert_eq!(extent(&value), Ok(Extent { last: Sequence(5), parts: 4 }));
+        assert_eq!(extent(&value), Ok(ChunkExtent { last: Sequence(5), parts: 4 }));
         assert!(parts.iter().all(|part| part.len() <= VALUE_BYTES_MAX));
         let slots = decode(&value, Sequence(5)).unwrap().slots;
         let ContentLocation::Parts { length, checksum, count } = slots[0].location.clone() else {
@@ -367,7 +367,10 @@ mod tests {
     #[test]
     fn maximum_sequence_is_rejected() {
         let chunk_at = |sequence| ChunkBuilder::new(&message(sequence, b"x")).finish();
-        assert_eq!(extent(&chunk_at(u64::MAX - 1)), Ok(Extent { last: Sequence(u64::MAX - 1), parts: 0 }));
+        assert_eq!(
+            extent(&chunk_at(u64::MAX - 1)),
+            Ok(ChunkExtent { last: Sequence(u64::MAX - 1), parts: 0 })
+        );
         assert!(decode(&chunk_at(u64::MAX - 1), Sequence(u64::MAX - 1)).is_ok());
         let too_large = Malformed("a sequence is too large");
         assert_eq!(extent(&chunk_at(u64::MAX)), Err(too_large));

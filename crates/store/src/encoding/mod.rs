@@ -198,7 +198,7 @@ pub(crate) fn read_queue_id(input: &mut Input<'_>) -> Result<QueueId, Malformed>
 }
 
 pub(crate) fn read_priority(input: &mut Input<'_>) -> Result<Priority, Malformed> {
-    Priority::new(u32::from(input.u8()?)).ok_or(Malformed("priority above 9"))
+    Priority::new(u32::from(input.u8()?)).ok_or(Malformed("a priority is greater than 9"))
 }
 
 pub(crate) fn read_flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
@@ -272,7 +272,7 @@ pub(crate) fn read_consumer(input: &mut Input<'_>) -> Result<Consumer, Malformed
 /// result      | queue | index of its first message | message count | first sequence | duplicates |
 /// duplicates  | message index | sequence of the existing message |
 /// ```
-pub(crate) fn put_result(out: &mut Vec<u8>, result: &PublishResult) {
+pub(crate) fn put_publish_result(out: &mut Vec<u8>, result: &PublishResult) {
     let (fanouts, published) = result.unpack();
     put_varint(out, to_u64(fanouts.len()));
     for (Fanout { queue, from, count }, Published { first, duplicates }) in fanouts.iter().zip(published) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bbq_types::{CompletedRequest, Producer, ProducerId, ProducerName, ProducerRequest, Timestamp};
 
-use super::{Input, Malformed, put_bytes, put_result, put_varint, read_publish_result, to_u64};
+use super::{Input, Malformed, put_bytes, put_publish_result, put_varint, read_publish_result, to_u64};
 
 const VERSION: u8 = 1;
 /// The size of a page, which is well below the 32 KiB limit on values in sled.
@@ -41,7 +41,7 @@ pub(crate) fn key(name: &ProducerName, page: u16) -> Vec<u8> {
 ///
 /// ```text
 /// | version u8 = 1 | last seen u64 | first unconfirmed sequence | evicted before | request count |
-/// | request sequence | request hash u64 | result (see `put_result`) |     for each request
+/// | request sequence | request hash u64 | result (see `put_publish_result`) |     for each request
 /// ```
 pub(crate) fn encode(
     Producer { last_seen, first_unconfirmed_sequence, evicted_before, requests }: &Producer,
@@ -54,7 +54,7 @@ pub(crate) fn encode(
     for CompletedRequest { request_sequence, request_hash, result } in requests {
         put_varint(&mut out, *request_sequence);
         out.extend_from_slice(&request_hash.to_be_bytes());
-        put_result(&mut out, result);
+        put_publish_result(&mut out, result);
     }
     out
 }

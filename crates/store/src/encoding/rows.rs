@@ -168,7 +168,7 @@ fn read_sub_queues(
             let trailing_data = Malformed("unexpected trailing data");
             return if input.is_empty() { Ok((sub_queues, message_ttl_end)) } else { Err(trailing_data) };
         }
-        let priority = Priority::new(u32::from(tag)).ok_or(Malformed("priority above 9"))?;
+        let priority = Priority::new(u32::from(tag)).ok_or(Malformed("a priority is greater than 9"))?;
         let cursor = Sequence(input.varint()?);
         *sub_queues.get_mut(priority) =
             SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
@@ -200,11 +200,11 @@ pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malf
 }
 
 /// Encodes a row of `sweeps`: the exclusive end of the swept range.
-pub(crate) fn encode_until(until: Sequence) -> [u8; 8] {
+pub(crate) fn encode_sweep_end(until: Sequence) -> [u8; 8] {
     until.0.to_be_bytes()
 }
 
-pub(crate) fn decode_until(value: &[u8]) -> Result<Sequence, Malformed> {
+pub(crate) fn decode_sweep_end(value: &[u8]) -> Result<Sequence, Malformed> {
     let mut input = Input::new(value);
     let until = Sequence(input.u64()?);
     input.finish()?;
@@ -294,8 +294,8 @@ mod tests {
 
     #[test]
     fn sweep_row_matches_golden_bytes_and_round_trips() {
-        assert_eq!(encode_until(Sequence(258)), [0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(decode_until(&encode_until(Sequence(258))), Ok(Sequence(258)));
-        assert!(decode_until(&[0; 7]).is_err());
+        assert_eq!(encode_sweep_end(Sequence(258)), [0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(decode_sweep_end(&encode_sweep_end(Sequence(258))), Ok(Sequence(258)));
+        assert!(decode_sweep_end(&[0; 7]).is_err());
     }
 }

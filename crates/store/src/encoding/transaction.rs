@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! key     | serial number u64 |
-//! value   | version u8 = 1 | id (see `put_id`) | committed at u64 | result (see `put_result`) |
+//! value   | version u8 = 1 | id (see `put_id`) | committed at u64 | result (see `put_publish_result`) |
 //! ```
 
 use std::sync::Arc;
 
 use bbq_types::{Timestamp, Transaction, TransactionId, TransactionName};
 
-use super::{Input, Malformed, put_bytes, put_result, read_publish_result};
+use super::{Input, Malformed, put_bytes, put_publish_result, read_publish_result};
 
 const VERSION: u8 = 1;
 
@@ -21,7 +21,7 @@ pub(crate) fn encode(Transaction { id, committed_at, result }: &Transaction) -> 
     let mut out = vec![VERSION];
     put_id(&mut out, id);
     out.extend_from_slice(&committed_at.0.to_be_bytes());
-    put_result(&mut out, result);
+    put_publish_result(&mut out, result);
     out
 }
 

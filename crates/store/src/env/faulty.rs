@@ -35,23 +35,26 @@ pub struct FaultyDisk(Arc<Mutex<FaultState>>);
 #[derive(Debug, Default)]
 struct FaultState {
     operations: Vec<(Operation, PathBuf)>,
-    /// Fail one operation after this many successful ones.
-    successes: Option<usize>,
-    /// Fail the next operation of this kind.
+    /// The number of operations that succeed before one fails.
+    successes_before_failure: Option<usize>,
+    /// The kind of operation that fails when it is next attempted.
     fail_kind: Option<Operation>,
-    /// Fail the fsync of a directory with this name, after this many successful ones.
+    /// The name of a directory whose fsync fails, and the number of its fsyncs that succeed before that.
     fail_sync: Option<(&'static str, usize)>,
     failed: Option<(Operation, PathBuf)>,
-    /// Fail with ENOSPC instead of EIO.
+    /// Whether injected failures return ENOSPC instead of EIO.
     fail_with_enospc: bool,
     /// Overrides the reported free space.
     free_bytes_override: Option<u64>,
 }
 
 impl FaultyDisk {
-    /// A disk that fails one operation after `successes` successful ones.
-    pub fn failing_after(successes: usize) -> Self {
-        Self(Arc::new(Mutex::new(FaultState { successes: Some(successes), ..FaultState::default() })))
+    /// A disk that fails one operation after `successes_before_failure` successful ones.
+    pub fn failing_after(successes_before_failure: usize) -> Self {
+        Self(Arc::new(Mutex::new(FaultState {
+            successes_before_failure: Some(successes_before_failure),
+            ..FaultState::default()
+        })))
     }
 
     /// A disk that fails one fsync of a directory called `name`, after `after` successful ones.
@@ -86,8 +89,8 @@ impl FaultyDisk {
 
     fn intercept(&self, operation: Operation, path: &Path) -> io::Result<()> {
         let mut state = self.0.lock().unwrap();
-        let mut should_fail =
-            state.successes == Some(state.operations.len()) || state.fail_kind == Some(operation);
+        let mut should_fail = state.successes_before_failure == Some(state.operations.len())
+            || state.fail_kind == Some(operation);
         if let Some((name, successes_left)) = &mut state.fail_sync
             && operation == Operation::SyncDirectory
             && path.ends_with(*name)

@@ -38,7 +38,7 @@ pub struct Env {
     pub journal: PathBuf,
     /// The blob file directory on `disk`.
     pub blobs: PathBuf,
-    /// Replaces sled.
+    /// The key-value store that is used instead of sled.
     pub kv: Arc<dyn KvStore>,
     pub threads: Arc<dyn Threads>,
 }

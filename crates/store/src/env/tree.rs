@@ -160,7 +160,7 @@ pub(crate) struct StagedWrites {
 
 impl TransactionalTree<'_> {
     /// Reads a value, including the transaction's own writes.
-    pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> Write<Option<IVec>> {
+    pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> TransactionResult<Option<IVec>> {
         match self {
             Self::Sled(tree) => Ok(tree.get(key)?),
             Self::Custom(name, staged) => Ok(staged.get(name, key.as_ref()).map(IVec::from)),
@@ -168,20 +168,24 @@ impl TransactionalTree<'_> {
     }
 
     /// Writes a value and returns the previous one.
-    pub(crate) fn insert(&self, key: impl Into<IVec>, value: impl Into<IVec>) -> Write<Option<IVec>> {
+    pub(crate) fn insert(
+        &self,
+        key: impl Into<IVec>,
+        value: impl Into<IVec>,
+    ) -> TransactionResult<Option<IVec>> {
         let (key, value) = (key.into(), value.into());
         match self {
             Self::Sled(tree) => Ok(tree.insert(key, value)?),
-            Self::Custom(name, staged) => Ok(staged.change(name, &key, Some(value.to_vec()))),
+            Self::Custom(name, staged) => Ok(staged.stage_write(name, &key, Some(value.to_vec()))),
         }
     }
 
     /// Removes a value and returns it.
-    pub(crate) fn remove(&self, key: impl Into<IVec>) -> Write<Option<IVec>> {
+    pub(crate) fn remove(&self, key: impl Into<IVec>) -> TransactionResult<Option<IVec>> {
         let key = key.into();
         match self {
             Self::Sled(tree) => Ok(tree.remove(key)?),
-            Self::Custom(name, staged) => Ok(staged.change(name, &key, None)),
+            Self::Custom(name, staged) => Ok(staged.stage_write(name, &key, None)),
         }
     }
 }
@@ -193,19 +197,19 @@ impl StagedWrites {
         newest.map_or_else(|| self.kv_store.get(tree, key), |change| change.value.clone())
     }
 
-    fn change(&self, tree: &'static str, key: &[u8], value: Option<Vec<u8>>) -> Option<IVec> {
+    fn stage_write(&self, tree: &'static str, key: &[u8], value: Option<Vec<u8>>) -> Option<IVec> {
         let old = self.get(tree, key);
         self.changes.borrow_mut().push(RowChange { tree, key: key.to_vec(), value });
         old.map(IVec::from)
     }
 }
 
-pub(crate) type Write<T = ()> = Result<T, ConflictableTransactionError<()>>;
+pub(crate) type TransactionResult<T = ()> = Result<T, ConflictableTransactionError<()>>;
 
 /// Runs `write` as one atomic transaction. All `trees` must belong to the same database.
 pub(crate) fn transaction<const N: usize>(
     trees: [&Tree; N],
-    write: impl Fn([TransactionalTree<'_>; N]) -> Write,
+    write: impl Fn([TransactionalTree<'_>; N]) -> TransactionResult,
 ) -> Result<(), TransactionError<()>> {
     let mut sled_trees = Vec::with_capacity(N);
     for tree in trees {
@@ -222,7 +226,7 @@ pub(crate) fn transaction<const N: usize>(
 fn custom_transaction<const N: usize>(
     kv_store: &Arc<dyn KvStore>,
     trees: [&Tree; N],
-    write: impl Fn([TransactionalTree<'_>; N]) -> Write,
+    write: impl Fn([TransactionalTree<'_>; N]) -> TransactionResult,
 ) -> Result<(), TransactionError<()>> {
     let staged = StagedWrites { kv_store: Arc::clone(kv_store), changes: RefCell::default() };
     let views = trees.map(|tree| match tree {

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use crate::env::Disk;
 
 const EXTENSION: &str = "free";
-/// Free files are deleted after this long: a journal that needs segments so rarely gains nothing from them.
+/// How long an unused free file is kept. A journal that needs new segments less often than this gains
+/// nothing from reusing files.
 const FREE_FILE_TTL: Duration = Duration::from_secs(10);
 
 /// The files available for reuse, oldest first. The checkpoint thread adds them and the journal thread takes

@@ -30,7 +30,7 @@ pub(crate) use inspect::{JournalScan, summarize, verify};
 pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
 pub(crate) use recovery::{OpenedJournal, create_after, init_raft_state, open};
 pub use replay::{Records, Replay, ReplayEntry};
-pub(crate) use segment::purgeable;
+pub(crate) use segment::list_purgeable;
 use tokio::sync::mpsc::UnboundedSender;
 use writer::WriterCommand;
 pub(crate) use writer::{PanicGuard, Progress};
@@ -52,6 +52,7 @@ pub struct Journal {
     commands: Option<UnboundedSender<WriterCommand>>,
     thread: Option<JoinHandle<()>>,
     reader: JournalReader,
+    /// See `first_index`.
     first: u64,
     pub(crate) progress: Progress,
     pub(crate) free: FreeSegments,

@@ -22,7 +22,7 @@ use crate::space::segment_size;
 use crate::{OpenError, StoreEvent, StoreOptions};
 
 /// How many saved torn tails are retained. The oldest are deleted first.
-pub(super) const TORN_MAX: usize = 8;
+pub(super) const SAVED_TAILS_MAX: usize = 8;
 
 pub(crate) struct OpenedJournal {
     pub(crate) journal: Journal,
@@ -154,7 +154,7 @@ pub(crate) fn create_after(
 fn save_torn_tail(
     disk: &dyn Disk,
     directory: &Path,
-    torn: &scan::Torn,
+    torn: &scan::TornRange,
     last_index: u64,
 ) -> Result<TornTail, OpenError> {
     let mut saved_tails = Vec::new();
@@ -165,7 +165,7 @@ fn save_torn_tail(
         }
     }
     saved_tails.sort_unstable();
-    for path in saved_tails.iter().take((saved_tails.len() + 1).saturating_sub(TORN_MAX)) {
+    for path in saved_tails.iter().take((saved_tails.len() + 1).saturating_sub(SAVED_TAILS_MAX)) {
         disk.remove(path).context("remove", path)?;
     }
     let bytes = disk.read(&torn.path).context("read", &torn.path)?;

@@ -183,8 +183,8 @@ impl SegmentReader {
             return Err(self.corrupt(RECORD_CHANGED));
         };
         // The length is not verified yet, so cap the allocation.
-        let payload = self.reader.by_ref().take(to_u64(header.payload));
-        bytes.reserve(header.payload.min(1 << 20));
+        let payload = self.reader.by_ref().take(to_u64(header.payload_bytes));
+        bytes.reserve(header.payload_bytes.min(1 << 20));
         std::io::copy(&mut { payload }, &mut bytes).map_err(|source| read_error(&self.segment, source))?;
         if segment::record_checksum(&bytes, self.segment.header.salt) != header.crc {
             return Err(self.corrupt(RECORD_CHANGED));

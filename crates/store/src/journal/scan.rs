@@ -28,7 +28,7 @@ pub(super) struct Segment {
 
 /// The byte range of a torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Torn {
+pub(super) struct TornRange {
     pub(super) path: PathBuf,
     pub(super) from: usize,
     /// The offset after the last nonzero byte.
@@ -44,7 +44,7 @@ pub(super) struct Scan {
     pub(super) unused: Vec<PathBuf>,
     /// The newest file, if a crash left it without a valid header. It never held a record.
     pub(super) headerless: Option<(segment::SegmentName, PathBuf)>,
-    pub(super) torn: Option<Torn>,
+    pub(super) torn: Option<TornRange>,
     /// The index of the oldest retained entry, or of the next entry if there is none.
     pub(super) first: u64,
     /// The last entry; zero if there is none.
@@ -109,7 +109,7 @@ pub(super) fn scan(
             }
             Some(prev) if name.first != expected => {
                 let reason = format!(
-                    "entry {expected} is broken or missing, but {} proves it was on disk",
+                    "entry {expected} is corrupt or missing, but {} proves that it had been fsynced",
                     path.display()
                 );
                 return Err(corrupt(&prev.path, prev.end, reason));
@@ -140,13 +140,13 @@ fn read_segment(
     let salt = current.header.salt;
     let mut last = scan.last;
     while last.index + 1 < current.until
-        && let Some(header) = segment::valid_record(&bytes[current.end..], salt)
+        && let Some(header) = segment::parse_valid_record(&bytes[current.end..], salt)
     {
         if header.id.index != last.index + 1 || header.id.term < last.term {
             let reason = format!("entry {} follows entry {last}", header.id);
             return Err(corrupt(&current.path, current.end, reason));
         }
-        let record_bytes = segment::RECORD_HEADER_BYTES + header.payload;
+        let record_bytes = segment::RECORD_HEADER_BYTES + header.payload_bytes;
         if header.id.index > applied {
             scan.bytes += to_u64(record_bytes);
         }
@@ -173,7 +173,7 @@ fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(),
     };
     if let Some(at) = find_sync_proof(written_tail.unwrap_or(tail), current.header.salt, broken_index) {
         let reason = format!(
-            "entry {broken_index} is broken, but a record at byte {} proves it was on disk",
+            "entry {broken_index} is corrupt, but a record at byte {} proves that it had been fsynced",
             current.end + at
         );
         return Err(corrupt(&current.path, current.end, reason));
@@ -181,11 +181,12 @@ fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(),
     // Without an end mark, only the broken record itself can be distinguished from stale bytes.
     let torn = written_tail.unwrap_or_else(|| {
         let header = segment::parse_record_header(tail).filter(|header| header.id.index == broken_index);
-        &tail[..tail.len().min(segment::RECORD_HEADER_BYTES + header.map_or(0, |header| header.payload))]
+        &tail
+            [..tail.len().min(segment::RECORD_HEADER_BYTES + header.map_or(0, |header| header.payload_bytes))]
     });
     if let Some(last) = torn.iter().rposition(|&byte| byte != 0) {
         let (from, until) = (current.end, current.end + last + 1);
-        scan.torn = Some(Torn { path: current.path.clone(), from, until });
+        scan.torn = Some(TornRange { path: current.path.clone(), from, until });
     }
     Ok(())
 }
@@ -220,7 +221,7 @@ fn find_sync_proof_with<'a>(
             header.durable >= broken_index && header.id.index <= broken_index.saturating_add(max_records)
         };
         if let Some(header) = segment::parse_record_header(&tail[at..]).filter(proves_durability) {
-            let end = at.saturating_add(segment::RECORD_HEADER_BYTES).saturating_add(header.payload);
+            let end = at.saturating_add(segment::RECORD_HEADER_BYTES).saturating_add(header.payload_bytes);
             if crcs.bytes.is_empty() {
                 *crcs = PrefixCrcs::new(tail);
             }

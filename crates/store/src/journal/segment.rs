@@ -23,7 +23,8 @@ use crate::env::{Disk, DiskFile};
 pub(super) const HEADER_BYTES: usize = 44;
 const MAGIC: &[u8; 8] = b"BBQJRNL\0";
 pub(super) const END_MARK_BYTES: usize = 16;
-/// Writes to a reused file are padded to whole pages, or the kernel would read the page from disk first.
+/// The size of a page. Writes to a reused file are padded to whole pages, because the kernel would otherwise
+/// read the page from disk first.
 const PAGE_BYTES: usize = 4096;
 
 /// Identifies a segment. Names sort in the order in which segments are created.
@@ -34,6 +35,8 @@ pub(crate) struct SegmentName {
     pub(super) first: u64,
 }
 
+/// The header at the start of a segment file.
+///
 /// ```text
 /// | magic "BBQJRNL\0" | kind u32 | generation u32 | first index u64 | prev term u64 | salt u64 | crc u32 |
 /// ```
@@ -59,7 +62,7 @@ impl SegmentName {
     }
 
     /// The inverse of `path`. Returns `None` for any other file name.
-    pub(super) fn of(path: &Path) -> Option<Self> {
+    pub(super) fn from_path(path: &Path) -> Option<Self> {
         let (first, generation) = path.file_name()?.to_str()?.strip_suffix(".seg")?.split_once('-')?;
         let name = Self { first: first.parse().ok()?, generation: generation.parse().ok()? };
         (name.path(path.parent()?) == path).then_some(name)
@@ -82,7 +85,7 @@ impl SegmentHeader {
 
     /// For a reused file, appends the end mark and page padding to `bytes`, which will be written at offset
     /// `at`.
-    pub(super) fn mark_end(self, bytes: &mut Vec<u8>, at: usize, capacity: u64) {
+    pub(super) fn append_end_mark(self, bytes: &mut Vec<u8>, at: usize, capacity: u64) {
         if self.kind == SegmentKind::Reused {
             let mark_end_offset = at + bytes.len() + END_MARK_BYTES;
             let padded_length =
@@ -126,7 +129,8 @@ impl SegmentHeader {
 /// The segments in a directory, in creation order.
 pub(super) fn list(disk: &dyn Disk, directory: &Path) -> io::Result<Vec<(SegmentName, PathBuf)>> {
     let files = disk.list(directory)?.into_iter();
-    let mut segments: Vec<_> = files.filter_map(|path| Some((SegmentName::of(&path)?, path))).collect();
+    let mut segments: Vec<_> =
+        files.filter_map(|path| Some((SegmentName::from_path(&path)?, path))).collect();
     segments.sort_unstable();
     Ok(segments)
 }
@@ -168,7 +172,7 @@ pub(super) fn reuse(
 ) -> io::Result<Box<dyn DiskFile>> {
     let file = disk.open(free_path)?;
     let mut first_page = header.encode().to_vec();
-    header.mark_end(&mut first_page, 0, capacity);
+    header.append_end_mark(&mut first_page, 0, capacity);
     file.write_all_at(&first_page, 0)?;
     file.sync_all()?;
     disk.rename(free_path, &header.name.path(directory))?;
@@ -213,7 +217,7 @@ pub(super) fn obsolete_count(
 
 /// The segments that may be purged. `newest` is the last segment whose directory entry is durable. It and all
 /// later segments always stay, because otherwise a power loss could leave no segment at all.
-pub(crate) fn purgeable(
+pub(crate) fn list_purgeable(
     disk: &dyn Disk,
     directory: &Path,
     applied_and_retained: (u64, usize),
@@ -251,7 +255,7 @@ pub(super) const RECORD_HEADER_IN_LENGTH: usize = RECORD_HEADER_BYTES - 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     /// The length of the payload.
-    pub(super) payload: usize,
+    pub(super) payload_bytes: usize,
     pub(super) crc: u32,
     pub(super) id: LogId,
     pub(super) durable: u64,
@@ -282,17 +286,17 @@ pub(super) fn parse_record_header(bytes: &[u8]) -> Option<RecordHeader> {
     let bytes: &[u8; RECORD_HEADER_BYTES] = bytes.first_chunk()?;
     let u64_at = |at: usize| bytes[at..at + 8].iter().fold(0_u64, |n, &byte| n << 8 | u64::from(byte));
     let u32_at = |at: usize| bytes[at..at + 4].iter().fold(0_u32, |n, &byte| n << 8 | u32::from(byte));
-    let payload = usize::try_from(u32_at(0)).ok()?.checked_sub(RECORD_HEADER_IN_LENGTH)?;
+    let payload_bytes = usize::try_from(u32_at(0)).ok()?.checked_sub(RECORD_HEADER_IN_LENGTH)?;
     let id = LogId { term: u64_at(8), index: u64_at(16) };
     let durable = u64_at(24);
     let is_plausible = id.term > 0 && durable < id.index;
-    is_plausible.then_some(RecordHeader { payload, crc: u32_at(4), id, durable })
+    is_plausible.then_some(RecordHeader { payload_bytes, crc: u32_at(4), id, durable })
 }
 
 /// The header of the record at the start of `bytes`, if the record is complete and its checksum matches.
-pub(super) fn valid_record(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
+pub(super) fn parse_valid_record(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
     let header = parse_record_header(bytes)?;
-    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(header.payload)?)?;
+    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(header.payload_bytes)?)?;
     (record_checksum(record, salt) == header.crc).then_some(header)
 }
 
@@ -326,11 +330,11 @@ mod tests {
     fn only_canonical_segment_names_parse() {
         let name = SegmentName { generation: 12, first: 345 };
         assert_eq!(name.path(Path::new("j")), Path::new("j/00000000000000000345-12.seg"));
-        assert_eq!(SegmentName::of(&name.path(Path::new("j"))), Some(name));
+        assert_eq!(SegmentName::from_path(&name.path(Path::new("j"))), Some(name));
         for other in
             ["j/345-12.seg", "j/00000000000000000345.seg", "j/00000000000000000345-012.seg", "j/torn-1.bin"]
         {
-            assert_eq!(SegmentName::of(Path::new(other)), None, "{other}");
+            assert_eq!(SegmentName::from_path(Path::new(other)), None, "{other}");
         }
     }
 
@@ -354,9 +358,9 @@ mod tests {
             b"payload",
         ];
         assert_eq!(record, golden.concat());
-        let header = valid_record(&record, 0x1122_3344_5566_7788).unwrap();
-        assert_eq!((header.payload, header.id, header.durable), (7, id, 0x0201));
-        assert_eq!(valid_record(&record, 0), None, "another segment's salt");
+        let header = parse_valid_record(&record, 0x1122_3344_5566_7788).unwrap();
+        assert_eq!((header.payload_bytes, header.id, header.durable), (7, id, 0x0201));
+        assert_eq!(parse_valid_record(&record, 0), None, "another segment's salt");
     }
 
     #[test]
@@ -364,13 +368,13 @@ mod tests {
         let mut record = [vec![0; RECORD_HEADER_BYTES], b"payload".to_vec()].concat();
         seal_record(&mut record, 7, LogId { term: 1, index: 2 }, 1);
         for cut in 0..record.len() {
-            assert_eq!(valid_record(&record[..cut], 7), None);
+            assert_eq!(parse_valid_record(&record[..cut], 7), None);
         }
         for bit in 0..record.len() * 8 {
             record[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(valid_record(&record, 7), None, "bit {bit}");
+            assert_eq!(parse_valid_record(&record, 7), None, "bit {bit}");
             record[bit / 8] ^= 1 << (bit % 8);
         }
-        assert!(valid_record(&record, 7).is_some());
+        assert!(parse_valid_record(&record, 7).is_some());
     }
 }

@@ -22,7 +22,7 @@ use crate::error::with_advice;
 use crate::space::segment_size;
 use crate::{NotifyOn, StoreEvent};
 
-/// Limits a batch, which bounds the latency of its first entry.
+/// The size at which a batch is closed and fsynced. This bounds the latency of the batch's first entry.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 pub(super) enum WriterCommand {
@@ -38,7 +38,7 @@ pub(super) struct Append {
     pub(super) notify_on: NotifyOn,
 }
 
-/// Owned by the journal thread.
+/// The state of the journal thread, including the segment file that it appends to.
 pub(super) struct Writer {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) threads: Arc<dyn Threads>,
@@ -124,7 +124,7 @@ impl Writer {
 
     async fn write(&mut self, Append { id, mut record, .. }: Append) -> io::Result<()> {
         if id.index != self.written.index + 1 || id.term < self.written.term {
-            return Err(io::Error::other(format!("entry {id} came after entry {}", self.written)));
+            return Err(io::Error::other(format!("entry {id} cannot follow entry {}", self.written)));
         }
         if !segment::fits(self.end, record.len(), self.capacity) {
             // The new segment's header implies that all earlier entries are durable.
@@ -133,7 +133,7 @@ impl Writer {
         }
         segment::seal_record(&mut record, self.header.salt, id, self.durable);
         let end = self.end + record.len();
-        self.header.mark_end(&mut record, self.end, self.capacity);
+        self.header.append_end_mark(&mut record, self.end, self.capacity);
         self.file.write_all_at(&record, segment::position(self.end))?;
         self.end = end;
         self.written = id;
@@ -160,7 +160,7 @@ impl Writer {
             // success of ours does not prove that the directory is durable.
             return Err(io::Error::other("a checkpoint has failed"));
         }
-        self.progress.set_newest(name);
+        self.progress.set_newest_segment(name);
         self.end = segment::HEADER_BYTES;
         Ok(())
     }
@@ -219,9 +219,9 @@ struct ProgressState {
     truncations: u64,
     /// The newest segment whose directory entry is durable.
     newest: SegmentName,
-    /// The `Journal` was dropped.
+    /// Whether the `Journal` has been dropped.
     closed: bool,
-    /// Never reset.
+    /// Whether the journal thread or the checkpoint thread has failed. This flag is never reset.
     failed: bool,
 }
 
@@ -240,11 +240,11 @@ impl Progress {
     }
 
     /// Records that a new segment and its directory entry are durable.
-    pub(super) fn set_newest(&self, newest: SegmentName) {
+    pub(super) fn set_newest_segment(&self, newest: SegmentName) {
         self.0.send_modify(|state| state.newest = newest);
     }
 
-    pub(crate) fn newest(&self) -> SegmentName {
+    pub(crate) fn newest_segment(&self) -> SegmentName {
         self.0.borrow().newest
     }
 

@@ -25,8 +25,8 @@ const DELTA_COST: u64 = 200;
 /// The memory usage of a deduplication id.
 const ID_COST: u64 = 100;
 /// Maximum number of messages in a `MessageRun`.
-const RUN_MAX: usize = 512;
-/// Collections larger than this are freed on the background thread.
+const RUN_MESSAGES_MAX: usize = 512;
+/// The number of items above which a collection is freed on the background thread.
 const BACKGROUND_DROP_MIN: usize = 50_000;
 
 /// A change to the delivery state of a message in this memtable or in an older layer.
@@ -37,7 +37,7 @@ pub(crate) enum Delta {
 }
 
 /// The result of looking a message up in one memtable.
-pub(crate) enum Found {
+pub(crate) enum MemtableLookup {
     Present(StoredMessage),
     Gone,
     /// This memtable knows nothing about it; ask an older layer.
@@ -48,6 +48,7 @@ pub(crate) enum Found {
 #[derive(Debug, Default)]
 struct MessageRun {
     messages: Vec<RunSlot>,
+    /// The number of slots that still hold a message.
     live: usize,
 }
 
@@ -56,13 +57,13 @@ struct RunSlot {
     /// Its sequence minus that of the run's first message.
     offset: u32,
     published_at: Timestamp,
-    /// `None` once the message is settled or purged.
+    /// The message's content, or `None` once the message is settled or purged.
     content: Option<Content>,
 }
 
 /// The sequences `from..until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Span {
+pub(crate) struct SequenceRange {
     pub(crate) from: Sequence,
     pub(crate) until: Sequence,
 }
@@ -73,83 +74,85 @@ pub(crate) struct SubQueueChanges {
     /// New messages, keyed by the first sequence of each run.
     runs: BTreeMap<Sequence, MessageRun>,
     pub(crate) deltas: BTreeMap<Sequence, Delta>,
-    pub(crate) purged: Vec<Span>,
+    pub(crate) purged: Vec<SequenceRange>,
     /// The first sequence published into this memtable. Older layers hold nothing from here on.
-    pub(crate) stored_first: Option<Sequence>,
+    pub(crate) first_published: Option<Sequence>,
     /// The last sequence published into this memtable, even if that message has been removed.
-    pub(crate) stored_last: Option<Sequence>,
+    pub(crate) last_published: Option<Sequence>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Memtable {
     pub(crate) sub_queues: BTreeMap<SubQueueId, SubQueueChanges>,
     /// Deleted queues. Their other changes have been discarded.
-    pub(crate) deleted: BTreeSet<QueueId>,
+    pub(crate) deleted_queues: BTreeSet<QueueId>,
     /// New deduplication ids.
     pub(crate) ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
     bytes: u64,
-    tracked: u64,
+    delta_count: u64,
 }
 
 impl Memtable {
     /// The approximate memory usage.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.tracked * DELTA_COST).saturating_add(to_u64(self.ids.len()) * ID_COST)
+        self.bytes
+            .saturating_add(self.delta_count * DELTA_COST)
+            .saturating_add(to_u64(self.ids.len()) * ID_COST)
     }
 
     /// The number of messages that have a `Delta`.
-    pub(crate) fn tracked(&self) -> u64 {
-        self.tracked
+    pub(crate) fn delta_count(&self) -> u64 {
+        self.delta_count
     }
 
-    /// Like `tracked`, for one queue.
-    pub(crate) fn tracked_of(&self, queue: QueueId) -> u64 {
+    /// Like `delta_count`, but for one queue.
+    pub(crate) fn delta_count_of(&self, queue: QueueId) -> u64 {
         let sub_queues =
             SubQueue::all().filter_map(|sub_queue| self.sub_queues.get(&SubQueueId::new(queue, sub_queue)));
         sub_queues.map(|sub_queue| to_u64(sub_queue.deltas.len())).sum()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.sub_queues.is_empty() && self.deleted.is_empty()
+        self.sub_queues.is_empty() && self.deleted_queues.is_empty()
     }
 
     pub(crate) fn apply(&mut self, change: Change) {
         match change {
             Change::Stored { queue, first, published_at, messages, sub_queues } => {
-                self.store(queue, first, published_at, messages, &sub_queues);
+                self.insert_messages(queue, first, published_at, messages, &sub_queues);
             }
             Change::Tracked { queue, sequence, delivery_state } => {
                 let changes =
                     self.sub_queues.entry(SubQueueId::new(queue, delivery_state.sub_queue)).or_default();
                 if changes.deltas.insert(sequence, Delta::Tracked(delivery_state)).is_none() {
-                    self.tracked += 1;
+                    self.delta_count += 1;
                 }
             }
             Change::Settled { queue, sub_queue, sequence } => {
                 let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
                 if let Some(freed) = changes.remove(sequence) {
                     self.bytes -= freed;
-                    self.tracked -= u64::from(changes.deltas.remove(&sequence).is_some());
+                    self.delta_count -= u64::from(changes.deltas.remove(&sequence).is_some());
                 } else if changes.deltas.insert(sequence, Delta::Settled).is_none() {
-                    self.tracked += 1;
+                    self.delta_count += 1;
                 }
             }
             Change::Purged { queue, sub_queue, from, until } => {
                 let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
-                let (freed, removed_deltas) = changes.purge(Span { from, until });
+                let (freed, removed_deltas) = changes.purge(SequenceRange { from, until });
                 self.bytes -= freed;
-                self.tracked -= removed_deltas;
+                self.delta_count -= removed_deltas;
             }
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 self.ids.insert((queue, sequence), (id, at));
             }
-            Change::Deleted { queue } => self.delete(queue),
+            Change::Deleted { queue } => self.delete_queue(queue),
         }
     }
 
     /// Inserts published messages. `sub_queues` lists the messages that don't go to the default sub-queue,
     /// each with its index in `messages`.
-    fn store(
+    fn insert_messages(
         &mut self,
         queue: QueueId,
         first: Sequence,
@@ -160,7 +163,7 @@ impl Memtable {
         if sub_queues.is_empty() {
             let changes = self.sub_queues.entry(queue.into()).or_default();
             for (index, content) in (0..).zip(messages) {
-                self.bytes += changes.store(first.plus(index), published_at, content);
+                self.bytes += changes.append(first.plus(index), published_at, content);
             }
             return;
         }
@@ -169,30 +172,30 @@ impl Memtable {
             let exception = exceptions.next_if(|&(message_index, _)| u64::from(message_index) == index);
             let sub_queue = exception.map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
             let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
-            self.bytes += changes.store(first.plus(index), published_at, content);
+            self.bytes += changes.append(first.plus(index), published_at, content);
         }
     }
 
-    fn delete(&mut self, queue: QueueId) {
+    fn delete_queue(&mut self, queue: QueueId) {
         for sub_queue in SubQueue::all() {
             let Some(changes) = self.sub_queues.remove(&SubQueueId::new(queue, sub_queue)) else { continue };
             self.bytes -= changes.runs.values().map(MessageRun::bytes).sum::<u64>();
-            self.tracked -= to_u64(changes.deltas.len());
-            if changes.deltas.len() + changes.runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
+            self.delta_count -= to_u64(changes.deltas.len());
+            if changes.deltas.len() + changes.runs.len() * RUN_MESSAGES_MAX > BACKGROUND_DROP_MIN {
                 drop_in_background(changes);
             }
         }
         let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
         let ids: Vec<_> = self.ids.range(ids).map(|(&key, _)| key).collect();
         ids.iter().for_each(|key| _ = self.ids.remove(key));
-        self.deleted.insert(queue);
+        self.deleted_queues.insert(queue);
     }
 
-    pub(crate) fn find(&self, sub_queue: SubQueueId, sequence: Sequence) -> Found {
-        if self.deleted.contains(&sub_queue.queue) {
-            return Found::Gone;
+    pub(crate) fn find(&self, sub_queue: SubQueueId, sequence: Sequence) -> MemtableLookup {
+        if self.deleted_queues.contains(&sub_queue.queue) {
+            return MemtableLookup::Gone;
         }
-        self.sub_queues.get(&sub_queue).map_or(Found::Unknown, |changes| changes.find(sequence))
+        self.sub_queues.get(&sub_queue).map_or(MemtableLookup::Unknown, |changes| changes.find(sequence))
     }
 
     /// The sub-queue's live messages in this memtable, in order, starting at `from`.
@@ -207,20 +210,20 @@ impl Memtable {
 
 impl SubQueueChanges {
     /// Appends a message and returns its memory cost.
-    fn store(&mut self, sequence: Sequence, published_at: Timestamp, content: Content) -> u64 {
+    fn append(&mut self, sequence: Sequence, published_at: Timestamp, content: Content) -> u64 {
         let bytes = memory_cost(&content);
         let (run, offset) = self.run_for_append(sequence);
         run.messages.push(RunSlot { offset, published_at, content: Some(content) });
         run.live += 1;
-        self.stored_first.get_or_insert(sequence);
-        self.stored_last = Some(sequence);
+        self.first_published.get_or_insert(sequence);
+        self.last_published = Some(sequence);
         bytes
     }
 
     /// The run to append `sequence` to, and the offset that it gets there.
     fn run_for_append(&mut self, sequence: Sequence) -> (&mut MessageRun, u32) {
         let (first, offset) = match self.runs.last_key_value() {
-            Some((&first, run)) if run.messages.len() < RUN_MAX => {
+            Some((&first, run)) if run.messages.len() < RUN_MESSAGES_MAX => {
                 match u32::try_from(sequence.0 - first.0) {
                     Ok(offset) => (first, offset),
                     Err(_) => (sequence, 0),
@@ -244,7 +247,7 @@ impl SubQueueChanges {
     }
 
     /// Removes the untracked messages in `span`. Returns the memory freed and the number of deltas removed.
-    fn purge(&mut self, span: Span) -> (u64, u64) {
+    fn purge(&mut self, span: SequenceRange) -> (u64, u64) {
         // Untracked messages have no delivery state, so any delta in the span is a tombstone: it marks a
         // message that was deleted ahead of the cursor.
         let mut tombstones = self.deltas.split_off(&span.from);
@@ -261,7 +264,7 @@ impl SubQueueChanges {
             self.runs.append(&mut removed_runs);
         }
         freed += removed_runs.values().map(MessageRun::bytes).sum::<u64>();
-        if removed_runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
+        if removed_runs.len() * RUN_MESSAGES_MAX > BACKGROUND_DROP_MIN {
             drop_in_background(removed_runs);
         }
         let remaining_in_span: Vec<_> = self
@@ -277,17 +280,17 @@ impl SubQueueChanges {
         (freed, removed_deltas)
     }
 
-    fn find(&self, sequence: Sequence) -> Found {
+    fn find(&self, sequence: Sequence) -> MemtableLookup {
         if self.deltas.get(&sequence) == Some(&Delta::Settled) {
-            return Found::Gone;
+            return MemtableLookup::Gone;
         }
         if let Some(message) = self.message(sequence) {
-            return Found::Present(message);
+            return MemtableLookup::Present(message);
         }
         // A message that was published into this memtable and is missing now has been removed.
-        let was_published_here = self.stored_first.is_some_and(|first| sequence >= first);
+        let was_published_here = self.first_published.is_some_and(|first| sequence >= first);
         let was_purged = self.purged.iter().any(|span| (span.from..span.until).contains(&sequence));
-        if was_published_here || was_purged { Found::Gone } else { Found::Unknown }
+        if was_published_here || was_purged { MemtableLookup::Gone } else { MemtableLookup::Unknown }
     }
 
     fn message(&self, sequence: Sequence) -> Option<StoredMessage> {

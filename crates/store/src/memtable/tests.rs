@@ -45,12 +45,12 @@ fn memtable(changes: impl IntoIterator<Item = Change>) -> Memtable {
 /// One letter per sequence from 0: `h` for present, `g` for gone, `.` for unknown.
 fn lookups(memtable: &Memtable, until: u64) -> String {
     let letter = |sequence| match memtable.find(QUEUE.into(), Sequence(sequence)) {
-        Found::Present(message) => {
+        MemtableLookup::Present(message) => {
             assert_eq!((message.sequence, message.published_at), (Sequence(sequence), Timestamp(9)));
             'h'
         }
-        Found::Gone => 'g',
-        Found::Unknown => '.',
+        MemtableLookup::Gone => 'g',
+        MemtableLookup::Unknown => '.',
     };
     (0..until).map(letter).collect()
 }
@@ -64,7 +64,7 @@ fn message_is_present_until_it_is_settled() {
 #[test]
 fn message_published_and_settled_leaves_no_trace() {
     let memtable = memtable([stored(3, 2), tracked(3), tracked(4), settled(3), settled(4)]);
-    assert_eq!((memtable.bytes(), memtable.tracked()), (0, 0));
+    assert_eq!((memtable.bytes(), memtable.delta_count()), (0, 0));
     assert_eq!(memtable.sub_queues[&QUEUE.into()].messages().count(), 0);
     assert!(memtable.sub_queues[&QUEUE.into()].deltas.is_empty());
 }
@@ -73,7 +73,7 @@ fn message_published_and_settled_leaves_no_trace() {
 fn settling_shadows_a_message_in_an_older_layer() {
     let memtable = memtable([tracked(1), settled(1), settled(2), tracked(3)]);
     assert_eq!(lookups(&memtable, 4), ".gg.");
-    assert_eq!(memtable.tracked(), 3);
+    assert_eq!(memtable.delta_count(), 3);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_purge_hides_its_span_in_every_layer() {
 fn a_deleted_queue_is_gone_and_frees_its_memory() {
     let memtable = memtable([stored(1, 5), tracked(2), Change::Deleted { queue: QUEUE }]);
     assert_eq!(lookups(&memtable, 3), "ggg");
-    assert_eq!((memtable.bytes(), memtable.tracked()), (0, 0));
+    assert_eq!((memtable.bytes(), memtable.delta_count()), (0, 0));
 }
 
 #[test]
@@ -121,7 +121,10 @@ fn interleaved_sub_queues_are_kept_apart() {
     };
     assert_eq!(of(&memtable, SubQueue::default(), 0), [10, 12, 13, 15]);
     assert_eq!((of(&memtable, sub_queue, 0), of(&memtable, sub_queue, 12)), (vec![11, 14], vec![14]));
-    assert!(matches!(memtable.find(SubQueueId::new(QUEUE, sub_queue), Sequence(14)), Found::Present(_)));
+    assert!(matches!(
+        memtable.find(SubQueueId::new(QUEUE, sub_queue), Sequence(14)),
+        MemtableLookup::Present(_)
+    ));
     memtable.apply(Change::Settled { queue: QUEUE, sub_queue, sequence: Sequence(11) });
     memtable.apply(purged(10, 13));
     assert_eq!(

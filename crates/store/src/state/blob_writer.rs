@@ -4,15 +4,16 @@
 
 use std::ops::Range;
 
-use super::{DRAIN_BYTES, StateDb, chunk_key};
+use super::{BYTES_PER_FLUSH, StateDb, chunk_key};
 use crate::ReadError;
 use crate::blobs::{self, Pointer};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 
-/// Smaller values stay inline, because a pointer would save little.
+/// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
+/// would save little.
 const BLOB_VALUE_BYTES_MIN: usize = 192;
-/// If the buffered values fill less than 1/256 of a blob file, they stay inline. So small a file is not worth
-/// its two fsyncs.
+/// The minimum size of a blob file is the target size divided by this number. If the buffered values are
+/// smaller in total, they stay inline, because such a small file is not worth its two fsyncs.
 const MIN_FILE_DIVISOR: usize = 256;
 /// Approximate overhead of a row in sled.
 const ROW_OVERHEAD_BYTES: usize = 100;
@@ -24,8 +25,8 @@ pub(crate) struct BlobWriter<'a> {
     rows: Vec<(Vec<u8>, RowValue)>,
     values: Vec<u8>,
     buffered_bytes: usize,
-    /// Bytes written to sled since the last `StateDb::drain`.
-    undrained_bytes: usize,
+    /// Bytes written to sled since the last `StateDb::flush`.
+    unflushed_bytes: usize,
 }
 
 enum RowValue {
@@ -42,7 +43,7 @@ impl<'a> BlobWriter<'a> {
             rows: Vec::new(),
             values: Vec::new(),
             buffered_bytes: 0,
-            undrained_bytes: 0,
+            unflushed_bytes: 0,
         }
     }
 
@@ -71,15 +72,15 @@ impl<'a> BlobWriter<'a> {
                     offset: u32::try_from(values_offset + range.start)
                         .expect("a blob file is a few megabytes at most"),
                     bytes: u16::try_from(range.len()).expect("a value has 32 KiB at most"),
-                    head: *self.values[range].first_chunk().expect("the value is large"),
+                    chunk_header: *self.values[range].first_chunk().expect("the value is large"),
                 }
                 .encode(chunk_key(&key)?),
             };
-            self.undrained_bytes += row.len() + ROW_OVERHEAD_BYTES;
-            self.state.tree_of(&key).insert(&key, row)?;
-            if self.undrained_bytes >= DRAIN_BYTES {
-                self.state.drain()?;
-                self.undrained_bytes = 0;
+            self.unflushed_bytes += row.len() + ROW_OVERHEAD_BYTES;
+            self.state.tree_for_key(&key).insert(&key, row)?;
+            if self.unflushed_bytes >= BYTES_PER_FLUSH {
+                self.state.flush()?;
+                self.unflushed_bytes = 0;
             }
         }
         self.values.clear();

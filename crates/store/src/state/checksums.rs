@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{StateDb, chunk_key};
 use crate::ReadError;
 use crate::encoding::{put_bytes, rows};
-use crate::env::tree::{TransactionalTree, Write};
+use crate::env::tree::{TransactionResult, TransactionalTree};
 
 const SUM_KEY: &[u8] = b"sum";
 /// The exclusive upper bound of the keys that start with `SUM_KEY`.
@@ -41,12 +41,18 @@ pub(crate) struct Checksums {
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
     /// Deleted queues, whose checksum rows are removed.
-    deleted: BTreeSet<QueueId>,
+    deleted_queues: BTreeSet<QueueId>,
 }
 
 impl Checksums {
     /// Accounts for a row changing from `old` to `new`, where `None` means absent.
-    pub(crate) fn change(&mut self, tree: &str, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
+    pub(crate) fn record_row_change(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        old: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) {
         let hash = |value: Option<&[u8]>| value.map_or(0, |value| hash_row(tree, key, value));
         let delta = hash(new).wrapping_sub(hash(old));
         let Some(queue) = key.first_chunk().map(|id| QueueId(u32::from_be_bytes(*id))) else {
@@ -65,13 +71,13 @@ impl Checksums {
         }
         self.metadata = self.metadata.wrapping_add(delta);
         if tree == "queues" && new.is_none() {
-            self.deleted.insert(queue);
+            self.deleted_queues.insert(queue);
         }
     }
 
     /// Adds these deltas to the rows of `meta`, in the transaction that changes the covered rows.
-    pub(crate) fn write(&self, meta: &TransactionalTree<'_>) -> Write {
-        let stored_plus = |key: &[u8], delta: u64| -> Write<u64> {
+    pub(crate) fn write(&self, meta: &TransactionalTree<'_>) -> TransactionResult {
+        let stored_plus = |key: &[u8], delta: u64| -> TransactionResult<u64> {
             let stored = meta.get(key)?.map_or(0, |value| decode_checksum(&value));
             Ok(stored.wrapping_add(delta))
         };
@@ -84,7 +90,7 @@ impl Checksums {
                     sum => meta.insert(key, sum.to_be_bytes().to_vec())?,
                 };
             }
-            for &queue in &self.deleted {
+            for &queue in &self.deleted_queues {
                 meta.remove(per_queue_key(prefix, queue))?;
             }
         }
@@ -101,7 +107,7 @@ fn per_queue_key(prefix: &[u8], queue: QueueId) -> Vec<u8> {
     [prefix, &rows::queue_key(queue)].concat()
 }
 
-/// A value of the wrong length decodes as 0.
+/// Decodes a stored checksum. A value of the wrong length decodes as 0.
 fn decode_checksum(value: &[u8]) -> u64 {
     value.try_into().map_or(0, u64::from_be_bytes)
 }
@@ -129,7 +135,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     for (name, tree) in trees {
         for row in tree {
             let (key, value) = row?;
-            computed.change(name, &key, None, Some(&value));
+            computed.record_row_change(name, &key, None, Some(&value));
         }
     }
     for row in &state.records {
@@ -137,7 +143,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         let queue = chunk_key(&key)?.sub_queue.queue;
         // The records of a deleted queue are awaiting a sweep.
         if queues.binary_search_by_key(&queue, |record| record.id).is_ok() {
-            computed.change(RECORDS_TREE, &key, None, Some(&value));
+            computed.record_row_change(RECORDS_TREE, &key, None, Some(&value));
         }
     }
     computed.records.retain(|_, sum| *sum != 0);
@@ -146,14 +152,14 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     if decode_checksum(&stored) != computed.metadata {
         return Err(mismatch_error("queues, topics, bindings, transactions and producers"));
     }
-    compare(RECORDS_TREE, &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?, &computed.records)?;
+    compare_per_queue(RECORDS_TREE, &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?, &computed.records)?;
     if state.meta.get(IDS_KEY)?.is_none() {
         return initialize_ids(state, &computed);
     }
-    compare(IDS_TREE, &load_per_queue(state, IDS_KEY, IDS_KEYS_END)?, &computed.ids)
+    compare_per_queue(IDS_TREE, &load_per_queue(state, IDS_KEY, IDS_KEYS_END)?, &computed.ids)
 }
 
-fn compare(
+fn compare_per_queue(
     description: &str,
     stored: &BTreeMap<QueueId, u64>,
     computed: &BTreeMap<QueueId, u64>,

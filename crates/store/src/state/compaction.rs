@@ -19,28 +19,30 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{DRAIN_BYTES, SharedStateDb, StateDb, database, recovery};
+use super::{BYTES_PER_FLUSH, SharedStateDb, StateDb, database, recovery};
 use crate::directory::{self, Directory, compaction_paths, rename};
 use crate::encoding::to_u64;
 use crate::error::{Context, catch_panic};
 use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
 
-/// Compact only if the file is at least this many times larger than its live rows.
+/// How many times larger than its live rows the file must be before it is compacted.
 const GARBAGE_RATIO: u64 = 4;
 /// Maximum live data to copy at startup, which bounds the delay.
 const STARTUP_LIVE_BYTES_MAX: u64 = 256 << 20;
-/// The same limit at runtime. It is lower because the memtable grows while checkpoints are blocked.
+/// Maximum live data to copy at runtime. It is lower than at startup, because the memtable grows while
+/// checkpoints are blocked.
 const RUNTIME_LIVE_BYTES_MAX: u64 = 64 << 20;
 
 /// Maximum number of rows to copy at startup, because copying also has a cost per row.
 const STARTUP_ROWS_MAX: u64 = 200_000;
-/// The same limit at runtime.
+/// Maximum number of rows to copy at runtime.
 const RUNTIME_ROWS_MAX: u64 = 50_000;
 
 /// The minimum overhead of a row in a copy, in bytes.
-const ROW_COST: u64 = 100;
+const ROW_OVERHEAD_BYTES: u64 = 100;
 
-/// Peak disk usage of the copy as a multiple of the live data. With less free space it would fail halfway.
+/// Peak disk usage of the copy as a multiple of the live data. With less free space, the copy would fail
+/// halfway.
 const COPY_SPACE_RATIO: u64 = 3;
 /// Up to this much live data is copied regardless of free space and earlier failures, because once all queues
 /// are drained, compaction is the only way to release the disk space.
@@ -67,7 +69,8 @@ struct CompactedCopy {
     next_path: PathBuf,
     /// The size on disk of the database that it replaces.
     size_before: u64,
-    /// Set before step 2, after which the copy may be the only complete database.
+    /// Whether the swap has started. This is set before step 2, after which the copy may be the only complete
+    /// database.
     installed: bool,
 }
 
@@ -80,7 +83,7 @@ impl Drop for CompactedCopy {
 }
 
 /// Compacts the database at startup, if it is worthwhile.
-pub(crate) fn at_startup(
+pub(crate) fn compact_at_startup(
     state: StateDb,
     options: &StoreOptions,
 ) -> Result<(StateDb, Option<Compacted>), OpenError> {
@@ -93,7 +96,7 @@ pub(crate) fn at_startup(
 
 /// Compacts the database at runtime, if it is worthwhile. The caller must be the only writer. Readers block
 /// during the swap.
-pub(crate) fn at_runtime(
+pub(crate) fn compact_at_runtime(
     shared: &SharedStateDb,
     state: Arc<StateDb>,
     options: &StoreOptions,
@@ -143,8 +146,11 @@ fn try_copy(
         .min(limits.bytes)
         .min(affordable_bytes.min(retry_limit).max(ALWAYS_COPY_BYTES));
     let limits = CopyLimits { bytes, ..limits };
-    let estimate =
-        || Ok::<_, ReadError>(live_bytes(state, &limits)?.filter(|_| recovery::snapshot(state).is_ok()));
+    let estimate = || {
+        Ok::<_, ReadError>(
+            estimate_live_bytes(state, &limits)?.filter(|_| recovery::load_snapshot(state).is_ok()),
+        )
+    };
     let Some(live_size) = catch_panic(estimate).unwrap_or(None) else { return Ok(None) };
     tracing::info!(before = size_before, live_size, "compacting the state database");
     space::release_spare_if_needed(
@@ -192,7 +198,7 @@ fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
 }
 
 /// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
-fn live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
+fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
     let backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
     if backlog_bytes > limits.bytes {
         return Ok(None);
@@ -201,7 +207,7 @@ fn live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadE
     for (_, tree) in state.trees()? {
         for row in &tree {
             let (key, value) = row?;
-            live_size += to_u64(key.len() + value.len()) + ROW_COST;
+            live_size += to_u64(key.len() + value.len()) + ROW_OVERHEAD_BYTES;
             rows += 1;
             if live_size > limits.bytes || rows > limits.rows {
                 return Ok(None);
@@ -236,9 +242,9 @@ fn copy_and_verify(
     copy.close()
 }
 
-/// Copies all rows into the empty database `copy_and_verify`. Fails once its file exceeds `max_bytes`.
+/// Copies all rows into the empty database `copy`. Fails once its file exceeds `max_bytes`.
 pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Result<(), ReadError> {
-    let row_cost = usize::try_from(ROW_COST).unwrap_or(usize::MAX);
+    let row_cost = usize::try_from(ROW_OVERHEAD_BYTES).unwrap_or(usize::MAX);
     let check_size = || match disk_usage(copy) {
         Ok(size) if size > max_bytes => {
             Err(ReadError::State(format!("the compacted copy exceeds {max_bytes} bytes")))
@@ -246,16 +252,16 @@ pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Resu
         Ok(_) => Ok(()),
         Err(error) => Err(ReadError::State(error.to_string())),
     };
-    let mut undrained_bytes = 0;
+    let mut unflushed_bytes = 0;
     for (name, tree) in state.trees()? {
         let target_tree = copy.tree(&name)?;
         for row in &tree {
             let (key, value) = row?;
-            undrained_bytes += key.len() + value.len() + row_cost;
+            unflushed_bytes += key.len() + value.len() + row_cost;
             target_tree.insert(key, value)?;
-            if undrained_bytes >= DRAIN_BYTES {
-                undrained_bytes = 0;
-                copy.drain()?;
+            if unflushed_bytes >= BYTES_PER_FLUSH {
+                unflushed_bytes = 0;
+                copy.flush()?;
                 check_size()?;
             }
         }

@@ -5,7 +5,7 @@
 //! - It never fsyncs `conf`, its directories or `blobs/`, so this module does.
 //! - It can deadlock: all seven of its I/O threads wait for the lock on the segment table, while the holder
 //!   of that lock waits for a file truncation that is queued for the same threads. Writers therefore keep
-//!   transactions small and call `drain` every few megabytes, so that fewer than seven buffers are in flight.
+//!   transactions small and call `flush` every few megabytes, so that fewer than seven buffers are in flight.
 //!
 //! Invariant: after a failed write or fsync, nothing is written or synced again, not even on close.
 
@@ -25,11 +25,12 @@ use crate::env::tree::Tree;
 use crate::error::{Context, catch_panic};
 use crate::{OpenError, ReadError, StoreOptions};
 
-/// sled releases its file lock shortly after it is closed. Opening polls for it this many times.
-const LOCK_TRIES: u32 = 200;
-const LOCK_WAIT: Duration = Duration::from_millis(10);
-/// How many times `wait_until_closed` polls for the lock. It waits longer, because closing includes an fsync.
-const CLOSE_TRIES: u32 = 500;
+/// How many times `open_with_retry` polls for sled's file lock, which sled releases only shortly after it is
+/// closed.
+const OPEN_POLLS: u32 = 200;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How many times `wait_until_closed` polls for the lock. This is higher, because closing includes an fsync.
+const CLOSE_POLLS: u32 = 500;
 
 /// An open sled database. Only one thread writes to it.
 #[derive(Debug)]
@@ -39,9 +40,9 @@ pub(crate) struct Database {
     file: File,
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// Set while a flush is in progress, and permanently if it fails.
+    /// Whether a write has failed. It is also set while a flush is in progress, in case sled panics.
     failed: AtomicBool,
-    /// Declared last, so that the directory lock outlives sled's own.
+    /// The data directory. It is declared last, so that the directory lock outlives sled's own lock.
     directory: Arc<Directory>,
 }
 
@@ -59,7 +60,7 @@ impl Database {
             .cache_capacity(options.sled_cache_bytes)
             .segment_size(segment_bytes)
             .flush_every_ms(None);
-        remove_unfinished(&path, &directory.journal())?;
+        remove_partial_files(&path, &directory.journal())?;
         drop_page_cache(&path)?;
         verify_sled_files(&path)?;
         let opened = catch_panic(|| Ok::<_, ReadError>(open_with_retry(&config)?));
@@ -98,16 +99,16 @@ impl Database {
         Arc::clone(&self.directory)
     }
 
-    /// See `StateDb::drain`.
-    pub(crate) fn drain(&self) -> Result<(), ReadError> {
-        self.unless_failed(|| Ok(self.db()?.flush().map(drop)?))
+    /// See `StateDb::flush`.
+    pub(crate) fn flush(&self) -> Result<(), ReadError> {
+        self.write_unless_failed(|| Ok(self.db()?.flush().map(drop)?))
     }
 
     /// See `StateDb::persist`.
     pub(crate) fn persist(&self) -> Result<u64, ReadError> {
         let sync_error =
             |what: &str, error: &dyn std::fmt::Display| ReadError::State(format!("{what}: {error}"));
-        self.unless_failed(|| {
+        self.write_unless_failed(|| {
             let blob_count = sync_files(&*self.disk, &self.path.join("blobs"));
             let blob_count = blob_count.map_err(|error| sync_error("fsync blobs", &error))?;
             self.db()?.flush()?;
@@ -136,11 +137,11 @@ impl Database {
     }
 
     fn db(&self) -> Result<&Db, ReadError> {
-        self.db.as_ref().ok_or_else(|| ReadError::State("already closed".to_owned()))
+        self.db.as_ref().ok_or_else(|| ReadError::State("the database is already closed".to_owned()))
     }
 
     /// Runs `write` unless an earlier one has failed.
-    fn unless_failed<T>(&self, write: impl FnOnce() -> Result<T, ReadError>) -> Result<T, ReadError> {
+    fn write_unless_failed<T>(&self, write: impl FnOnce() -> Result<T, ReadError>) -> Result<T, ReadError> {
         // Set the flag first, because sled may panic.
         if self.failed.swap(true, Ordering::SeqCst) {
             return Err(ReadError::State("an earlier write or fsync failed".to_owned()));
@@ -162,11 +163,11 @@ impl Drop for Database {
 
 /// Waits until sled has released its lock on the database in `state_path`. Returns false on timeout.
 pub(crate) fn wait_until_closed(state_path: &Path) -> bool {
-    (0..CLOSE_TRIES).any(|_| {
+    (0..CLOSE_POLLS).any(|_| {
         let is_unlocked = File::open(state_path.join("db"))
             .is_ok_and(|db| rustix::fs::flock(&db, FlockOperation::NonBlockingLockExclusive).is_ok());
         if !is_unlocked {
-            std::thread::sleep(LOCK_WAIT);
+            std::thread::sleep(LOCK_POLL_INTERVAL);
         }
         is_unlocked
     })
@@ -196,7 +197,7 @@ fn drop_page_cache(state_path: &Path) -> Result<(), OpenError> {
 /// - `snap.*.generating`: sled mistakes it for its latest snapshot and reports corruption. The finished
 ///   snapshots and the log hold the same data.
 /// - `conf`, while `db` or the journal is still empty: it may not have been fsynced. sled recreates it.
-fn remove_unfinished(state_path: &Path, journal: &Path) -> Result<(), OpenError> {
+fn remove_partial_files(state_path: &Path, journal: &Path) -> Result<(), OpenError> {
     let (conf, db) = (state_path.join("conf"), state_path.join("db"));
     let has_journal_files = fs::read_dir(journal).is_ok_and(|mut files| files.next().is_some());
     if conf.is_file() && (!has_journal_files || fs::metadata(&db).map_or(0, |db| db.len()) == 0) {
@@ -218,10 +219,10 @@ fn open_with_retry(config: &sled::Config) -> sled::Result<Db> {
         match config.open() {
             // We hold the directory lock, so sled's lock can only belong to an instance that is closing.
             Err(sled::Error::Io(error))
-                if tries < LOCK_TRIES && error.to_string().contains("acquire lock") =>
+                if tries < OPEN_POLLS && error.to_string().contains("acquire lock") =>
             {
                 tries += 1;
-                std::thread::sleep(LOCK_WAIT);
+                std::thread::sleep(LOCK_POLL_INTERVAL);
             }
             opened => return opened,
         }

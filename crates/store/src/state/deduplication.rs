@@ -13,14 +13,14 @@ use bbq_types::{DeduplicationId, QueueId, QueueRecord, Sequence, Timestamp};
 
 use super::checksums::Checksums;
 use super::recovery::DeduplicationEntry;
-use super::{DRAIN_ROWS, StateDb};
+use super::{REMOVALS_PER_FLUSH, StateDb};
 use crate::ReadError;
 use crate::encoding::{Input, Malformed};
 use crate::env::tree::Tree;
 
 const TREE: &str = "ids";
-/// The number of rows to write between two calls of `StateDb::drain`.
-const ROWS_PER_DRAIN: usize = 16 << 10;
+/// The number of rows to write between two calls of `StateDb::flush`.
+const INSERTS_PER_FLUSH: usize = 16 << 10;
 
 fn key(queue: QueueId, sequence: Sequence) -> [u8; 12] {
     let mut key = [0; 12];
@@ -57,8 +57,8 @@ pub(crate) fn write<'a>(
     for (&(queue, sequence), &(id, published_at)) in ids {
         state.ids.insert(key(queue, sequence), &encode(id, published_at))?;
         rows += 1;
-        if rows % ROWS_PER_DRAIN == 0 {
-            state.drain()?;
+        if rows % INSERTS_PER_FLUSH == 0 {
+            state.flush()?;
         }
     }
     Ok(())
@@ -72,7 +72,7 @@ pub(crate) fn update_checksums<'a>(
     checksums: &mut Checksums,
 ) -> Result<(), ReadError> {
     for (&(queue, sequence), &(id, published_at)) in ids {
-        checksums.change(TREE, &key(queue, sequence), None, Some(&encode(id, published_at)));
+        checksums.record_row_change(TREE, &key(queue, sequence), None, Some(&encode(id, published_at)));
     }
     if state.ids.is_empty() {
         return Ok(());
@@ -82,7 +82,7 @@ pub(crate) fn update_checksums<'a>(
         for row in state.ids.range(key(record.id, from)..key(record.id, record.deduplication_start.max(from)))
         {
             let (key, value) = row?;
-            checksums.change(TREE, &key, Some(&value), None);
+            checksums.record_row_change(TREE, &key, Some(&value), None);
         }
     }
     Ok(())
@@ -107,19 +107,19 @@ pub(crate) fn remove_before(
     Ok(())
 }
 
-/// Removes up to `DRAIN_ROWS` rows and returns their number.
+/// Removes up to `REMOVALS_PER_FLUSH` rows and returns their number.
 fn remove_batch(
     state: &StateDb,
     tree: &Tree,
     keys: impl Iterator<Item = sled::Result<sled::IVec>>,
 ) -> Result<usize, ReadError> {
-    let keys = keys.take(DRAIN_ROWS).collect::<Result<Vec<_>, _>>()?;
+    let keys = keys.take(REMOVALS_PER_FLUSH).collect::<Result<Vec<_>, _>>()?;
     let count = keys.len();
     for key in keys {
         tree.remove(key)?;
     }
     if count > 0 {
-        state.drain()?;
+        state.flush()?;
     }
     Ok(count)
 }
@@ -145,7 +145,7 @@ pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds,
         match queue {
             Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&entry.1) => {
                 loaded.ids.push(entry);
-                loaded.checksums.change(TREE, &key, None, Some(&value));
+                loaded.checksums.record_row_change(TREE, &key, None, Some(&value));
             }
             Some(_) | None => loaded.stale_keys.push(key),
         }
@@ -155,8 +155,8 @@ pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds,
 
 impl LoadedIds {
     /// Removes the orphaned and expired rows, and returns the live ids.
-    pub(crate) fn remove_orphans(self, state: &StateDb) -> Result<Vec<DeduplicationEntry>, ReadError> {
-        for keys in self.stale_keys.chunks(DRAIN_ROWS) {
+    pub(crate) fn remove_stale_rows(self, state: &StateDb) -> Result<Vec<DeduplicationEntry>, ReadError> {
+        for keys in self.stale_keys.chunks(REMOVALS_PER_FLUSH) {
             remove_batch(state, &state.ids, keys.iter().cloned().map(Ok))?;
         }
         Ok(self.ids)

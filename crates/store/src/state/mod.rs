@@ -30,15 +30,16 @@ use crate::directory::Directory;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{Input, Malformed, chunk};
-use crate::env::tree::{TransactionalTree, Tree, Write};
+use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
 use crate::{OpenError, ReadError, StoreOptions};
 
-/// The most bytes to write between two calls of `StateDb::drain`. sled writes several times as much, and that
-/// must stay below seven of its segments; see `database.rs`.
-pub(crate) const DRAIN_BYTES: usize = 4 << 20;
-/// The most rows to remove between two drains. When a chunk is removed, sled rewrites its neighbours.
-pub(crate) const DRAIN_ROWS: usize = 256;
+/// The maximum number of bytes to write between two calls of `StateDb::flush`. sled itself writes several
+/// times as much, and that amount must stay below seven of its segments; see `database.rs`.
+pub(crate) const BYTES_PER_FLUSH: usize = 4 << 20;
+/// The maximum number of rows to remove between two calls of `StateDb::flush`. The limit is low because sled
+/// rewrites the neighbours of each removed chunk.
+pub(crate) const REMOVALS_PER_FLUSH: usize = 256;
 
 /// The open trees and blob files.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ pub(crate) struct StateDb {
     pub(crate) blobs: BlobFiles,
     pub(crate) threads: Arc<dyn Threads>,
     path: PathBuf,
-    /// Declared last, so that the lock outlives the trees.
+    /// The database behind the trees. It is declared last, so that its lock outlives the trees.
     backend: Backend,
 }
 
@@ -213,11 +214,11 @@ impl StateDb {
         Ok(Box::new(file))
     }
 
-    /// Waits for sled's pending writes. Call it at least once per `DRAIN_BYTES` written, or sled can
+    /// Waits for sled's pending writes. Call it at least once per `BYTES_PER_FLUSH` written, or sled can
     /// deadlock.
-    pub(crate) fn drain(&self) -> Result<(), ReadError> {
+    pub(crate) fn flush(&self) -> Result<(), ReadError> {
         match &self.backend {
-            Backend::Sled(database) => database.drain()?,
+            Backend::Sled(database) => database.flush()?,
             Backend::Custom(kv_store) => kv_store.flush().map_err(sled::Error::from)?,
         }
         Ok(())
@@ -267,24 +268,24 @@ impl StateDb {
     }
 
     /// `chunks` or `parts`, depending on the length of `key`.
-    pub(crate) fn tree_of(&self, key: &[u8]) -> &Tree {
+    pub(crate) fn tree_for_key(&self, key: &[u8]) -> &Tree {
         if key.len() == ChunkKey::BYTES { &self.chunks } else { &self.parts }
     }
 
     /// Resolves a row of `chunks` or `parts` to its value. Returns `None` if the row was removed
     /// concurrently.
-    pub(crate) fn value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
-        self.blobs.value(self.tree_of(key), key, row)
+    pub(crate) fn resolve_value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
+        self.blobs.resolve_value(self.tree_for_key(key), key, row)
     }
 
     pub(crate) fn part(&self, chunk: ChunkKey, part: u16) -> Result<Option<IVec>, ReadError> {
         let key = chunk.part(part);
-        self.parts.get(key)?.map_or(Ok(None), |row| self.value(&key, row))
+        self.parts.get(key)?.map_or(Ok(None), |row| self.resolve_value(&key, row))
     }
 
     /// Removes a row, and counts its value as garbage if it is in a blob file.
     pub(crate) fn remove(&self, tree: &Tree, key: &[u8]) -> Result<(), ReadError> {
-        self.blobs.release(key, tree.remove(key)?);
+        self.blobs.record_garbage(key, tree.remove(key)?);
         Ok(())
     }
 
@@ -293,11 +294,11 @@ impl StateDb {
         &self,
         [chunks, parts]: [&TransactionalTree<'_>; 2],
         chunk: ChunkInfo,
-    ) -> Write {
+    ) -> TransactionResult {
         let key = chunk.key.encode();
-        self.blobs.release(&key, chunks.remove(&key)?);
+        self.blobs.record_garbage(&key, chunks.remove(&key)?);
         for key in (0..chunk.parts).map(|part| chunk.key.part(part)) {
-            self.blobs.release(&key, parts.remove(&key)?);
+            self.blobs.record_garbage(&key, parts.remove(&key)?);
         }
         Ok(())
     }
@@ -309,7 +310,7 @@ impl StateDb {
     }
 
     /// The last chunk of a sub-queue whose first sequence is at most `sequence`.
-    pub(crate) fn chunk_before(
+    pub(crate) fn chunk_at_or_before(
         &self,
         sub_queue: SubQueueId,
         sequence: Sequence,
@@ -337,7 +338,7 @@ impl StateDb {
     }
 
     /// Like `chunks_between`, but only the chunks that have a delivery record.
-    pub(crate) fn recorded_between(
+    pub(crate) fn chunks_with_records_between(
         &self,
         sub_queue: SubQueueId,
         from: Sequence,
@@ -359,7 +360,7 @@ impl StateDb {
     }
 
     /// A chunk's delivery record and its piece count, which is 0 if there is no record.
-    pub(crate) fn record(&self, key: ChunkKey) -> Result<(DeliveryStates, u16), ReadError> {
+    pub(crate) fn delivery_record(&self, key: ChunkKey) -> Result<(DeliveryStates, u16), ReadError> {
         let mut states = DeliveryStates::new();
         let Some(value) = self.records.get(key.encode())? else { return Ok((states, 0)) };
         let damaged = |malformed| corrupt("records", key, malformed);
@@ -376,8 +377,8 @@ impl StateDb {
 /// Reads a chunk's header from its row, without touching a blob file.
 pub(crate) fn chunk_info(key: ChunkKey, row: &[u8]) -> Result<ChunkInfo, ReadError> {
     let pointer = Pointer::decode(&key.encode(), row);
-    let value = pointer.as_ref().map_or(row, |pointer| &pointer.head);
-    let chunk::Extent { last, parts } =
+    let value = pointer.as_ref().map_or(row, |pointer| &pointer.chunk_header);
+    let chunk::ChunkExtent { last, parts } =
         chunk::extent(value).map_err(|malformed| corrupt("chunks", key, malformed))?;
     Ok(ChunkInfo { key, last, parts })
 }
@@ -404,7 +405,7 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// and swap in a new one.
 #[derive(Debug)]
 pub(crate) struct SharedStateDb {
-    /// Holds an error if reopening after a swap failed, which is fatal for the store.
+    /// The database, or an error if reopening it after a swap failed. That error is fatal for the store.
     state: RwLock<Result<Arc<StateDb>, String>>,
     pub(crate) threads: Arc<dyn Threads>,
     /// Keeps the directory locked during a swap, and after a failed one.
@@ -431,7 +432,7 @@ impl SharedStateDb {
         swap: impl FnOnce(StateDb) -> Result<StateDb, OpenError>,
     ) -> Result<Arc<StateDb>, OpenError> {
         let mut shared = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        *shared = Err("replacing it was interrupted".to_owned());
+        *shared = Err("the swap to the compacted database was interrupted".to_owned());
         let result = match wait_for_readers(state) {
             Ok(state) => swap(state).map(Arc::new),
             Err(state) => Ok(state),

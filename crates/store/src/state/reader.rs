@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::{SharedStateDb, StateDb, chunk_info, corrupt};
 use crate::ReadError;
 use crate::encoding::Malformed;
-use crate::encoding::chunk::{self, ContentLocation, Decoded, Slot};
+use crate::encoding::chunk::{self, ContentLocation, DecodedChunk, Slot};
 use crate::encoding::rows::ChunkKey;
 use crate::error::catch_panic;
 
@@ -110,7 +110,7 @@ impl ReadTransaction {
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
         let (mut results, mut bytes, mut next) = (Vec::new(), 0, from);
-        while let Some((key, value)) = self.chunk_from(sub_queue, next, until)? {
+        while let Some((key, value)) = self.first_chunk_in_range(sub_queue, next, until)? {
             let decoded = decode(key, &value)?;
             let slots = &decoded.slots;
             let begin = slots.partition_point(|slot| slot.sequence < next);
@@ -142,7 +142,7 @@ impl ReadTransaction {
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
         let (mut results, mut next) = (Vec::new(), from);
         while results.len() < messages_max
-            && let Some((key, value)) = self.chunk_from(sub_queue, next, until)?
+            && let Some((key, value)) = self.first_chunk_in_range(sub_queue, next, until)?
         {
             let slots = decode(key, &value)?.slots;
             let wanted = slots.iter().filter(|slot| (next..until).contains(&slot.sequence));
@@ -155,7 +155,7 @@ impl ReadTransaction {
     }
 
     /// The chunk that holds the first message in `from..until`.
-    fn chunk_from(
+    fn first_chunk_in_range(
         &self,
         sub_queue: SubQueueId,
         from: Sequence,
@@ -164,19 +164,19 @@ impl ReadTransaction {
         if from >= until {
             return Ok(None);
         }
-        if let Some((key, row)) = self.state.chunk_before(sub_queue, from)?
+        if let Some((key, row)) = self.state.chunk_at_or_before(sub_queue, from)?
             && chunk_info(key, &row)?.last >= from
-            && let Some(chunk) = self.load((key, row))?
+            && let Some(chunk) = self.load_chunk((key, row))?
         {
             return Ok(Some(chunk));
         }
         let mut rows = self.state.chunks_between(sub_queue, from, until);
-        rows.find_map(|row| row.and_then(|row| self.load(row)).transpose()).transpose()
+        rows.find_map(|row| row.and_then(|row| self.load_chunk(row)).transpose()).transpose()
     }
 
     /// Resolves a row to its chunk. Returns `None` if the chunk was removed concurrently.
-    fn load(&self, (key, row): (ChunkKey, IVec)) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
-        Ok(self.state.value(&key.encode(), row)?.map(|value| (key, value)))
+    fn load_chunk(&self, (key, row): (ChunkKey, IVec)) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
+        Ok(self.state.resolve_value(&key.encode(), row)?.map(|value| (key, value)))
     }
 
     fn get_many(
@@ -184,16 +184,18 @@ impl ReadTransaction {
         sub_queue: SubQueueId,
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
-        let mut chunk: Option<(ChunkKey, IVec, Decoded)> = None;
+        let mut chunk: Option<(ChunkKey, IVec, DecodedChunk)> = None;
         let mut results = Vec::with_capacity(sequences.len());
         for &sequence in sequences {
-            let contains = |(key, _, decoded): &(ChunkKey, IVec, Decoded)| {
+            let contains = |(key, _, decoded): &(ChunkKey, IVec, DecodedChunk)| {
                 let last = decoded.slots.last().map_or(key.first, |slot| slot.sequence);
                 (key.first..=last).contains(&sequence)
             };
             if !chunk.as_ref().is_some_and(contains) {
-                let located =
-                    self.state.chunk_before(sub_queue, sequence)?.map_or(Ok(None), |row| self.load(row))?;
+                let located = self
+                    .state
+                    .chunk_at_or_before(sub_queue, sequence)?
+                    .map_or(Ok(None), |row| self.load_chunk(row))?;
                 let decode_chunk = |(key, value): (ChunkKey, IVec)| {
                     let decoded = decode(key, &value)?;
                     Ok::<_, ReadError>((key, value, decoded))
@@ -270,7 +272,7 @@ impl ReadTransaction {
     }
 }
 
-fn decode(key: ChunkKey, value: &[u8]) -> Result<Decoded, ReadError> {
+fn decode(key: ChunkKey, value: &[u8]) -> Result<DecodedChunk, ReadError> {
     chunk::decode(value, key.first).map_err(|malformed| corrupt("chunks", key, malformed))
 }
 

@@ -14,7 +14,7 @@ use bbq_types::{
 };
 
 use super::sweep::{Sweep, load_sweeps};
-use super::{DRAIN_ROWS, StateDb, checksums, chunk_info, chunk_key, corrupt, deduplication};
+use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt, deduplication};
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
@@ -49,21 +49,21 @@ pub struct Snapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     pub snapshot: Snapshot,
-    /// See `Store::cold_end`.
-    pub(crate) cold: BTreeMap<SubQueueId, Sequence>,
+    /// For each sub-queue, the sequence after its last stored message; see `Store::cold_end`.
+    pub(crate) cold_ends: BTreeMap<SubQueueId, Sequence>,
 }
 
 /// Loads the checkpoint and removes orphans. Also returns the pending sweeps.
 pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadError> {
-    let snapshot = snapshot(state)?;
+    let snapshot = load_snapshot(state)?;
     state.blobs.verify_complete(&state.meta)?;
     let (_, sweeps) = remove_orphans(state, &snapshot.queues)?;
-    let cold = cold_ends(state, &snapshot.queues)?;
-    Ok((Recovered { snapshot, cold }, sweeps))
+    let cold_ends = load_cold_ends(state, &snapshot.queues)?;
+    Ok((Recovered { snapshot, cold_ends }, sweeps))
 }
 
 /// Loads and verifies the checkpoint, without touching chunks.
-pub(crate) fn snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
+pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let (applied, engine) = state.applied()?;
     let queues = state.queue_records()?;
     let ids = deduplication::load(state, &queues)?;
@@ -84,7 +84,7 @@ pub(crate) fn snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
                 .map(|(sequence, delivery_state)| (key.sub_queue.queue, sequence, delivery_state)),
         );
     }
-    let ids = ids.remove_orphans(state)?;
+    let ids = ids.remove_stale_rows(state)?;
     let topics = decode_rows(&state.topics, "topics", topic::decode_topic)?;
     let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
     let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
@@ -129,11 +129,11 @@ fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<S
                 queues.binary_search_by_key(&queue, |record| record.id).map(|at| queues[at].next_sequence);
             let orphans_from = match next_sequence {
                 Ok(next) => Some(next),
-                Err(_) if sweeps.iter().any(|sweep| sweep.is_all_of(queue)) => None,
+                Err(_) if sweeps.iter().any(|sweep| sweep.covers_whole_queue(queue)) => None,
                 Err(_) => Some(Sequence(0)),
             };
             if let Some(orphans_from) = orphans_from {
-                removed += remove_from(state, tree, sub_queue, orphans_from)?;
+                removed += remove_rows_from(state, tree, sub_queue, orphans_from)?;
             }
             from = rows::end_key(sub_queue).to_vec();
         }
@@ -141,7 +141,7 @@ fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<S
     Ok((removed, sweeps))
 }
 
-fn remove_from(
+fn remove_rows_from(
     state: &StateDb,
     tree: &Tree,
     sub_queue: SubQueueId,
@@ -152,7 +152,7 @@ fn remove_from(
     let mut removed = 0;
     loop {
         let range = (Bound::Included(start.clone()), Bound::Included(end.clone()));
-        let keys = tree.range(range).keys().take(DRAIN_ROWS).collect::<Result<Vec<_>, _>>()?;
+        let keys = tree.range(range).keys().take(REMOVALS_PER_FLUSH).collect::<Result<Vec<_>, _>>()?;
         if keys.is_empty() {
             return Ok(removed);
         }
@@ -160,17 +160,20 @@ fn remove_from(
         for key in keys {
             state.remove(tree, &key)?;
         }
-        state.drain()?;
+        state.flush()?;
     }
 }
 
 /// For each sub-queue that has chunks, the sequence after its last stored message.
-fn cold_ends(state: &StateDb, queues: &[QueueRecord]) -> Result<BTreeMap<SubQueueId, Sequence>, ReadError> {
+fn load_cold_ends(
+    state: &StateDb,
+    queues: &[QueueRecord],
+) -> Result<BTreeMap<SubQueueId, Sequence>, ReadError> {
     let mut ends = BTreeMap::new();
     for queue in queues {
         for sub_queue in SubQueue::all() {
             let sub_queue = SubQueueId::new(queue.id, sub_queue);
-            if let Some((key, value)) = state.chunk_before(sub_queue, Sequence(u64::MAX))? {
+            if let Some((key, value)) = state.chunk_at_or_before(sub_queue, Sequence(u64::MAX))? {
                 ends.insert(sub_queue, chunk_info(key, &value)?.last.next());
             }
         }

@@ -10,11 +10,12 @@
 use bbq_types::{QueueId, Sequence, SubQueueId};
 use sled::transaction::TransactionError;
 
-use super::{ChunkInfo, DRAIN_ROWS, StateDb, chunk_info};
+use super::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
 use crate::ReadError;
 use crate::encoding::rows::{self, ChunkKey};
 use crate::env::tree;
 
+/// The value of `Sweep::until` that stands for all sub-queues of a deleted queue.
 const WHOLE_QUEUE: Sequence = Sequence(u64::MAX);
 
 /// A range of a sub-queue to remove. If `until` is `WHOLE_QUEUE`, the whole queue is removed.
@@ -32,17 +33,17 @@ impl Sweep {
         Self { sub_queue, from, until, resume_at: from }
     }
 
-    pub(crate) fn all_of(queue: QueueId) -> Self {
+    pub(crate) fn whole_queue(queue: QueueId) -> Self {
         Self::new(queue.into(), Sequence(0), WHOLE_QUEUE)
     }
 
-    pub(crate) fn is_all_of(&self, queue: QueueId) -> bool {
+    pub(crate) fn covers_whole_queue(&self, queue: QueueId) -> bool {
         self.sub_queue.queue == queue && self.until == WHOLE_QUEUE
     }
 
-    /// Its row in the `sweeps` tree.
+    /// Encodes the sweep as a row of the `sweeps` tree.
     pub(crate) fn row(&self) -> (Vec<u8>, Vec<u8>) {
-        (rows::sweep_key(self.sub_queue, self.from).to_vec(), rows::encode_until(self.until).to_vec())
+        (rows::sweep_key(self.sub_queue, self.from).to_vec(), rows::encode_sweep_end(self.until).to_vec())
     }
 }
 
@@ -53,12 +54,13 @@ pub(crate) fn load_sweeps(state: &StateDb) -> Result<Vec<Sweep>, ReadError> {
         let (key, value) = row?;
         let damaged = |malformed| ReadError::State(format!("sweeps: {malformed}"));
         let (sub_queue, from) = rows::decode_sweep_key(&key).map_err(damaged)?;
-        sweeps.push(Sweep::new(sub_queue, from, rows::decode_until(&value).map_err(damaged)?));
+        sweeps.push(Sweep::new(sub_queue, from, rows::decode_sweep_end(&value).map_err(damaged)?));
     }
     Ok(sweeps)
 }
 
-/// Adds a sweep. If one with the same key exists, extends that one instead, because they would share a row.
+/// Adds a sweep. If a sweep with the same key exists, it is extended instead, because the two would share
+/// a row.
 pub(crate) fn add(sweeps: &mut Vec<Sweep>, new: Sweep) {
     match sweeps.iter_mut().find(|sweep| (sweep.sub_queue, sweep.from) == (new.sub_queue, new.from)) {
         Some(existing) => *existing = Sweep::new(new.sub_queue, new.from, existing.until.max(new.until)),
@@ -66,9 +68,9 @@ pub(crate) fn add(sweeps: &mut Vec<Sweep>, new: Sweep) {
     }
 }
 
-/// Adds one sweep per sub-queue to cover `dead`, which must be sorted by key.
-pub(crate) fn add_covering(sweeps: &mut Vec<Sweep>, dead: &[ChunkInfo]) {
-    for chunks in dead.chunk_by(|a, b| a.key.sub_queue == b.key.sub_queue) {
+/// Adds one sweep per sub-queue to cover `dead_chunks`, which must be sorted by key.
+pub(crate) fn add_for_dead_chunks(sweeps: &mut Vec<Sweep>, dead_chunks: &[ChunkInfo]) {
+    for chunks in dead_chunks.chunk_by(|a, b| a.key.sub_queue == b.key.sub_queue) {
         if let (Some(first), Some(last)) = (chunks.first(), chunks.last()) {
             add(sweeps, Sweep::new(first.key.sub_queue, first.key.first, last.last.next()));
         }
@@ -78,9 +80,9 @@ pub(crate) fn add_covering(sweeps: &mut Vec<Sweep>, dead: &[ChunkInfo]) {
 /// Removes a batch of chunks. Returns true once the sweep is complete and durable.
 pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
     let has_more = if sweep.until == WHOLE_QUEUE {
-        step_queue(state, sweep.sub_queue.queue)?
+        remove_batch_of_queue(state, sweep.sub_queue.queue)?
     } else {
-        step_range(state, sweep)?
+        remove_batch_in_range(state, sweep)?
     };
     if has_more {
         return Ok(false);
@@ -90,7 +92,7 @@ pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError
     Ok(true)
 }
 
-fn step_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
+fn remove_batch_in_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
     let mut removed_rows = 0;
     for row in state.chunks_between(sweep.sub_queue, sweep.resume_at, sweep.until) {
         let (key, value) = row?;
@@ -100,8 +102,8 @@ fn step_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
             remove_chunk_and_parts(state, chunk)?;
             removed_rows += 1 + usize::from(chunk.parts);
         }
-        if removed_rows >= DRAIN_ROWS {
-            state.drain()?;
+        if removed_rows >= REMOVALS_PER_FLUSH {
+            state.flush()?;
             return Ok(true);
         }
     }
@@ -116,20 +118,25 @@ fn remove_chunk_and_parts(state: &StateDb, chunk: ChunkInfo) -> Result<(), ReadE
     let result = tree::transaction([&state.chunks, &state.parts], |[chunks, parts]| {
         state.remove_chunk([&chunks, &parts], chunk)
     });
-    result.map_err(|error: TransactionError<()>| ReadError::State(format!("sweeping: {error:?}")))
+    result.map_err(|error: TransactionError<()>| {
+        ReadError::State(format!("cannot remove a chunk during a sweep: {error:?}"))
+    })
 }
 
-fn step_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadError> {
+fn remove_batch_of_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadError> {
     let start = ChunkKey::new(queue, Sequence(0)).encode().to_vec();
     let end = [&queue.0.to_be_bytes()[..], &[u8::MAX]].concat();
     for tree in [&state.chunks, &state.records, &state.parts] {
-        let keys: Vec<_> =
-            tree.range(start.clone()..=end.clone()).keys().take(DRAIN_ROWS).collect::<Result<_, _>>()?;
+        let keys: Vec<_> = tree
+            .range(start.clone()..=end.clone())
+            .keys()
+            .take(REMOVALS_PER_FLUSH)
+            .collect::<Result<_, _>>()?;
         if !keys.is_empty() {
             for key in keys {
                 state.remove(tree, &key)?;
             }
-            state.drain()?;
+            state.flush()?;
             return Ok(true);
         }
     }

@@ -183,10 +183,10 @@ fn reader_retries_a_pointer_whose_file_was_collected() {
         let key = ChunkKey::new(QUEUE, Sequence(sequence)).part(0);
         (key, state.parts.get(key).unwrap().unwrap())
     });
-    let value = state.value(&moved.0, moved.1.clone()).unwrap().unwrap();
+    let value = state.resolve_value(&moved.0, moved.1.clone()).unwrap().unwrap();
     consume(&mut harness, 60, &[3]);
-    assert_eq!(state.value(&moved.0, moved.1).unwrap(), Some(value));
-    assert_eq!(state.value(&acked.0, acked.1).unwrap(), None);
+    assert_eq!(state.resolve_value(&moved.0, moved.1).unwrap(), Some(value));
+    assert_eq!(state.resolve_value(&acked.0, acked.1).unwrap(), None);
 }
 
 #[test]

@@ -306,10 +306,10 @@ fn pending_sweep_runs_after_a_restart() {
     state.queues.remove(rows::queue_key(QUEUE)).unwrap();
     state
         .sweeps
-        .insert(rows::sweep_key(QUEUE, Sequence(0)), &rows::encode_until(Sequence(u64::MAX)))
+        .insert(rows::sweep_key(QUEUE, Sequence(0)), &rows::encode_sweep_end(Sequence(u64::MAX)))
         .unwrap();
     let mut checksums = Checksums::default();
-    checksums.change("queues", &rows::queue_key(QUEUE), row.as_deref(), None);
+    checksums.record_row_change("queues", &rows::queue_key(QUEUE), row.as_deref(), None);
     tree::transaction([&state.meta], |[meta]| checksums.write(&meta)).unwrap();
     state.persist().unwrap();
     drop(state);

@@ -28,7 +28,7 @@ use super::{
 pub(crate) const RECORD_HEADER_BYTES: usize = 32;
 const COMMANDS_KIND: u8 = 1;
 const CONFIG_KINDS: std::ops::RangeInclusive<u8> = 2..=4;
-/// Extra initial capacity, enough for a few small commands.
+/// The extra initial capacity of an entry's buffer, which is enough for a few small commands.
 const SMALL_ENTRY_BYTES: usize = 512;
 
 /// Encodes commands into a journal entry. The buffer reserves space for the record header, so appending it to
@@ -36,7 +36,8 @@ const SMALL_ENTRY_BYTES: usize = 512;
 #[derive(Debug)]
 pub struct EntryBuilder {
     now: Timestamp,
-    /// Allocated on the first command, whose size usually dominates the entry.
+    /// The encoded entry. It is allocated when the first command is added, because that command usually
+    /// accounts for most of the entry's size.
     buffer: Vec<u8>,
 }
 
@@ -62,7 +63,7 @@ impl EntryBuilder {
         self.buffer.get(RECORD_HEADER_BYTES..).unwrap_or_default()
     }
 
-    fn begin(&mut self, bytes: usize) {
+    fn start_buffer(&mut self, bytes: usize) {
         self.buffer.reserve_exact(SMALL_ENTRY_BYTES + bytes);
         self.buffer.resize(RECORD_HEADER_BYTES, 0);
         self.buffer.push(COMMANDS_KIND);
@@ -72,14 +73,14 @@ impl EntryBuilder {
     /// Adds a command.
     pub fn push(&mut self, command: &Command) {
         let bytes = if let Command::Publish(publication) = command {
-            contents_bytes(&publication.messages)
+            encoded_size_bound(&publication.messages)
         } else {
             0
         };
         // Leave space for the leases that usually follow, because growing the buffer copies all contents.
         let bytes = bytes + bytes / 8;
         if self.buffer.is_empty() {
-            self.begin(bytes);
+            self.start_buffer(bytes);
         }
         self.buffer.reserve(bytes);
         put_command(&mut self.buffer, command);
@@ -101,14 +102,14 @@ impl EntryBuilder {
     #[cfg(test)]
     pub(crate) fn filled(now: Timestamp, bytes: usize) -> Self {
         let mut entry = Self::new(now);
-        entry.begin(bytes);
+        entry.start_buffer(bytes);
         entry.buffer.resize(entry.buffer.len() + bytes, 0xee);
         entry
     }
 
     pub(crate) fn into_record(mut self) -> Vec<u8> {
         if self.buffer.is_empty() {
-            self.begin(0);
+            self.start_buffer(0);
         }
         self.buffer
     }
@@ -147,7 +148,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
         Command::Lease { queue, terms, candidates } => {
             put_tag(2, Some(*queue));
             put_varint(out, to_u64(terms.len()));
-            terms.iter().for_each(|terms| put_terms(out, terms));
+            terms.iter().for_each(|terms| put_lease_terms(out, terms));
             put_varint(out, to_u64(candidates.len()));
             candidates.iter().for_each(|candidate| put_candidate(out, candidate));
         }
@@ -174,7 +175,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
         }
         Command::Resume { queue, terms, lease_refs } => {
             put_tag(7, Some(*queue));
-            put_terms(out, terms);
+            put_lease_terms(out, terms);
             put_lease_refs(out, lease_refs);
         }
         Command::Move { queue, kind, messages } => {
@@ -352,7 +353,7 @@ fn read_counted_attempts(input: &mut Input<'_>) -> Result<CountedAttempts, Malfo
     }
 }
 
-fn put_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
+fn put_lease_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
     put_lease_owner(out, *lease_owner);
     put_varint(out, duration.0);
     put_consumer(out, consumer);
@@ -407,7 +408,7 @@ fn read_retry(input: &mut Input<'_>) -> Result<Retry, Malformed> {
 const LENGTH_BYTES_MAX: usize = 5;
 
 /// An upper bound on the encoded size of `messages`.
-fn contents_bytes(messages: &[Content]) -> usize {
+fn encoded_size_bound(messages: &[Content]) -> usize {
     messages.iter().map(|Content(content)| content.len() + LENGTH_BYTES_MAX).sum()
 }
 
@@ -444,7 +445,7 @@ fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts 
         }
     }
     // Reserve once, to avoid repeated reallocation.
-    out.reserve(contents_bytes(messages));
+    out.reserve(encoded_size_bound(messages));
     put_varint(out, to_u64(messages.len()));
     messages.iter().for_each(|Content(content)| put_bytes(out, content));
 }
@@ -514,7 +515,7 @@ fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<M
     Ok((kind, messages))
 }
 
-/// Set in a priority byte if an ordering key follows.
+/// A flag in the priority byte, which is set if an ordering key follows.
 const HAS_KEY: u8 = 16;
 
 /// Encodes one message of a `Lease` command.
@@ -548,7 +549,8 @@ fn put_priority_and_key(out: &mut Vec<u8>, priority: Priority, key: Option<Order
 fn read_priority_and_key(input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
     let byte = input.u8()?;
     let has_key = byte & HAS_KEY != 0;
-    let priority = Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("priority above 9"))?;
+    let priority =
+        Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("a priority is greater than 9"))?;
     let key = if has_key { Some(OrderingKey([input.u64()?, input.u64()?])) } else { None };
     Ok((priority, key))
 }

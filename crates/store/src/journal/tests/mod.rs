@@ -10,7 +10,7 @@ use bbq_types::{Command, Timestamp};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::recovery::TORN_MAX;
+use super::recovery::SAVED_TAILS_MAX;
 use super::segment::SegmentName;
 use super::*;
 use crate::env::{FaultyDisk, Operation, OsEnv, Threads};
@@ -32,7 +32,7 @@ fn named(first: u64) -> SegmentName {
 
 /// Returns how many segments were removed.
 fn purge(disk: &dyn Disk, directory: &Path, bounds: (u64, usize), newest: SegmentName) -> io::Result<usize> {
-    let segments = purgeable(disk, directory, bounds, newest)?;
+    let segments = list_purgeable(disk, directory, bounds, newest)?;
     FreeSegments::default().add(disk, &segments, SEGMENT, 0).map(|()| segments.len())
 }
 
@@ -152,8 +152,8 @@ fn bounds(path: &Path) -> Vec<usize> {
     let bytes = fs::read(path).unwrap();
     let salt = segment::SegmentHeader::decode(&bytes).unwrap().salt;
     let mut bounds = vec![segment::HEADER_BYTES];
-    while let Some(header) = segment::valid_record(&bytes[bounds[bounds.len() - 1]..], salt) {
-        bounds.push(bounds[bounds.len() - 1] + segment::RECORD_HEADER_BYTES + header.payload);
+    while let Some(header) = segment::parse_valid_record(&bytes[bounds[bounds.len() - 1]..], salt) {
+        bounds.push(bounds[bounds.len() - 1] + segment::RECORD_HEADER_BYTES + header.payload_bytes);
     }
     bounds
 }
@@ -417,7 +417,7 @@ fn saved_torn_tails_are_limited() {
         fixture.overwrite(0, end, &[0xff, round, 0xff]);
         fixture.open(0).unwrap().append(1);
         let torn = fixture.torn_files();
-        assert!(torn.len() <= TORN_MAX);
+        assert!(torn.len() <= SAVED_TAILS_MAX);
         assert_eq!(fs::read(torn.last().unwrap()).unwrap(), [0xff, round, 0xff]);
     }
 }
@@ -458,12 +458,12 @@ fn purge_keeps_the_predecessor_of_a_segment_whose_name_is_not_durable() {
     append_large(&mut running, 40_000);
     while !matches!(events.blocking_recv().unwrap(), StoreEvent::Durable { index: 2, .. }) {}
     let progress = running.found.journal.progress.clone();
-    assert_eq!(progress.newest(), named(2));
+    assert_eq!(progress.newest_segment(), named(2));
     faulty.fail_next(Operation::SyncDirectory);
     append_large(&mut running, 40_000);
     while !matches!(events.blocking_recv().unwrap(), StoreEvent::Failed { .. }) {}
-    assert_eq!((fixture.segments().len(), progress.newest()), (3, named(2)));
-    assert_eq!(purge(&OsEnv, fixture.path(), (2, 0), progress.newest()).unwrap(), 1);
+    assert_eq!((fixture.segments().len(), progress.newest_segment()), (3, named(2)));
+    assert_eq!(purge(&OsEnv, fixture.path(), (2, 0), progress.newest_segment()).unwrap(), 1);
     assert_eq!(fixture.segments()[0], named(2).path(fixture.path()));
 }
 
@@ -677,7 +677,7 @@ fn entries_are_readable_from_any_index_while_appending() {
     assert_eq!(read(&running, 1), [1, 2, 3, 4, 5, 6, 7]);
     assert_eq!(read(&running, 4), [4, 5, 6, 7]);
     assert_eq!(read(&running, 8), [] as [u64; 0]);
-    let newest = running.found.journal.progress.newest();
+    let newest = running.found.journal.progress.newest_segment();
     assert_eq!(purge(&OsEnv, fixture.path(), (7, 2), newest).unwrap(), 2);
     assert_eq!(read(&running, 3), [3, 4, 5, 6, 7]);
     assert_eq!(running.found.journal.read(2).unwrap_err().kind(), io::ErrorKind::NotFound);
