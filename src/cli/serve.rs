@@ -32,7 +32,7 @@ pub(super) struct Serve {
     /// Like --join, but read the join token from a file
     #[arg(long, value_name = "FILE", env = "BBQ_JOIN_FILE", conflicts_with = "join")]
     join_file: Option<PathBuf>,
-    /// The log level: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default:
+    /// The log level: error, warn, info, debug, trace, or directives such as info,bbq_store=debug [default:
     /// info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
