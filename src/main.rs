@@ -6,7 +6,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use bbq::cli::{Cli, Differs, OutputClosed, print_stderr};
+use bbq::cli::{Cli, DryRunFoundChanges, OutputClosed, print_stderr};
 use clap::Parser as _;
 use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
@@ -45,7 +45,7 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;
     }
-    if error.is::<Differs>() {
+    if error.is::<DryRunFoundChanges>() {
         return ExitCode::from(3);
     }
     if let Some(usage) = error.downcast_ref::<clap::Error>() {

@@ -17,7 +17,7 @@ use super::task::recover;
 use super::task::{Broker, BrokerEnd};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
-use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, Watchers};
+use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 
 /// Which node serves clients, as far as this node knows.
 #[derive(Clone)]
@@ -69,12 +69,12 @@ impl NodeTask {
         let checkpoint_index = opened.snapshot.applied.index;
         let (mut replica, events) = recover(opened, &settings)?;
         let (commands, command_inbox) = mpsc::unbounded_channel();
-        let watchers = Watchers::default();
-        let (config, sync_state) = (watchers.config.subscribe(), watchers.sync_state.subscribe());
+        let publishers = StatePublishers::default();
+        let (config, sync_state) = (publishers.config.subscribe(), publishers.sync_state.subscribe());
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
-        let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), watchers);
+        let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), publishers);
         if let Some(options) = options {
-            driver.join(RaftNode::new(options, &mut replica, checkpoint_index)?);
+            driver.enable_raft(RaftNode::new(options, &mut replica, checkpoint_index)?);
         }
         let handle = NodeHandle { commands, leadership: leadership_receiver, config, sync_state };
         Ok((Self { replica, driver, settings, leadership }, handle))
@@ -122,7 +122,7 @@ impl NodeTask {
             if self.driver.is_stopping() {
                 // Take no final checkpoint. It could not include uncommitted entries, and the journal has
                 // every entry anyway.
-                return Ok(Some(ExitRole::Follower(self.replica.last().index)));
+                return Ok(Some(ExitRole::Follower(self.replica.last_id().index)));
             }
             if self.driver.next_log_id(&self.replica).is_some() {
                 return Ok(None);

@@ -198,7 +198,7 @@ impl Broker {
     /// Whether no entry can be appended now, because too many are in flight or Raft is not ready for one.
     fn is_backpressured(&self) -> bool {
         let replica = self.replica();
-        replica.in_flight() >= self.coordinator.state().settings().entries_in_flight
+        replica.entries_in_flight() >= self.coordinator.state().settings().entries_in_flight
             || self.driver.next_log_id(replica).is_none()
     }
 
@@ -340,7 +340,7 @@ impl Broker {
             self.driver.advance(self.coordinator.replica_mut())?;
         }
         self.outbox.add(
-            CommitBarrier { entry: self.replica().last().index, read_id },
+            CommitBarrier { entry: self.replica().last_id().index, read_id },
             after_commit,
             after_write,
         );
@@ -402,8 +402,10 @@ impl Broker {
     fn release_committed(&mut self) {
         let replica = self.coordinator.state().replica();
         let Replica { journal, store, .. } = replica;
-        let reached =
-            CommitBarrier { entry: self.driver.commit_index(replica), read_id: self.driver.confirmed_read() };
+        let reached = CommitBarrier {
+            entry: self.driver.commit_index(replica),
+            read_id: self.driver.confirmed_read_id(),
+        };
         for outgoing in self.outbox.take(reached, journal.written_index()) {
             outgoing.send(|| store.reader());
         }

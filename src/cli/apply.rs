@@ -11,7 +11,7 @@ use bbq_client::{Client, Error, proto};
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::Global;
+use super::GlobalArgs;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
 use super::output::Output;
@@ -21,7 +21,7 @@ use super::settings::{merge_backoff, settings_json};
 /// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
 #[error("the server differs from the file")]
-pub struct Differs;
+pub struct DryRunFoundChanges;
 
 #[derive(Debug, Args)]
 pub(super) struct Apply {
@@ -55,7 +55,7 @@ enum Operation {
 }
 
 impl Apply {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let declaration = Declaration::read(&self.file)?;
         with_client(global, async |client| {
             let mut output = Output::new(global);
@@ -69,16 +69,16 @@ impl Apply {
                     let error_context = || {
                         let left = count - done;
                         format!(
-                            "{done} of {count} steps are done, {left} are not; fix this and apply the \
-                             file again: {} {}",
+                            "{done} of {count} steps are done, {left} are not; fix the following error and \
+                             apply the file again: {} {}",
                             step.kind, step.name
                         )
                     };
                     step.apply(&client).await.with_context(error_context)?;
                 }
-                output.record(step.text(), &step.json(self.dry_run))?;
+                output.print_result(step.text(), &step.json(self.dry_run))?;
             }
-            if self.dry_run && differs { Err(Differs.into()) } else { Ok(()) }
+            if self.dry_run && differs { Err(DryRunFoundChanges.into()) } else { Ok(()) }
         })
         .await
     }
@@ -114,7 +114,7 @@ async fn validate_steps(client: &Client, steps: &[ApplyStep]) -> Result<()> {
     let mut dead_letter_queue_changed = false;
     for step in steps {
         match step.validate(client).await {
-            // The server validates each step against its current state. A dead-letter cycle that it reports
+            // The server validates each step against its current state. A reported dead-letter cycle
             // may be gone once the earlier steps have been applied.
             Err(error) if dead_letter_queue_changed && error.reason() == Some("DEAD_LETTER_CYCLE") => {}
             checked => checked.with_context(|| format!("{} {}", step.kind, step.name))?,
@@ -188,14 +188,14 @@ impl ApplyStep {
                 client.check_create_queue(&self.name, settings.clone()).await.map(drop)
             }
             Operation::UpdateQueue(settings) => {
-                client.check_update_queue(&self.name, settings.clone(), self.mask()).await.map(drop)
+                client.check_update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
             Operation::Nothing | Operation::CreateTopic | Operation::Bind(_) => Ok(()),
         }
     }
 
     /// The update mask: the names of the changed settings.
-    fn mask(&self) -> Vec<String> {
+    fn update_mask(&self) -> Vec<String> {
         self.changes.iter().map(|(field, ..)| field.clone()).collect()
     }
 
@@ -206,7 +206,7 @@ impl ApplyStep {
                 client.create_queue(&self.name, settings.clone()).await.map(drop)
             }
             Operation::UpdateQueue(settings) => {
-                client.update_queue(&self.name, settings.clone(), self.mask()).await.map(drop)
+                client.update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
             Operation::CreateTopic => client.create_topic(&self.name).await.map(drop),
             Operation::Bind(binding) => {
@@ -216,7 +216,7 @@ impl ApplyStep {
         }
     }
 
-    fn action(&self) -> &'static str {
+    fn action_name(&self) -> &'static str {
         match self.operation {
             Operation::Nothing => "none",
             Operation::CreateQueue(_) | Operation::CreateTopic | Operation::Bind(_) => "create",
@@ -225,7 +225,7 @@ impl ApplyStep {
     }
 
     fn text(&self) -> String {
-        let sign = match self.action() {
+        let sign = match self.action_name() {
             "create" => '+',
             "update" => '~',
             _ => '=',
@@ -233,7 +233,7 @@ impl ApplyStep {
         let mut text = format!("{sign} {} {}", self.kind, self.name);
         for (field, current, desired) in &self.changes {
             for (name, current, desired) in split_change(field, current, desired) {
-                text += &match self.action() {
+                text += &match self.action_name() {
                     "create" => format!("\n    {name}: {}", display_value(&desired)),
                     _ => format!("\n    {name}: {} -> {}", display_value(&current), display_value(&desired)),
                 };
@@ -249,7 +249,8 @@ impl ApplyStep {
         let changes: Map<String, Value> = self.changes.iter().map(change).collect();
         let done = !dry_run && !matches!(self.operation, Operation::Nothing);
         json!({
-            "kind": self.kind, "name": self.name, "action": self.action(), "changes": changes, "done": done,
+            "kind": self.kind, "name": self.name, "action": self.action_name(), "changes": changes,
+            "done": done,
         })
     }
 }
@@ -318,9 +319,9 @@ mod tests {
 
     #[test]
     fn only_declared_settings_that_differ_are_changed() {
-        assert_eq!(step(None).action(), "create");
+        assert_eq!(step(None).action_name(), "create");
         let same = proto::QueueSettings { paused: false, ..settings(3, 2.0, Some(60)) };
-        assert_eq!(step(Some(&same)).action(), "none", "undeclared settings must not change");
+        assert_eq!(step(Some(&same)).action_name(), "none", "undeclared settings must not change");
         let update = step(Some(&settings(5, 2.0, None)));
         assert_eq!(update.text(), "~ queue q\n    max_attempts: 5 -> 3");
         assert_eq!(update.json(true)["changes"], json!({"max_attempts": {"from": 5, "to": 3}}));
@@ -352,7 +353,7 @@ mod tests {
             let fields = vec!["retry_backoff".to_owned()];
             queue_step(DeclaredQueue { name: "q".into(), settings, fields }, Some(&existing))
         };
-        assert_eq!(changed(backoff(1, 0.0, None)).action(), "none");
+        assert_eq!(changed(backoff(1, 0.0, None)).action_name(), "none");
         let step = changed(backoff(2, 0.0, None));
         assert_eq!(step.text(), "~ queue q\n    retry_initial: 1s -> 2s");
         let Operation::UpdateQueue(settings) = step.operation else { panic!("expected an update") };

@@ -13,13 +13,13 @@ const UNITS: [(&str, u64); 5] = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 
 /// Parses a duration such as `30s`, `5m`, `1h 30m` or `500ms`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| match error {
-        humantime::DurationError::NumberOverflow => "it is too long".to_owned(),
+        humantime::DurationError::NumberOverflow => "the duration is too long".to_owned(),
         _ if text.trim_start().starts_with('-') => "it must not be negative".to_owned(),
         _ => "give a number and a unit, such as 500ms, 30s, 5m, 1h or 7d".to_owned(),
     })?;
     // Protobuf allows nanoseconds, but the server would round them to milliseconds.
     if duration.subsec_nanos() % 1_000_000 != 0 {
-        return Err("give whole milliseconds; they are the smallest unit".to_owned());
+        return Err("give whole milliseconds; smaller units are not supported".to_owned());
     }
     Ok(duration)
 }
@@ -50,7 +50,7 @@ pub(super) fn factor(text: &str) -> Result<f64, String> {
 }
 
 /// Parses a finite number greater than 0.
-pub(super) fn positive(text: &str) -> Result<f64, String> {
+pub(super) fn positive_number(text: &str) -> Result<f64, String> {
     let number = text.parse().ok().filter(|number: &f64| *number > 0.0 && number.is_finite());
     number.ok_or_else(|| "give a number greater than 0".to_owned())
 }
@@ -62,9 +62,9 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
     let unit = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()));
     match (number.parse::<u64>(), unit) {
         (Ok(number), Some((_, multiplier))) => {
-            number.checked_mul(*multiplier).ok_or_else(|| "it is too large".to_owned())
+            number.checked_mul(*multiplier).ok_or_else(|| "the size is too large".to_owned())
         }
-        (Err(_), Some(_)) if !number.is_empty() => Err("it is too large".to_owned()),
+        (Err(_), Some(_)) if !number.is_empty() => Err("the size is too large".to_owned()),
         _ => Err("give bytes, or a number and a unit: 1000, 64KiB, 16MiB or 2GiB".to_owned()),
     }
 }
@@ -72,7 +72,9 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
 /// Parses a shell command. An empty one is rejected: it would succeed and so ack every message unprocessed.
 pub(super) fn command(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
-        return Err("it is empty, so it would settle every message unseen; give a command".to_owned());
+        return Err(
+            "an empty command would ack every message without processing it; give a command".to_owned()
+        );
     }
     Ok(text.to_owned())
 }
@@ -114,7 +116,7 @@ pub(super) fn grant(text: &str) -> Result<Grant, String> {
 }
 
 /// Converts a duration to its protobuf form.
-pub(super) fn to_proto(duration: Duration) -> prost_types::Duration {
+pub(super) fn to_proto_duration(duration: Duration) -> prost_types::Duration {
     // Saturate on overflow; the server rejects such a duration anyway.
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }

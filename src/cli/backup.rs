@@ -20,14 +20,14 @@ use clap::Args;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::Global;
-use super::connection::{stop_signal, with_client};
+use super::GlobalArgs;
+use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar};
-use super::record::{counted, time};
+use super::record::{count_with_noun, format_time};
 use crate::server;
 
-/// The same mode as the files in the data directory.
-const OWNER_ONLY: u32 = 0o600;
+/// The file mode of a backup: only its owner may read or write it, like the files in the data directory.
+const OWNER_ONLY_MODE: u32 = 0o600;
 
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
@@ -44,25 +44,25 @@ pub(super) struct Restore {
     data_dir: PathBuf,
 }
 
-/// A temporary file that is removed on drop unless `kept` is set.
+/// A temporary file that is removed on drop unless `should_keep` is set.
 struct PartialFile {
     path: PathBuf,
-    kept: bool,
+    should_keep: bool,
 }
 
 impl BackupArgs {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let stop = stop_signal()?;
+            let stop = cancel_on_signal()?;
             let backup = self.download(&client, &stop).await?;
             let path = self.file.display();
             let text = format!(
                 "{path} holds entry {}: {}, {}",
                 backup.applied.index,
-                counted(backup.rows, "row"),
-                counted(backup.bytes, "byte")
+                count_with_noun(backup.rows, "row"),
+                count_with_noun(backup.bytes, "byte")
             );
-            Output::new(global).record(text, &backup_json(&self.file, backup))
+            Output::new(global).print_result(text, &backup_json(&self.file, backup))
         })
         .await
     }
@@ -70,14 +70,14 @@ impl BackupArgs {
     async fn download(&self, client: &Client, stop: &CancellationToken) -> Result<BackupInfo> {
         let path = &self.file;
         if fs::symlink_metadata(path).is_ok() {
-            bail!("{} already exists; name another file, or remove it first", path.display());
+            bail!("{} already exists; specify another file, or remove it first", path.display());
         }
-        let name = path.file_name().with_context(|| format!("{} names no file", path.display()))?;
+        let name = path.file_name().with_context(|| format!("{} is not a file name", path.display()))?;
         let mut partial_name = name.to_owned();
         partial_name.push(".partial");
-        let mut partial = PartialFile { path: path.with_file_name(partial_name), kept: false };
+        let mut partial = PartialFile { path: path.with_file_name(partial_name), should_keep: false };
         let error_context = |action: &str| format!("cannot {action} {}", partial.path.display());
-        let mut file = create_private(&partial.path).with_context(|| error_context("create"))?;
+        let mut file = create_private_file(&partial.path).with_context(|| error_context("create"))?;
         let mut chunks = client.backup().await?;
         let bar = byte_progress_bar();
         loop {
@@ -97,14 +97,14 @@ impl BackupArgs {
             verify(&partial.path, |_, _| {}).context("the received backup is incomplete or corrupt")?;
         bar.finish_and_clear();
         fs::rename(&partial.path, path).with_context(|| error_context("rename"))?;
-        partial.kept = true;
+        partial.should_keep = true;
         sync_parent(path)?;
         Ok(backup)
     }
 }
 
 impl Restore {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let Self { file, data_dir } = self;
         let (from, to) = (file.clone(), data_dir.clone());
         let restored = tokio::task::spawn_blocking(move || {
@@ -124,13 +124,13 @@ impl Restore {
         );
         let mut json = backup_json(&file, restored);
         json["data_dir"] = path.to_string().into();
-        Output::new(global).record(text, &json)
+        Output::new(global).print_result(text, &json)
     }
 }
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.should_keep {
             // If this fails, the next backup overwrites the file.
             let _ = fs::remove_file(&self.path);
         }
@@ -138,11 +138,11 @@ impl Drop for PartialFile {
 }
 
 /// Creates a file that only its owner can read, because a backup contains every message.
-fn create_private(path: &Path) -> io::Result<File> {
+fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
-    let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)?;
+    let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY_MODE).open(path)?;
     // A file left by an earlier attempt would keep its old mode.
-    file.set_permissions(Permissions::from_mode(OWNER_ONLY))?;
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY_MODE))?;
     Ok(file)
 }
 
@@ -151,7 +151,7 @@ fn backup_json(file: &Path, backup: BackupInfo) -> serde_json::Value {
     json!({
         "file": file.display().to_string(),
         "applied_index": backup.applied.index,
-        "created_at": time(created_at),
+        "created_at": format_time(created_at),
         "rows": backup.rows,
         "bytes": backup.bytes,
     })
@@ -175,7 +175,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let path = self.data_dir.clone();
         let checked = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
@@ -195,19 +195,19 @@ impl Check {
             [("damage", "DAMAGED", &report.damage), ("leftover", "left over", &report.leftovers)]
         {
             for finding in &findings.items {
-                output.record(finding_text(title, finding), &finding_json(kind, finding))?;
+                output.print_result(finding_text(title, finding), &finding_json(kind, finding))?;
             }
         }
         let directory = self.data_dir.display();
-        output.record(
+        output.print_result(
             summary_text(&report, &directory.to_string()),
             &summary_json(&report, &directory.to_string()),
         )?;
         let Findings { count, .. } = report.damage;
         if count > 0 {
             bail!(
-                "{directory} is damaged in {count} {places}; see above what to do about each. A backup can \
-                 be restored into a new directory (`bbq restore`)",
+                "{directory} is damaged in {count} {places}; the lines above give a remedy for each. You can \
+                 also restore a backup into a new directory (`bbq restore`)",
                 places = if count == 1 { "place" } else { "places" }
             );
         }
@@ -229,11 +229,11 @@ fn summary_text(report: &Report, directory: &str) -> String {
     let verdict = if damage.count == 0 { "no damage" } else { "DAMAGED" };
     format!(
         "{directory}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",
-        counted(*queues, "queue"),
-        counted(*messages, "message"),
-        counted(*chunks, "chunk"),
+        count_with_noun(*queues, "queue"),
+        count_with_noun(*messages, "message"),
+        count_with_noun(*chunks, "chunk"),
         applied.index,
-        counted(*entries, "entry"),
+        count_with_noun(*entries, "entry"),
         last.index,
         leftovers.count
     )

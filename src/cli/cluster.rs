@@ -13,11 +13,11 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::duration;
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
-use super::record::{object, wire_time};
+use super::record::{format_timestamp, json_object};
 use crate::server;
 
 /// How often `status --wait` polls.
@@ -25,9 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the cluster must stay healthy for `--wait`, because a node that was just killed can still look
 /// reachable.
 const STABLE_FOR: Duration = Duration::from_secs(1);
-/// After a node has been unreachable this long, `--wait` suggests removing it.
+/// How long a node must be unreachable before `--wait` suggests removing it.
 const REMOVAL_HINT_AFTER: Duration = Duration::from_secs(10);
-/// A node that lags the commit index by more entries than this is not healthy.
+/// The maximum number of entries by which a healthy node may lag behind the commit index.
 const LAG_MAX: u64 = 1000;
 /// The deadline of a status call. It is short because there is no response without a leader, and the user
 /// should learn that quickly.
@@ -35,7 +35,7 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Print the command that joins a new node; its join token is valid for an hour
+    /// Print the command with which a new node joins; its join token is valid for an hour
     Invite,
     /// Show the nodes, and how many failures the cluster tolerates
     Status {
@@ -65,7 +65,7 @@ pub(super) enum ClusterCommand {
 }
 
 impl ClusterCommand {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         if let Self::ForceNew { data_dir } = self {
             return force_new(data_dir, &mut output).await;
@@ -80,7 +80,7 @@ impl ClusterCommand {
                 let status = match timeout {
                     None => until_healthy.await?,
                     Some(limit) => tokio::time::timeout(limit, until_healthy).await.context(
-                        "the cluster is not ready in time (--timeout); `bbq cluster status` shows which \
+                        "the cluster is not ready after --timeout; `bbq cluster status` shows which \
                          node is missing",
                     )??,
                 };
@@ -91,11 +91,11 @@ impl ClusterCommand {
                 let status = client.cluster().await?;
                 let leader = status.nodes.iter().find(|node| node.role() == NodeRole::Leader);
                 let leader = leader.map_or(0, |node| node.id);
-                output.record(format_args!("node {leader} is the leader"), &json!({"leader": leader}))
+                output.print_result(format_args!("node {leader} is the leader"), &json!({"leader": leader}))
             }
             Self::Remove { node } => {
                 client.remove_node(node).await?;
-                output.record(
+                output.print_result(
                     format_args!("node {node} was removed from the cluster"),
                     &json!({"removed": node}),
                 )
@@ -112,14 +112,16 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
         "run this on the new node within an hour; the join token gives full access, so keep it secret:",
     );
     let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
-    let json = object([("join_token", join_token.into()), ("expires_at", wire_time(expires_at).into())]);
-    output.record(command, &json.into())
+    let json =
+        json_object([("join_token", join_token.into()), ("expires_at", format_timestamp(expires_at).into())]);
+    output.print_result(command, &json.into())
 }
 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
-    let rows = status.nodes.iter().map(|node| (cells(node), node_json(node).into())).collect::<Vec<_>>();
+    let rows =
+        status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
     let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
-    output.rows(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
+    output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
     if !rows.is_empty() {
         print_stderr(describe_tolerance(status));
     }
@@ -139,7 +141,7 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
         "node {node} is now the only node, with the log up to index {last_index}; start it: \
          bbq serve --data-dir {path}"
     );
-    output.record(text, &json!({"node": node, "last_index": last_index, "data_dir": path.to_string()}))
+    output.print_result(text, &json!({"node": node, "last_index": last_index, "data_dir": path.to_string()}))
 }
 
 /// Suggests an unused data directory name for a new node. The obvious name may be taken, because a removed
@@ -211,7 +213,7 @@ fn pending_condition(status: &proto::GetClusterResponse) -> Option<String> {
     if learners > 1 {
         return Some(format!("{learners} learners to become voters"));
     }
-    (tolerance(status).0 == 0).then(|| "more voters".to_owned())
+    (failure_tolerance(status).0 == 0).then(|| "more voters".to_owned())
 }
 
 fn role_name(node: &proto::ClusterNode) -> &'static str {
@@ -223,7 +225,7 @@ fn role_name(node: &proto::ClusterNode) -> &'static str {
     }
 }
 
-fn cells(node: &proto::ClusterNode) -> [String; 6] {
+fn table_cells(node: &proto::ClusterNode) -> [String; 6] {
     let reachable = if node.reachable { "yes" } else { "no" };
     [
         node.id.to_string(),
@@ -240,7 +242,7 @@ fn cells(node: &proto::ClusterNode) -> [String; 6] {
 }
 
 fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
-    object([
+    json_object([
         ("node", node.id.into()),
         ("address", node.address.clone().into()),
         ("role", role_name(node).into()),
@@ -252,7 +254,7 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
 }
 
 /// Returns three counts: the further failures that the cluster tolerates, all voters, and healthy voters.
-fn tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
+fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
     let (total, healthy) = (voters.clone().count(), voters.filter(|node| is_healthy(node, status)).count());
@@ -261,15 +263,15 @@ fn tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
 
 /// Describes how many node failures the cluster tolerates.
 fn describe_tolerance(status: &proto::GetClusterResponse) -> String {
-    let (tolerance, total, healthy) = tolerance(status);
+    let (tolerance, total, healthy) = failure_tolerance(status);
     let learners = status.nodes.len() - total;
     match (tolerance, total) {
         (0, 1) if learners == 1 => {
-            "1 voter and 1 learner: a third node makes the cluster survive a failure".to_owned()
+            "1 voter and 1 learner: add a third node so that the cluster survives a failure".to_owned()
         }
-        (0, 1) => "1 voter: two more nodes make the cluster survive a failure".to_owned(),
+        (0, 1) => "1 voter: add two more nodes so that the cluster survives a failure".to_owned(),
         (0, _) => {
-            format!("{healthy} of {total} voters are healthy: no other may fail now")
+            format!("{healthy} of {total} voters are healthy: the cluster cannot survive another failure")
         }
         (1, _) => "the cluster survives the failure of 1 node".to_owned(),
         (tolerance, _) => format!("the cluster survives the failure of {tolerance} nodes"),

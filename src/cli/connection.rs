@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::filter::EnvFilter;
 
-use super::Global;
+use super::GlobalArgs;
 use crate::config::trust::{self, FileOrigin};
 
 /// The log filter for the client library. Failed acks and nacks are not logged, because each command reports
@@ -21,7 +21,10 @@ use crate::config::trust::{self, FileOrigin};
 const LOG_FILTER: &str = "warn,bbq_client::settle=off";
 
 /// Connects with the profile, runs `work`, and closes the connection.
-pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) -> Result<()>) -> Result<()> {
+pub(super) async fn with_client(
+    global: &GlobalArgs,
+    work: impl AsyncFnOnce(Client) -> Result<()>,
+) -> Result<()> {
     // The client logs lost and restored connections. `try_init` fails harmlessly if logging is already set
     // up.
     tracing_subscriber::fmt()
@@ -54,7 +57,7 @@ pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Pro
 }
 
 /// Returns a token that the first SIGINT or SIGTERM cancels. A second signal exits immediately.
-pub(super) fn stop_signal() -> Result<CancellationToken> {
+pub(super) fn cancel_on_signal() -> Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;
     let stop = CancellationToken::new();

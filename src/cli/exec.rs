@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::output::{Output, print_stderr};
-use super::record::{counted_was, object, time};
+use super::record::{count_with_verb, format_time, json_object};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
@@ -50,18 +50,19 @@ keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A v
 omitted.";
 
 /// Runs `sh -c command` for a delivery and waits for it to exit. Dropping the future kills the command.
-pub(super) async fn exec(command: &str, delivery: &Delivery) -> Result<ExitStatus> {
+pub(super) async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<ExitStatus> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
     variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
-    variables.push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map(time).unwrap_or_default()));
+    variables
+        .push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map(format_time).unwrap_or_default()));
     variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
     variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));
-    run(command, variables, delivery.body()).await
+    run_shell(command, variables, delivery.body()).await
 }
 
-async fn run(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Result<ExitStatus> {
+async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Result<ExitStatus> {
     let mut child = Command::new("sh")
         .arg("-c")
         .arg(command)
@@ -124,12 +125,13 @@ pub(super) struct CommandRunner {
     command: String,
     /// How many more commands to start; `None` means no limit.
     remaining: Mutex<Option<u64>>,
-    /// Cancelled when `--count` commands have started, or after an error.
-    pub(super) done: CancellationToken,
-    results: Mutex<Results>,
+    /// The signal to stop fetching messages. It is cancelled when `--count` commands have started, or
+    /// after an error.
+    pub(super) stop_fetching: CancellationToken,
+    results: Mutex<ResultRecorder>,
 }
 
-struct Results {
+struct ResultRecorder {
     output: Output,
     tracker: Option<SettlementTracker>,
     first_error: Result<()>,
@@ -137,11 +139,12 @@ struct Results {
 
 impl CommandRunner {
     pub(super) fn new(command: &str, count: Option<u64>, output: Output) -> Arc<Self> {
-        let results = Results { output, tracker: Some(SettlementTracker::start()), first_error: Ok(()) };
+        let results =
+            ResultRecorder { output, tracker: Some(SettlementTracker::start()), first_error: Ok(()) };
         Arc::new(Self {
             command: command.to_owned(),
             remaining: Mutex::new(count),
-            done: CancellationToken::new(),
+            stop_fetching: CancellationToken::new(),
             results: Mutex::new(results),
         })
     }
@@ -154,16 +157,16 @@ impl CommandRunner {
         let mut remaining = self.remaining.lock().unwrap_or_else(PoisonError::into_inner);
         *remaining = remaining.map(|remaining| remaining.saturating_sub(1));
         if *remaining == Some(0) {
-            self.done.cancel();
+            self.stop_fetching.cancel();
         }
         drop(remaining);
         let runner = Arc::clone(self);
         async move {
-            let status = exec(&runner.command, &delivery).await;
-            let settled = runner.results().settle(delivery, status);
+            let status = run_for_delivery(&runner.command, &delivery).await;
+            let settled = runner.lock_results().settle(delivery, status);
             if let Err(error) = settled {
-                runner.done.cancel();
-                let mut results = runner.results();
+                runner.stop_fetching.cancel();
+                let mut results = runner.lock_results();
                 results.first_error = std::mem::replace(&mut results.first_error, Ok(())).and(Err(error));
             }
             Ok(())
@@ -172,25 +175,25 @@ impl CommandRunner {
 
     /// Waits for all settlements, and returns the first error.
     pub(super) async fn finish(&self) -> Result<()> {
-        let tracker = self.results().tracker.take();
+        let tracker = self.lock_results().tracker.take();
         let unsettled = match tracker {
             Some(tracker) => tracker.finish().await,
             None => 0,
         };
-        std::mem::replace(&mut self.results().first_error, Ok(()))?;
+        std::mem::replace(&mut self.lock_results().first_error, Ok(()))?;
         let has_count = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if has_count && unsettled > 0 {
-            bail!("{} not settled and will be redelivered", counted_was(unsettled, "message"));
+            bail!("{} not settled and will be redelivered", count_with_verb(unsettled, "message"));
         }
         Ok(())
     }
 
-    fn results(&self) -> MutexGuard<'_, Results> {
+    fn lock_results(&self) -> MutexGuard<'_, ResultRecorder> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Results {
+impl ResultRecorder {
     /// Settles a message by its command's exit status, and reports the outcome.
     fn settle(&mut self, delivery: Delivery, status: Result<ExitStatus>) -> Result<()> {
         // A message from an at-most-once queue has no receipt and cannot be redelivered.
@@ -201,7 +204,7 @@ impl Results {
         let status = match status {
             Ok(status) => status,
             Err(error) => {
-                tracker.send(delivery.nack());
+                tracker.track(delivery.nack());
                 let loss_note =
                     if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
                 return Err(anyhow!("message {sequence}: {error:#}{loss_note}"));
@@ -213,7 +216,7 @@ impl Results {
             (Some(EXIT_DEAD_LETTER), true) => ("dead-lettered", "dead-lettered"),
             (_, true) => ("nacked", "nacked"),
         };
-        tracker.send(match outcome {
+        tracker.track(match outcome {
             "acked" => delivery.ack(),
             "dead-lettered" => {
                 delivery.nack_with(Nack::dead_letter(format!("the command ended with {status}")))
@@ -223,14 +226,14 @@ impl Results {
         if !note.is_empty() {
             print_stderr(format_args!("message {sequence}: the command ended with {status}, {note}"));
         }
-        let json = object([
+        let json = json_object([
             ("queue", queue.into()),
             ("sequence", sequence.into()),
             ("attempt", attempt.into()),
             ("outcome", outcome.into()),
             ("exit_code", status.code().into()),
         ]);
-        self.output.json_only(&json.into())
+        self.output.print_if_json(&json.into())
     }
 }
 
@@ -262,7 +265,7 @@ impl SettlementTracker {
         Self { settlements, task }
     }
 
-    pub(super) fn send(&self, settlement: Settlement) {
+    pub(super) fn track(&self, settlement: Settlement) {
         // The task lives until `finish`.
         self.settlements.send(settlement).ok();
     }

@@ -7,14 +7,14 @@ use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::{attribute, integer};
 use super::connection::with_client;
 use super::output::{
     Column::{self, Number, Text},
     Output, escape, print_stderr,
 };
-use super::record::{self, object, wire_time};
+use super::record::{self, format_timestamp, json_object};
 
 /// The server's largest page size.
 const PAGE_MAX: u32 = 1000;
@@ -52,7 +52,7 @@ pub(super) struct Peek {
     /// Only messages with this attribute; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
-    /// The most messages to show
+    /// The maximum number of messages to show
     #[arg(long, value_name = "COUNT", default_value_t = 10,
         value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
@@ -78,17 +78,17 @@ pub(super) enum StateFlag {
 }
 
 impl Peek {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let filter = message_filter(self.state, self.attributes);
         with_client(global, async |client| {
             let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
             let Page { items, next_page_token } =
                 collect_pages(self.count, self.page_token, fetch_page).await?;
             let rows = items.iter().map(peeked_row).collect::<Vec<_>>();
-            Output::new(global).rows(PEEK_COLUMNS, &rows, "no such messages")?;
+            Output::new(global).print_table(PEEK_COLUMNS, &rows, "no such messages")?;
             if !next_page_token.is_empty() {
                 print_stderr(format_args!(
-                    "more may follow: --page-token {next_page_token} continues, --count N shows more"
+                    "there may be more: continue with --page-token {next_page_token} or raise --count"
                 ));
             }
             Ok(())
@@ -113,12 +113,12 @@ pub(super) fn message_filter(
 }
 
 impl Leases {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client: Client| {
             let fetch_page = async |page| client.leases(&self.queue, page).await;
             let leases = collect_pages(u32::MAX, String::new(), fetch_page).await?.items;
             let rows = leases.iter().map(lease_row).collect::<Vec<_>>();
-            Output::new(global).rows(LEASE_COLUMNS, &rows, "no messages are leased")
+            Output::new(global).print_table(LEASE_COLUMNS, &rows, "no messages are leased")
         })
         .await
     }
@@ -145,15 +145,15 @@ async fn collect_pages<T>(
 
 fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
-    let published = wire_time(peeked.published_at);
-    let state = record::state(peeked);
-    let mut json = object([
+    let published = format_timestamp(peeked.published_at);
+    let state = record::state_name(peeked);
+    let mut json = json_object([
         ("sequence", peeked.sequence.into()),
         ("state", state.clone().into()),
         ("attempt", peeked.attempt.into()),
         ("published_at", published.clone().into()),
     ]);
-    json.append(&mut record::message(&message));
+    json.append(&mut record::message_json(&message));
     let cells = [
         peeked.sequence.to_string(),
         state,
@@ -179,9 +179,9 @@ pub(super) fn preview(body: &[u8]) -> String {
 
 fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
     let kind = if lease.via_receive { "receive" } else { "stream" };
-    let since = wire_time(lease.leased_at);
-    let expires = wire_time(lease.expires_at);
-    let json = object([
+    let since = format_timestamp(lease.leased_at);
+    let expires = format_timestamp(lease.expires_at);
+    let json = json_object([
         ("sequence", lease.sequence.into()),
         ("attempt", lease.attempt.into()),
         ("consumer_name", lease.consumer_name.clone().into()),

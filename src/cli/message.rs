@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result};
 use bbq_client::{Client, proto};
 use clap::{Args, Subcommand};
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::{attribute, integer};
 use super::connection::with_client;
 use super::inspect::{StateFlag, message_filter};
 use super::output::{Output, escape, print_stderr};
-use super::record::{counted, counted_was, object};
+use super::record::{count_with_noun, count_with_verb, json_object};
 
 #[derive(Debug, Args)]
 pub(super) struct Explain {
@@ -24,8 +24,8 @@ pub(super) struct Explain {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Message {
-    /// Delete messages in any state; a consumer that has leased one is notified
+pub(super) enum MessageCommand {
+    /// Delete messages in any state; if a message is leased, its consumer is notified
     Delete(SelectionArgs),
     /// Make delayed messages ready now
     Promote(SelectionArgs),
@@ -55,7 +55,7 @@ struct PageResult {
 }
 
 impl Explain {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
             let response = client.explain_delivery(&self.queue, self.message.unwrap_or_default()).await?;
             let blocked_reason =
@@ -63,7 +63,7 @@ impl Explain {
             let blocked_reason =
                 if blocked_reason == "unspecified" { "none".to_owned() } else { blocked_reason };
             let proto::ExplainDeliveryResponse { explanation, advice, .. } = response;
-            let json = object([
+            let json = json_object([
                 ("blocked_reason", blocked_reason.into()),
                 ("explanation", explanation.clone().into()),
                 ("advice", advice.clone().into()),
@@ -71,14 +71,14 @@ impl Explain {
             // The text can contain consumer names, which are untrusted.
             let (explanation, advice) = (escape(&explanation), escape(&advice));
             let text = if advice.is_empty() { explanation } else { format!("{explanation}\n{advice}") };
-            Output::new(global).record(text, &json.into())
+            Output::new(global).print_result(text, &json.into())
         })
         .await
     }
 }
 
-impl Message {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+impl MessageCommand {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
             let (selection, affected, verb) = match self {
                 Self::Delete(selection) => {
@@ -91,8 +91,9 @@ impl Message {
                 }
             };
             warn_if_incomplete(&selection.queue, &selection.messages, affected);
-            let json = object([("queue", selection.queue.as_str().into()), (verb, affected.into())]);
-            Output::new(global).record(format!("{} {verb}", counted(affected, "message")), &json.into())
+            let json = json_object([("queue", selection.queue.as_str().into()), (verb, affected.into())]);
+            Output::new(global)
+                .print_result(format!("{} {verb}", count_with_noun(affected, "message")), &json.into())
         })
         .await
     }
@@ -102,7 +103,8 @@ impl Message {
 pub(super) fn warn_if_incomplete(queue: &str, listed: &[u64], affected: u64) {
     if affected < listed.len() as u64 {
         print_stderr(format_args!(
-            "some messages were missing or in another state; `bbq explain {queue} MESSAGE` shows where one is"
+            "some messages were missing or in another state; \
+             `bbq explain {queue} MESSAGE` shows the state of a message"
         ));
     }
 }
@@ -126,7 +128,9 @@ impl SelectionArgs {
             let page = if affected == 0 {
                 page?
             } else {
-                page.with_context(|| format!("{} done", counted_was(affected, "message")))?
+                page.with_context(|| {
+                    format!("{} processed before this error", count_with_verb(affected, "message"))
+                })?
             };
             affected += page.messages;
             request.page_token = page.next_page_token;

@@ -34,7 +34,7 @@ mod web;
 use std::path::PathBuf;
 
 use anyhow::Result;
-pub use apply::Differs;
+pub use apply::DryRunFoundChanges;
 use clap::{Args, Parser, Subcommand};
 pub use output::{OutputClosed, print_stderr};
 
@@ -43,7 +43,7 @@ pub use output::{OutputClosed, print_stderr};
 #[command(name = "bbq", version, after_help = EXAMPLES, propagate_version = true)]
 pub struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: CliCommand,
 }
@@ -57,7 +57,7 @@ Examples:
 
 /// The options of every client command.
 #[derive(Clone, Debug, Args)]
-struct Global {
+struct GlobalArgs {
     /// Print one JSON object per line
     #[arg(long, global = true, help_heading = "Client options")]
     json: bool,
@@ -79,7 +79,7 @@ enum CliCommand {
     Queue(queue::QueueCommand),
     /// Create, list, delete, bind and unbind topics
     #[command(subcommand)]
-    Topic(topic::TopicSubcommand),
+    Topic(topic::TopicCommand),
     /// Publish messages to a queue or a topic
     Publish(publish::Publish),
     /// Consume messages continuously, and ack them
@@ -100,7 +100,7 @@ enum CliCommand {
     Explain(message::Explain),
     /// Delete single messages, or promote delayed ones
     #[command(subcommand)]
-    Message(message::Message),
+    Message(message::MessageCommand),
     /// Move dead-lettered messages back to their source queues
     Redrive(redrive::Redrive),
     /// Create, list, rotate and revoke bearer tokens
@@ -110,7 +110,7 @@ enum CliCommand {
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Show the server's version and limits, and your token's permissions
-    Server(server_info::ServerArgs),
+    Server(server_info::ServerInfoArgs),
     /// Open the server's web page, logged in with your token
     Web(web::WebArgs),
     /// Create and update queues, topics and bindings from a file

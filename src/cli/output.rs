@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 
-use super::Global;
+use super::GlobalArgs;
 
 /// Standard output was closed, for example by `head`. The process exits quietly.
 #[derive(Debug, thiserror::Error)]
@@ -24,9 +24,9 @@ pub struct OutputClosed;
 /// Writes a command's results in the format that `--json` selects.
 pub(super) struct Output<W = Stdout> {
     format: Format,
-    out: W,
+    writer: W,
     /// The terminal's height in lines; `None` if the output is not a terminal.
-    height: Option<usize>,
+    terminal_height: Option<usize>,
     /// Whether control characters must be escaped.
     is_terminal: bool,
 }
@@ -38,19 +38,24 @@ enum Format {
 }
 
 impl Output {
-    pub(super) fn new(global: &Global) -> Self {
-        let out = io::stdout();
-        let size = out.is_terminal().then(|| rustix::termios::tcgetwinsize(&out).ok()).flatten();
+    pub(super) fn new(global: &GlobalArgs) -> Self {
+        let writer = io::stdout();
+        let size = writer.is_terminal().then(|| rustix::termios::tcgetwinsize(&writer).ok()).flatten();
         // Some terminals report 0 rows; assume the traditional 24.
-        let height = size.map(|size| if size.ws_row == 0 { 24 } else { usize::from(size.ws_row) });
-        let is_terminal = out.is_terminal();
-        Self { format: if global.json { Format::Json } else { Format::Text }, out, height, is_terminal }
+        let terminal_height = size.map(|size| if size.ws_row == 0 { 24 } else { usize::from(size.ws_row) });
+        let is_terminal = writer.is_terminal();
+        Self {
+            format: if global.json { Format::Json } else { Format::Text },
+            writer,
+            terminal_height,
+            is_terminal,
+        }
     }
 }
 
 impl<W: Write> Output<W> {
     /// Prints one result.
-    pub(super) fn record(&mut self, text: impl Display, json: &Value) -> Result<()> {
+    pub(super) fn print_result(&mut self, text: impl Display, json: &Value) -> Result<()> {
         match self.format {
             Format::Text => self.write_untrusted(text.to_string().as_bytes()),
             Format::Json => self.write_line(json.to_string().as_bytes()),
@@ -58,7 +63,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Prints a message: its raw bytes as text, or all its fields as JSON.
-    pub(super) fn message(&mut self, text: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
+    pub(super) fn print_message(&mut self, text: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
         match self.format {
             Format::Text => self.write_untrusted(text),
             Format::Json => self.write_line(json().to_string().as_bytes()),
@@ -66,7 +71,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Prints a result only with `--json`.
-    pub(super) fn json_only(&mut self, json: &Value) -> Result<()> {
+    pub(super) fn print_if_json(&mut self, json: &Value) -> Result<()> {
         match self.format {
             Format::Text => Ok(()),
             Format::Json => self.write_line(json.to_string().as_bytes()),
@@ -74,7 +79,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Prints a table, or one JSON line per row. An empty table is replaced by the hint `empty_hint`.
-    pub(super) fn rows<const N: usize>(
+    pub(super) fn print_table<const N: usize>(
         &mut self,
         columns: [Column; N],
         rows: &[([String; N], Value)],
@@ -106,11 +111,11 @@ impl<W: Write> Output<W> {
         if self.format == Format::Json {
             return self.write_line(json().to_string().as_bytes());
         }
-        let Some(height) = self.height else {
+        let Some(terminal_height) = self.terminal_height else {
             return self
                 .write_line(format!("{heading}\n{}\n", format_table(columns, rows.iter())).as_bytes());
         };
-        let visible_rows = rows.len().min(height.saturating_sub(3));
+        let visible_rows = rows.len().min(terminal_height.saturating_sub(3));
         let ellipsis = if visible_rows < rows.len() { "\n…" } else { "" };
         let table = format_table(columns, rows[..visible_rows].iter());
         // Move the cursor home and clear the screen, in the same write as the table to avoid flicker.
@@ -128,7 +133,7 @@ impl<W: Write> Output<W> {
         let mut line = Vec::with_capacity(text.len() + 1);
         line.extend_from_slice(text);
         line.push(b'\n');
-        self.out.write_all(&line).and_then(|()| self.out.flush()).map_err(|error| match error.kind() {
+        self.writer.write_all(&line).and_then(|()| self.writer.flush()).map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => OutputClosed.into(),
             _ => anyhow!("cannot write to standard output: {error}"),
         })
@@ -241,16 +246,16 @@ mod tests {
     }
 
     fn printed(format: Format, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
-        let mut output = Output { format, out: Vec::new(), height: None, is_terminal: false };
+        let mut output = Output { format, writer: Vec::new(), terminal_height: None, is_terminal: false };
         print(&mut output);
-        String::from_utf8(output.out).unwrap()
+        String::from_utf8(output.writer).unwrap()
     }
 
     #[test]
     fn each_result_is_one_line_in_both_formats() {
         let print = |output: &mut Output<Vec<u8>>| {
-            output.record("acked 2", &json!({"acked": 2})).unwrap();
-            output.message(b"hello", || json!({"body": "a\nb"})).unwrap();
+            output.print_result("acked 2", &json!({"acked": 2})).unwrap();
+            output.print_message(b"hello", || json!({"body": "a\nb"})).unwrap();
         };
         assert_eq!(printed(Format::Text, print), "acked 2\nhello\n");
         assert_eq!(printed(Format::Json, print), "{\"acked\":2}\n{\"body\":\"a\\nb\"}\n");
@@ -259,11 +264,13 @@ mod tests {
     #[test]
     fn a_body_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
         let printed = |format, is_terminal| {
-            let mut output = Output { format, out: Vec::new(), height: None, is_terminal };
-            output.message(b"\x1b[2Jhi\xff", || json!({"body": "\x1b[2Jhi"})).unwrap();
-            output.record("queue \x1b[2J", &json!({})).unwrap();
-            output.rows([Column::Text("BODY")], &[(["\x1b[2J".to_owned()], json!({}))], "none").unwrap();
-            output.out
+            let mut output = Output { format, writer: Vec::new(), terminal_height: None, is_terminal };
+            output.print_message(b"\x1b[2Jhi\xff", || json!({"body": "\x1b[2Jhi"})).unwrap();
+            output.print_result("queue \x1b[2J", &json!({})).unwrap();
+            output
+                .print_table([Column::Text("BODY")], &[(["\x1b[2J".to_owned()], json!({}))], "none")
+                .unwrap();
+            output.writer
         };
         assert!(!printed(Format::Text, true).contains(&b'\x1b'));
         assert!(printed(Format::Text, false).starts_with(b"\x1b[2Jhi\xff\nqueue \x1b[2J\n"));
@@ -273,20 +280,29 @@ mod tests {
     #[test]
     fn json_has_no_table_around_it() {
         let rows = [(["a".to_owned()], json!({"name": "a"})), (["b".to_owned()], json!({"name": "b"}))];
-        let print =
-            |output: &mut Output<Vec<u8>>| output.rows([Column::Text("NAME")], &rows, "no queues").unwrap();
+        let print = |output: &mut Output<Vec<u8>>| {
+            output.print_table([Column::Text("NAME")], &rows, "no queues").unwrap()
+        };
         assert_eq!(printed(Format::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
         assert_eq!(printed(Format::Text, print), "NAME\na\nb\n");
-        assert_eq!(printed(Format::Json, |o| o.rows([Column::Text("NAME")], &[], "none").unwrap()), "");
+        assert_eq!(
+            printed(Format::Json, |o| o.print_table([Column::Text("NAME")], &[], "none").unwrap()),
+            ""
+        );
     }
 
     #[test]
     fn a_screen_is_redrawn_on_a_terminal_and_fits_it() {
         let rows = [["a".to_owned()], ["b".to_owned()], ["c".to_owned()]];
-        let drawn = |format, height| {
-            let mut output = Output { format, out: Vec::new(), height, is_terminal: height.is_some() };
+        let drawn = |format, terminal_height| {
+            let mut output = Output {
+                format,
+                writer: Vec::new(),
+                terminal_height,
+                is_terminal: terminal_height.is_some(),
+            };
             output.redraw_table("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
-            String::from_utf8(output.out).unwrap()
+            String::from_utf8(output.writer).unwrap()
         };
         assert_eq!(drawn(Format::Json, Some(5)), "{\"n\":3}\n");
         assert_eq!(drawn(Format::Text, None), "now\nNAME\na\nb\nc\n\n");
@@ -296,8 +312,9 @@ mod tests {
 
     #[test]
     fn a_broken_pipe_is_reported_as_output_closed() {
-        let mut output = Output { format: Format::Text, out: BrokenPipe, height: None, is_terminal: false };
-        assert!(output.record("x", &Value::Null).unwrap_err().is::<OutputClosed>());
+        let mut output =
+            Output { format: Format::Text, writer: BrokenPipe, terminal_height: None, is_terminal: false };
+        assert!(output.print_result("x", &Value::Null).unwrap_err().is::<OutputClosed>());
     }
 
     #[test]

@@ -28,12 +28,13 @@ use tokio::time::Instant;
 use super::argument::{attribute, duration, integer};
 use super::connection::with_client;
 use super::output::Output;
-use super::record::{counted, counted_was, object};
-use super::{Cli, Global};
+use super::record::{count_with_noun, count_with_verb, json_object};
+use super::{Cli, GlobalArgs};
 
-/// No server accepts a larger message. The limit keeps input without line breaks from filling the memory.
+/// The maximum size of a body that is read from a file or standard input. No server accepts a larger message,
+/// and the limit keeps input without line breaks from filling the memory.
 const BODY_BYTES_MAX: u64 = 256 << 20;
-/// The most pending confirmations; the same as the publisher's default limit.
+/// The maximum number of pending confirmations. It equals the publisher's default limit.
 const UNCONFIRMED_MAX: usize = 10_000;
 
 #[derive(Debug, Args)]
@@ -60,19 +61,19 @@ pub(super) struct Publish {
         allow_negative_numbers = true)]
     count: u64,
     #[command(flatten)]
-    properties: Properties,
+    properties: MessageProperties,
 }
 
 /// The properties of every published message.
 #[derive(Debug, Args)]
-struct Properties {
+struct MessageProperties {
     /// An attribute of each message; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
-    /// A by-key queue delivers the messages of one key in order
+    /// The ordering key; a by-key queue delivers messages with the same key in order
     #[arg(long, visible_alias = "key", value_name = "KEY", default_value = "", hide_default_value = true)]
     ordering_key: String,
-    /// 0 to 9; higher priorities are delivered first
+    /// The priority, 0 to 9; higher priorities are delivered first
     #[arg(long, default_value_t = 0, value_parser = integer::<u32>(0..=9), allow_negative_numbers = true)]
     priority: u32,
     /// How long each message waits before it can be delivered
@@ -82,7 +83,7 @@ struct Properties {
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration,
         allow_hyphen_values = true)]
     time_to_live: Option<Duration>,
-    /// Store the message only once within the queue's deduplication window; needs a single message
+    /// An id that is stored only once per deduplication window; requires a single message
     #[arg(
         long,
         visible_alias = "dedup-id",
@@ -94,8 +95,8 @@ struct Properties {
     deduplication_id: String,
 }
 
-impl Properties {
-    fn message(&self, body: Bytes) -> Message {
+impl MessageProperties {
+    fn build_message(&self, body: Bytes) -> Message {
         Message {
             body,
             attributes: self.attributes.iter().cloned().collect(),
@@ -109,7 +110,7 @@ impl Properties {
 }
 
 impl Publish {
-    pub(super) async fn run(mut self, global: &Global) -> Result<()> {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         self.reject_shared_deduplication_id()?;
         if let Some(topic) = self.topic.take() {
             return self.publish_to_topic(topic, global).await;
@@ -144,7 +145,7 @@ impl Publish {
     }
 
     /// With `--topic`, the first positional argument is a body instead of a queue.
-    async fn publish_to_topic(mut self, topic: String, global: &Global) -> Result<()> {
+    async fn publish_to_topic(mut self, topic: String, global: &GlobalArgs) -> Result<()> {
         self.bodies.splice(0..0, self.queue.take());
         if self.lines.is_some() && !self.bodies.is_empty() {
             let message = "the argument '--lines <FILE>' cannot be used with '[BODY]...'";
@@ -153,13 +154,14 @@ impl Publish {
         let target = TopicTarget { topic, routing_key: std::mem::take(&mut self.routing_key) };
         if let Some(path) = self.lines.take() {
             let mut reader = open_input(&path).await?;
-            let next = async || Ok(read_line(&mut reader).await?.map(|body| self.properties.message(body)));
+            let next =
+                async || Ok(read_line(&mut reader).await?.map(|body| self.properties.build_message(body)));
             return with_client(global, async |client| target.publish_batched(client, next, global).await)
                 .await;
         }
         let bodies =
             if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
-        let messages = bodies.into_iter().map(|body| self.properties.message(body)).collect::<Vec<_>>();
+        let messages = bodies.into_iter().map(|body| self.properties.build_message(body)).collect::<Vec<_>>();
         with_client(global, async |client| match self.count {
             1 => target.publish_atomically(client, messages, global).await,
             count => {
@@ -171,7 +173,7 @@ impl Publish {
     }
 
     /// The queue's name. clap requires it unless `--topic` is given.
-    fn queue(&self) -> String {
+    fn queue_name(&self) -> String {
         self.queue.as_ref().map(|queue| queue.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
@@ -180,26 +182,26 @@ impl Publish {
     }
 
     /// Publishes all bodies in one atomic call.
-    async fn publish_atomically(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
-        let messages = bodies.iter().map(|body| self.properties.message(body.clone())).collect();
+    async fn publish_atomically(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
+        let messages = bodies.iter().map(|body| self.properties.build_message(body.clone())).collect();
         let mut output = Output::new(global);
-        let queue = self.queue();
+        let queue = self.queue_name();
         for Published { sequence, duplicate } in client.publish_all(&queue, messages).await? {
             let note = if duplicate { " (a duplicate)" } else { "" };
             let json = json!({"queue": queue, "sequence": sequence, "duplicate": duplicate});
-            output.record(format_args!("{sequence}{note}"), &json)?;
+            output.print_result(format_args!("{sequence}{note}"), &json)?;
         }
         Ok(())
     }
 
-    async fn publish_repeatedly(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
+    async fn publish_repeatedly(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
         let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
         let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
         let next = async || Ok(pending.next());
         self.publish_batched(client, next, ProgressBar::new(total), global).await
     }
 
-    async fn publish_lines(&self, client: Client, path: &Path, global: &Global) -> Result<()> {
+    async fn publish_lines(&self, client: Client, path: &Path, global: &GlobalArgs) -> Result<()> {
         let mut reader = open_input(path).await?;
         let next = async || read_line(&mut reader).await;
         self.publish_batched(client, next, ProgressBar::no_length(), global).await
@@ -211,15 +213,15 @@ impl Publish {
         client: Client,
         mut next: impl AsyncFnMut() -> Result<Option<Bytes>>,
         progress: ProgressBar,
-        global: &Global,
+        global: &GlobalArgs,
     ) -> Result<()> {
         let started = Instant::now();
         progress.set_style(progress_style(&progress));
-        let publisher = client.publisher(self.queue());
+        let publisher = client.publisher(self.queue_name());
         let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
         let feed = async move {
             while let Some(body) = next().await? {
-                let confirmation = publisher.publish(self.properties.message(body)).await;
+                let confirmation = publisher.publish(self.properties.build_message(body)).await;
                 if confirmations.send(confirmation).await.is_err() {
                     break;
                 }
@@ -237,9 +239,9 @@ impl Publish {
         let outcome = feed_and_collect(feed, collect).await;
         progress.finish_and_clear();
         outcome.map_err(|error| {
-            anyhow!("{error:#}; {} published before it", counted_was(tally.published, "message"))
+            anyhow!("{error:#}; {} published before this error", count_with_verb(tally.published, "message"))
         })?;
-        tally.print(&self.queue(), started.elapsed(), global)
+        tally.print(&self.queue_name(), started.elapsed(), global)
     }
 }
 
@@ -286,9 +288,9 @@ impl PublishTally {
         Ok(())
     }
 
-    fn print(&self, queue: &str, elapsed: Duration, global: &Global) -> Result<()> {
+    fn print(&self, queue: &str, elapsed: Duration, global: &GlobalArgs) -> Result<()> {
         let seconds = elapsed.as_secs_f64();
-        let json = object([
+        let json = json_object([
             ("queue", queue.into()),
             ("published", self.published.into()),
             ("duplicates", self.duplicates.into()),
@@ -297,17 +299,17 @@ impl PublishTally {
             ("seconds", seconds.into()),
         ]);
         let text = self.text(queue, seconds);
-        Output::new(global).record(text, &json.into())
+        Output::new(global).print_result(text, &json.into())
     }
 
     fn text(&self, queue: &str, seconds: f64) -> String {
-        let published = counted(self.published, "message");
+        let published = count_with_noun(self.published, "message");
         let text = format!("{published} published to {queue} in {seconds:.1} s");
         match self.duplicates {
             0 => text,
             duplicates => {
                 let stored = self.published.saturating_sub(duplicates);
-                format!("{text}: {stored} stored, {}", counted(duplicates, "duplicate"))
+                format!("{text}: {stored} stored, {}", count_with_noun(duplicates, "duplicate"))
             }
         }
     }
@@ -343,7 +345,7 @@ async fn open_input(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + 
 
 async fn read_standard_input() -> Result<Bytes> {
     if io::stdin().is_terminal() {
-        let message = "nothing to publish: give BODY or --lines, or pipe one message into it";
+        let message = "nothing to publish: pass BODY or --lines, or pipe a message to standard input";
         return Err(usage_error(ErrorKind::MissingRequiredArgument, message).into());
     }
     let mut body = Vec::new();
@@ -371,10 +373,10 @@ async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<By
     Ok(Some(line.into()))
 }
 
-/// A batch for a topic is sent when it reaches this many messages.
-const BATCH_MESSAGES: usize = 500;
-/// A batch for a topic is also sent when its bodies reach this many bytes.
-const BATCH_BYTES: usize = 1 << 20;
+/// The maximum number of messages in a batch for a topic.
+const TOPIC_BATCH_MESSAGES: usize = 500;
+/// The total body size at which a batch for a topic is sent, even if it has fewer messages.
+const TOPIC_BATCH_BYTES: usize = 1 << 20;
 
 /// The destination of `bbq publish --topic`.
 pub(super) struct TopicTarget {
@@ -388,7 +390,7 @@ impl TopicTarget {
         &self,
         client: Client,
         messages: Vec<Message>,
-        global: &Global,
+        global: &GlobalArgs,
     ) -> Result<()> {
         let mut output = Output::new(global);
         for routed in client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await? {
@@ -399,12 +401,12 @@ impl TopicTarget {
             } else {
                 destinations.join(", ")
             };
-            let json = object([
+            let json = json_object([
                 ("topic", self.topic.as_str().into()),
                 ("routing_key", self.routing_key.as_str().into()),
                 ("routed", routed.iter().map(routed_json).collect::<Vec<_>>().into()),
             ]);
-            output.record(text, &json.into())?;
+            output.print_result(text, &json.into())?;
         }
         Ok(())
     }
@@ -414,7 +416,7 @@ impl TopicTarget {
         &self,
         client: Client,
         mut next: impl AsyncFnMut() -> Result<Option<Message>>,
-        global: &Global,
+        global: &GlobalArgs,
     ) -> Result<()> {
         let started = Instant::now();
         let (mut published, mut stored, mut unroutable) = (0_u64, 0_u64, 0_u64);
@@ -426,13 +428,13 @@ impl TopicTarget {
                 bytes += message.body.len();
                 batch.push(message);
             }
-            if is_end_of_input || batch.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
+            if is_end_of_input || batch.len() >= TOPIC_BATCH_MESSAGES || bytes >= TOPIC_BATCH_BYTES {
                 let messages = std::mem::take(&mut batch);
                 bytes = 0;
                 let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
-                for routed in routed
-                    .with_context(|| format!("{} published, then", counted_was(published, "message")))?
-                {
+                for routed in routed.with_context(|| {
+                    format!("{} published before this error", count_with_verb(published, "message"))
+                })? {
                     published += 1;
                     stored += u64::try_from(routed.len()).unwrap_or(u64::MAX);
                     unroutable += u64::from(routed.is_empty());
@@ -449,10 +451,10 @@ impl TopicTarget {
         });
         let text = format!(
             "{} published to {} in {seconds:.1} s: {stored} stored, {unroutable} unroutable",
-            counted(published, "message"),
+            count_with_noun(published, "message"),
             self.topic
         );
-        Output::new(global).record(text, &json)
+        Output::new(global).print_result(text, &json)
     }
 }
 

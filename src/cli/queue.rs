@@ -11,15 +11,15 @@ use clap::{ArgGroup, Args, Subcommand};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::Global;
+use super::GlobalArgs;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::{
     Column::{self, Number, Text},
     Output, print_stderr,
 };
-use super::record::{counted, empty_list_hint, object, unquoted, wire_time};
-use super::settings::{SettingsArgs, as_flags, merge_backoff, settings_json};
+use super::record::{count_with_noun, empty_list_hint, format_timestamp, json_object, unquoted};
+use super::settings::{SettingsArgs, merge_backoff, settings_json, split_into_flags};
 
 /// The columns of `list`. BLOCKED, DEAD, STATE and DESCRIPTION appear only if some queue has a value.
 const COLUMNS: [Column; 10] = [
@@ -68,7 +68,7 @@ pub(super) enum QueueCommand {
     /// Show message counts and rates continuously
     Watch(super::watch::WatchArgs),
     /// Change the given settings of a queue
-    Update(Update),
+    Update(UpdateQueueArgs),
     /// Stop delivery; the queue still accepts messages
     Pause {
         /// The queue
@@ -99,10 +99,10 @@ pub(super) enum QueueCommand {
     mut_arg("retry_max", |arg| arg.requires("retry_initial")),
 )]
 pub(super) struct CreateQueueArgs {
-    /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
+    /// The queue's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
     #[arg(group = "what")]
     name: Option<String>,
-    /// Create the queues, but not the topics, of a `bbq apply` file; fails if one exists with other settings
+    /// Create only the queues of a `bbq apply` file; fails if a queue exists with different settings
     #[arg(long, value_name = "FILE", group = "what", conflicts_with = "SettingsArgs")]
     from: Option<PathBuf>,
     #[command(flatten)]
@@ -110,7 +110,7 @@ pub(super) struct CreateQueueArgs {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Update {
+pub(super) struct UpdateQueueArgs {
     /// The queue
     name: String,
     #[command(flatten)]
@@ -118,66 +118,72 @@ pub(super) struct Update {
 }
 
 impl QueueCommand {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         if let Self::Watch(watch) = self {
             return watch.run(global).await;
         }
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create(CreateQueueArgs { from: Some(file), .. }) => {
-                create_all(&client, &file, &mut output).await
+                create_queues_from_file(&client, &file, &mut output).await
             }
             Self::Create(CreateQueueArgs { name, settings, from: None }) => {
                 let name = name.unwrap_or_default();
                 let queue = client.create_queue(&name, settings.into()).await?;
-                output.record(format_args!("queue {name} is ready"), &queue_json(&queue))
+                output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
             }
             Self::Show { name } => {
                 let queue = client.get_queue(&name).await?;
-                output.record(queue_text(&queue), &queue_json(&queue))
+                output.print_result(queue_text(&queue), &queue_json(&queue))
             }
             Self::List { prefix } => {
                 let queues = client.all_queues(&prefix).await?;
-                let rows = queues.iter().map(|queue| (cells(queue), queue_json(queue))).collect::<Vec<_>>();
-                output.rows(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
+                let rows =
+                    queues.iter().map(|queue| (table_cells(queue), queue_json(queue))).collect::<Vec<_>>();
+                output.print_table(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
             }
             Self::Watch(_) => Ok(()),
-            Self::Update(Update { name, settings }) => update(&client, &name, settings, &mut output).await,
+            Self::Update(UpdateQueueArgs { name, settings }) => {
+                update(&client, &name, settings, &mut output).await
+            }
             Self::Pause { name } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.record(format_args!("queue {name} is paused"), &queue_json(&queue))
+                output.print_result(format_args!("queue {name} is paused"), &queue_json(&queue))
             }
             Self::Resume { name } => {
                 let settings = proto::QueueSettings::default();
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.record(format_args!("queue {name} is resumed"), &queue_json(&queue))
+                output.print_result(format_args!("queue {name} was resumed"), &queue_json(&queue))
             }
             Self::Delete { name } => {
                 client.delete_queue(&name).await?;
-                output.record(format_args!("queue {name} is deleted"), &json!({"deleted": name}))
+                output.print_result(format_args!("queue {name} was deleted"), &json!({"deleted": name}))
             }
             Self::Purge { name } => {
                 let purged = client.purge_queue(&name).await?;
                 let json = json!({"queue": name, "purged": purged});
-                output.record(format_args!("{} removed from {name}", counted(purged, "message")), &json)
+                output.print_result(
+                    format_args!("{} removed from {name}", count_with_noun(purged, "message")),
+                    &json,
+                )
             }
         })
         .await
     }
 }
 
-async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
+async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
     let Declaration { queues, topics } = Declaration::read(file)?;
     for DeclaredQueue { name, settings, .. } in queues {
         let queue = client.create_queue(&name, settings).await?;
-        output.record(format_args!("queue {name} is ready"), &queue_json(&queue))?;
+        output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))?;
     }
     if !topics.is_empty() {
         let file = file.display();
         print_stderr(format_args!(
             "{} of {file} skipped; `bbq apply -f {file}` creates topics too",
-            counted(topics.len(), "topic")
+            count_with_noun(topics.len(), "topic")
         ));
     }
     Ok(())
@@ -186,7 +192,7 @@ async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result
 async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mut Output) -> Result<()> {
     let mask = settings.given_field_names();
     if mask.is_empty() {
-        bail!("nothing to change; name a setting, such as --max-attempts 5 (`bbq queue update --help`)");
+        bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");
     }
     let mut settings = proto::QueueSettings::from(settings);
     if settings.retry_backoff.is_some() {
@@ -196,14 +202,14 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
         bail!("queue {name} has no initial retry delay; give --retry-initial too");
     }
     let queue = client.update_queue(name, settings, mask).await?;
-    output.record(format_args!("queue {name} is changed"), &queue_json(&queue))
+    output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
 }
 
 fn queue_json(queue: &proto::Queue) -> Value {
     let stats = queue.stats.unwrap_or_default();
-    object([
+    json_object([
         ("name", queue.name.clone().into()),
-        ("created_at", wire_time(queue.created_at).into()),
+        ("created_at", format_timestamp(queue.created_at).into()),
         ("settings", queue.settings.as_ref().map(settings_json).into()),
         ("ready", stats.ready.into()),
         ("delayed", stats.delayed.into()),
@@ -212,12 +218,12 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
         ("bytes", stats.bytes.into()),
         ("consumers", stats.consumers.into()),
-        ("oldest_published_at", wire_time(stats.oldest_published_at).into()),
+        ("oldest_published_at", format_timestamp(stats.oldest_published_at).into()),
     ])
     .into()
 }
 
-fn cells(queue: &proto::Queue) -> [String; 10] {
+fn table_cells(queue: &proto::Queue) -> [String; 10] {
     let stats = queue.stats.unwrap_or_default();
     let [ready, delayed, leased, consumers] =
         [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
@@ -233,7 +239,7 @@ fn cells(queue: &proto::Queue) -> [String; 10] {
 fn queue_text(queue: &proto::Queue) -> String {
     let Value::Object(mut fields) = queue_json(queue) else { return queue.name.clone() };
     if let Some(Value::Object(settings)) = fields.remove("settings") {
-        fields.extend(settings.into_iter().flat_map(as_flags));
+        fields.extend(settings.into_iter().flat_map(split_into_flags));
     }
     let mut lines = Vec::new();
     for key in LEADING_FIELDS.into_iter().chain(setting_names()) {
@@ -276,7 +282,7 @@ mod tests {
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
         assert_eq!(queue_json(&queue), expected);
-        assert_eq!(cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", "", ""]);
+        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", "", ""]);
         let text = queue_text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
@@ -319,6 +325,6 @@ mod tests {
         let settings = setting_names().filter(|name| !LEADING_FIELDS.contains(name));
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
-        assert_eq!(cells(&queue)[4..], ["1", "1", "0", "0 B", "paused", "work"]);
+        assert_eq!(table_cells(&queue)[4..], ["1", "1", "0", "0 B", "paused", "work"]);
     }
 }

@@ -11,19 +11,19 @@ use bbq_client::{Delivery, Message, proto};
 use serde_json::{Map, Value, json};
 
 /// Builds a JSON object, omitting null values.
-pub(super) fn object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
+pub(super) fn json_object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
     fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.into(), value)).collect()
 }
 
 /// Returns a message's fields as JSON.
-pub(super) fn message(message: &Message) -> Map<String, Value> {
+pub(super) fn message_json(message: &Message) -> Map<String, Value> {
     let Message { body, attributes, ordering_key, priority, delay, time_to_live, deduplication_id } = message;
     let (key, body) = match std::str::from_utf8(body) {
         Ok(text) => ("body", text.to_owned()),
         Err(_) => ("body_base64", STANDARD.encode(body)),
     };
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
-    object([
+    json_object([
         (key, body.into()),
         ("attributes", if attributes.is_empty() { Value::Null } else { json!(attributes) }),
         ("ordering_key", text(ordering_key)),
@@ -35,27 +35,27 @@ pub(super) fn message(message: &Message) -> Map<String, Value> {
 }
 
 /// Returns a delivery's fields, followed by those of its message, as JSON.
-pub(super) fn delivery(delivery: &Delivery) -> Value {
+pub(super) fn delivery_json(delivery: &Delivery) -> Value {
     let receipt = delivery.receipt();
-    let mut fields = object([
+    let mut fields = json_object([
         ("queue", delivery.queue().into()),
         ("sequence", delivery.sequence().into()),
         ("attempt", delivery.attempt().into()),
         ("receipt", if receipt.is_empty() { Value::Null } else { receipt.into() }),
-        ("published_at", delivery.published_at().map(time).into()),
-        ("lease_expires_at", delivery.lease_expires_at().map(time).into()),
+        ("published_at", delivery.published_at().map(format_time).into()),
+        ("lease_expires_at", delivery.lease_expires_at().map(format_time).into()),
     ]);
-    fields.append(&mut message(delivery.message()));
+    fields.append(&mut message_json(delivery.message()));
     fields.into()
 }
 
 /// Formats a protobuf timestamp as `2026-11-23T17:00:00.000Z`.
-pub(super) fn wire_time(at: Option<prost_types::Timestamp>) -> Option<String> {
-    at.and_then(|at| SystemTime::try_from(at).ok()).map(time)
+pub(super) fn format_timestamp(at: Option<prost_types::Timestamp>) -> Option<String> {
+    at.and_then(|at| SystemTime::try_from(at).ok()).map(format_time)
 }
 
 /// Formats a time as `2026-11-23T17:00:00.000Z`.
-pub(super) fn time(at: SystemTime) -> String {
+pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_millis(at).to_string()
 }
 
@@ -65,7 +65,7 @@ pub(super) fn format_duration(duration: Duration) -> String {
 }
 
 /// Formats a protobuf duration as `1h 30m`.
-pub(super) fn wire_duration(duration: Option<prost_types::Duration>) -> Option<String> {
+pub(super) fn format_proto_duration(duration: Option<prost_types::Duration>) -> Option<String> {
     duration.and_then(|duration| Duration::try_from(duration).ok()).map(format_duration)
 }
 
@@ -75,14 +75,14 @@ pub(super) fn unquoted(value: &Value) -> String {
 }
 
 /// Formats a count with its noun: `1 message`, `2 messages`.
-pub(super) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
+pub(super) fn count_with_noun(count: impl TryInto<u64>, noun: &str) -> String {
     let count = count.try_into().unwrap_or(u64::MAX);
     if count == 1 { format!("1 {noun}") } else { format!("{count} {}", plural(noun)) }
 }
 
-/// Like [`counted`], followed by the verb: `1 message was`, `2 messages were`.
-pub(super) fn counted_was(count: u64, noun: &str) -> String {
-    format!("{} {}", counted(count, noun), if count == 1 { "was" } else { "were" })
+/// Like [`count_with_noun`], followed by the verb: `1 message was`, `2 messages were`.
+pub(super) fn count_with_verb(count: u64, noun: &str) -> String {
+    format!("{} {}", count_with_noun(count, noun), if count == 1 { "was" } else { "were" })
 }
 
 /// The message for an empty list.
@@ -106,12 +106,12 @@ pub(super) fn enum_name(name: &str, prefix: &str) -> String {
 }
 
 /// The state of a peeked message.
-pub(super) fn state(message: &proto::PeekedMessage) -> String {
+pub(super) fn state_name(message: &proto::PeekedMessage) -> String {
     enum_name(message.state().as_str_name(), "MESSAGE_STATE_")
 }
 
 /// Formats a grant the way the user types it.
-pub(super) fn grant(grant: &proto::Grant) -> String {
+pub(super) fn format_grant(grant: &proto::Grant) -> String {
     let permission = enum_name(grant.permission().as_str_name(), "PERMISSION_");
     if grant.queue_pattern.is_empty() { permission } else { format!("{permission}:{}", grant.queue_pattern) }
 }
@@ -122,31 +122,34 @@ mod tests {
 
     #[test]
     fn a_body_that_is_not_utf8_is_base64() {
-        let text = message(&Message::new("grün").attribute("kind", "a"));
+        let text = message_json(&Message::new("grün").attribute("kind", "a"));
         assert_eq!(Value::from(text), json!({"body": "grün", "attributes": {"kind": "a"}}));
-        let bytes = message(&Message::new(vec![0xff, 0]).priority(3).delay(Duration::from_secs(90)));
+        let bytes = message_json(&Message::new(vec![0xff, 0]).priority(3).delay(Duration::from_secs(90)));
         assert_eq!(Value::from(bytes), json!({"body_base64": "/wA=", "priority": 3, "delay": "1m 30s"}));
     }
 
     #[test]
     fn times_and_durations_are_human_readable() {
         let at = prost_types::Timestamp { seconds: 1_795_453_200, nanos: 1_000_000 };
-        assert_eq!(wire_time(Some(at)).unwrap(), "2026-11-23T17:00:00.001Z");
-        assert_eq!(wire_time(None), None);
+        assert_eq!(format_timestamp(Some(at)).unwrap(), "2026-11-23T17:00:00.001Z");
+        assert_eq!(format_timestamp(None), None);
         assert_eq!(format_duration(Duration::from_millis(1500)), "1s 500ms");
     }
 
     #[test]
     fn a_grant_is_formatted_as_it_is_parsed() {
         for text in ["publish:orders*", "admin", "consume:team/jobs", "manage"] {
-            assert_eq!(grant(&super::super::argument::grant(text).unwrap()), text);
+            assert_eq!(format_grant(&super::super::argument::grant(text).unwrap()), text);
         }
     }
 
     #[test]
     fn nouns_and_verbs_agree_with_the_count() {
-        assert_eq!([0_u64, 1, 2].map(|n| counted(n, "message")), ["0 messages", "1 message", "2 messages"]);
-        assert_eq!([1_u64, 2].map(|n| counted(n, "entry")), ["1 entry", "2 entries"]);
-        assert_eq!([1, 2].map(|n| counted_was(n, "message")), ["1 message was", "2 messages were"]);
+        assert_eq!(
+            [0_u64, 1, 2].map(|n| count_with_noun(n, "message")),
+            ["0 messages", "1 message", "2 messages"]
+        );
+        assert_eq!([1_u64, 2].map(|n| count_with_noun(n, "entry")), ["1 entry", "2 entries"]);
+        assert_eq!([1, 2].map(|n| count_with_verb(n, "message")), ["1 message was", "2 messages were"]);
     }
 }

@@ -10,11 +10,11 @@ use bbq_client::{Client, Error, PageRequest, proto};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::integer;
 use super::connection::with_client;
 use super::output::{Output, print_stderr};
-use super::record::{counted, counted_was, object};
+use super::record::{count_with_noun, count_with_verb, json_object};
 
 /// The attribute that names a dead letter's source queue.
 const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
@@ -28,7 +28,7 @@ pub(super) struct Redrive {
     /// The sequence numbers of the messages in the dead-letter queue [default: all]
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
     messages: Vec<u64>,
-    /// The most messages to move [default: all]
+    /// The maximum number of messages to move [default: all]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
         allow_negative_numbers = true)]
     count: Option<u64>,
@@ -42,7 +42,7 @@ pub(super) struct Redrive {
 
 /// The messages still in the dead-letter queue.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Remaining {
+struct RemainingMessages {
     ready: u64,
     /// The number of messages that are leased, delayed, or waiting for an earlier message with the same
     /// ordering key.
@@ -56,11 +56,11 @@ struct Remaining {
 struct SourceSample {
     count: u64,
     /// Whether the source queue has been deleted.
-    is_gone: bool,
+    is_source_deleted: bool,
 }
 
 impl Redrive {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
             let moved = self.redrive(&client).await?;
             let queue = &self.queue;
@@ -70,11 +70,14 @@ impl Redrive {
                 None if !self.messages.is_empty() => None,
                 Some(_) | None => Some(self.inspect_remaining(&client).await?),
             };
-            let left = remaining.as_ref().map(Remaining::total);
-            let json =
-                object([("queue", queue.as_str().into()), ("moved", moved.into()), ("left", left.into())]);
-            let text = format!("{} moved out of {queue}", counted(moved, "message"));
-            Output::new(global).record(text, &json.into())?;
+            let left = remaining.as_ref().map(RemainingMessages::total);
+            let json = json_object([
+                ("queue", queue.as_str().into()),
+                ("moved", moved.into()),
+                ("left", left.into()),
+            ]);
+            let text = format!("{} moved out of {queue}", count_with_noun(moved, "message"));
+            Output::new(global).print_result(text, &json.into())?;
             super::message::warn_if_incomplete(queue, &self.messages, moved);
             let reasons = remaining.map(|remaining| remaining.reasons(&self.source, &self.target));
             reasons.iter().flatten().for_each(print_stderr);
@@ -96,7 +99,7 @@ impl Redrive {
         // Drawn on standard error, if that is a terminal.
         let bar = ProgressBar::no_length().with_style(ProgressStyle::default_bar());
         let mut moved = 0;
-        while let Some(progress) = updates.next().await.with_context(|| moved_so_far(moved))? {
+        while let Some(progress) = updates.next().await.with_context(|| describe_moved_count(moved))? {
             moved = progress.moved;
             bar.set_length(progress.moved.saturating_add(progress.remaining));
             bar.set_position(progress.moved);
@@ -105,10 +108,10 @@ impl Redrive {
         Ok(moved)
     }
 
-    async fn inspect_remaining(&self, client: &Client) -> Result<Remaining> {
+    async fn inspect_remaining(&self, client: &Client) -> Result<RemainingMessages> {
         let stats = client.get_queue(&self.queue).await?.stats.unwrap_or_default();
         let not_ready = stats.leased + stats.delayed + stats.blocked;
-        let mut remaining = Remaining { ready: stats.ready, not_ready, by_source: BTreeMap::new() };
+        let mut remaining = RemainingMessages { ready: stats.ready, not_ready, by_source: BTreeMap::new() };
         if remaining.ready == 0 {
             return Ok(remaining);
         }
@@ -120,14 +123,14 @@ impl Redrive {
         for (source, sample) in &mut remaining.by_source {
             if let Some(source) = source {
                 // Only NOT_FOUND proves that the queue is gone; the token may merely lack permission.
-                sample.is_gone = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
+                sample.is_source_deleted = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
             }
         }
         Ok(remaining)
     }
 }
 
-impl Remaining {
+impl RemainingMessages {
     fn total(&self) -> u64 {
         self.ready + self.not_ready
     }
@@ -139,20 +142,21 @@ impl Remaining {
         let sampled: u64 = self.by_source.values().map(|sample| sample.count).sum();
         let sample_note =
             if sampled < self.ready { format!("; of the first {sampled}") } else { String::new() };
-        let mut lines = vec![format!("{} left there{sample_note}:", counted_was(self.total(), "message"))];
+        let mut lines =
+            vec![format!("{} left there{sample_note}:", count_with_verb(self.total(), "message"))];
         if self.not_ready > 0 {
             lines.push(format!("  {} leased or delayed; redrive again when they are ready", self.not_ready));
         }
-        for (source, SourceSample { count, is_gone }) in &self.by_source {
+        for (source, SourceSample { count, is_source_deleted }) in &self.by_source {
             let reason = match source {
                 None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
                 }
                 None => "published there directly".to_owned(),
                 Some(source) if !source_filter.is_empty() && source != source_filter => {
-                    format!("from {source}, and --source is {source_filter}")
+                    format!("from {source}, excluded by --source {source_filter}")
                 }
-                Some(source) if *is_gone && target.is_empty() => {
+                Some(source) if *is_source_deleted && target.is_empty() => {
                     format!(
                         "from {source}, which is gone; --target QUEUE moves them elsewhere, or \
                          create it again"
@@ -169,8 +173,8 @@ impl Remaining {
 }
 
 /// Says how many messages were moved before the failure.
-fn moved_so_far(moved: u64) -> String {
-    format!("{} moved", counted_was(moved, "message"))
+fn describe_moved_count(moved: u64) -> String {
+    format!("{} moved", count_with_verb(moved, "message"))
 }
 
 #[cfg(test)]
@@ -179,13 +183,13 @@ mod tests {
 
     #[test]
     fn remaining_messages_are_listed_with_a_reason_and_a_remedy() {
-        let sample = |count, is_gone| SourceSample { count, is_gone };
+        let sample = |count, is_source_deleted| SourceSample { count, is_source_deleted };
         let by_source = [
             (None, sample(1, false)),
             (Some("gone".to_owned()), sample(2, true)),
             (Some("jobs".to_owned()), sample(3, false)),
         ];
-        let remaining = Remaining { ready: 6, not_ready: 4, by_source: by_source.into() };
+        let remaining = RemainingMessages { ready: 6, not_ready: 4, by_source: by_source.into() };
         let expected = [
             "10 messages were left there:",
             "  4 leased or delayed; redrive again when they are ready",
@@ -195,9 +199,9 @@ mod tests {
         ];
         assert_eq!(remaining.reasons("", ""), expected);
         let mistyped = remaining.reasons("jbos", "");
-        assert_eq!(mistyped[4], "  3 from jobs, and --source is jbos");
-        let more = Remaining { ready: 9, ..remaining };
+        assert_eq!(mistyped[4], "  3 from jobs, excluded by --source jbos");
+        let more = RemainingMessages { ready: 9, ..remaining };
         assert_eq!(more.reasons("", "")[0], "13 messages were left there; of the first 6:");
-        assert_eq!(Remaining::default().reasons("", ""), [""; 0]);
+        assert_eq!(RemainingMessages::default().reasons("", ""), [""; 0]);
     }
 }

@@ -7,16 +7,16 @@ use bbq_client::proto;
 use clap::Args;
 use indicatif::{BinaryBytes, HumanCount};
 
-use super::Global;
+use super::GlobalArgs;
 use super::connection::with_client;
 use super::output::Output;
-use super::record::{self, object};
+use super::record::{self, json_object};
 
 #[derive(Debug, Args)]
-pub(super) struct ServerArgs {}
+pub(super) struct ServerInfoArgs {}
 
-impl ServerArgs {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+impl ServerInfoArgs {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
             print_server_info(client.get_server().await?, &mut Output::new(global))
         })
@@ -27,7 +27,7 @@ impl ServerArgs {
 fn print_server_info(server: proto::GetServerResponse, output: &mut Output) -> Result<()> {
     let proto::GetServerResponse { version, limits, token_name, grants } = server;
     let limits = limits.unwrap_or_default();
-    let grants: Vec<_> = grants.iter().map(record::grant).collect();
+    let grants: Vec<_> = grants.iter().map(record::format_grant).collect();
     let text = format!(
         "version                 {version}\n\
              token                   {token_name}: {}\n\
@@ -43,7 +43,7 @@ fn print_server_info(server: proto::GetServerResponse, output: &mut Output) -> R
         HumanCount(limits.in_flight_messages.into()),
         BinaryBytes(limits.in_flight_bytes),
     );
-    let json = object([
+    let json = json_object([
         ("version", version.into()),
         ("token", token_name.into()),
         ("grants", grants.into()),
@@ -53,5 +53,5 @@ fn print_server_info(server: proto::GetServerResponse, output: &mut Output) -> R
         ("in_flight_messages", limits.in_flight_messages.into()),
         ("in_flight_bytes", limits.in_flight_bytes.into()),
     ]);
-    output.record(text, &json.into())
+    output.print_result(text, &json.into())
 }

@@ -10,9 +10,9 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::argument::{bytes, duration, factor, integer, to_proto};
+use super::argument::{bytes, duration, factor, integer, to_proto_duration};
 use super::field;
-use super::record::{enum_name, object, wire_duration};
+use super::record::{enum_name, format_proto_duration, json_object};
 
 /// The settings of a queue, as flags or as keys of a file.
 #[derive(Debug, Default, Args, Deserialize)]
@@ -58,12 +58,12 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     time_to_live: Option<Duration>,
-    /// The most messages the queue may hold; 0 for no limit
+    /// The maximum number of messages the queue may hold; 0 for no limit
     #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(0..=u64::MAX),
         allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_messages: Option<u64>,
-    /// The most bytes the queue may hold, such as 64MiB; 0 for no limit
+    /// The maximum number of bytes the queue may hold, such as 64MiB; 0 for no limit
     #[arg(long, value_name = "BYTES", value_parser = bytes, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::bytes")]
     max_bytes: Option<u64>,
@@ -171,23 +171,23 @@ impl From<SettingsArgs> for proto::QueueSettings {
         };
         // A setting that is not given stays unset, so the server uses its default.
         let retry_backoff = has_backoff.then(|| proto::RetryBackoff {
-            initial: settings.retry_initial.map(to_proto),
+            initial: settings.retry_initial.map(to_proto_duration),
             multiplier: settings.retry_multiplier.unwrap_or_default(),
-            max: settings.retry_max.map(to_proto),
+            max: settings.retry_max.map(to_proto_duration),
         });
         Self {
             ordering: ordering.into(),
             delivery: delivery.into(),
             durability: durability.into(),
-            lease_duration: settings.lease_duration.map(to_proto),
+            lease_duration: settings.lease_duration.map(to_proto_duration),
             max_attempts: settings.max_attempts.unwrap_or_default(),
             retry_backoff,
             dead_letter_queue: settings.dead_letter_queue.unwrap_or_default(),
-            time_to_live: settings.time_to_live.map(to_proto),
+            time_to_live: settings.time_to_live.map(to_proto_duration),
             max_messages: settings.max_messages.unwrap_or_default(),
             max_bytes: settings.max_bytes.unwrap_or_default(),
             overflow: overflow.into(),
-            deduplication_window: settings.deduplication_window.map(to_proto),
+            deduplication_window: settings.deduplication_window.map(to_proto_duration),
             single_active_consumer: settings.single_active_consumer.unwrap_or_default(),
             paused: settings.paused.unwrap_or_default(),
             description: settings.description.unwrap_or_default(),
@@ -217,23 +217,23 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
     let flag = |flag: bool| if flag { Value::Bool(true) } else { Value::Null };
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     let backoff = settings.retry_backoff.as_ref().map(|backoff| {
-        let (initial, max) = (wire_duration(backoff.initial), wire_duration(backoff.max));
+        let (initial, max) = (format_proto_duration(backoff.initial), format_proto_duration(backoff.max));
         let multiplier = if backoff.multiplier == 0.0 { Value::Null } else { backoff.multiplier.into() };
-        object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
+        json_object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
     });
-    object([
+    json_object([
         ("ordering", choice(settings.ordering().as_str_name(), "ORDERING_")),
         ("delivery", choice(settings.delivery().as_str_name(), "DELIVERY_MODE_")),
         ("durability", choice(settings.durability().as_str_name(), "DURABILITY_")),
-        ("lease_duration", wire_duration(settings.lease_duration).into()),
+        ("lease_duration", format_proto_duration(settings.lease_duration).into()),
         ("max_attempts", count(settings.max_attempts.into())),
         ("retry_backoff", backoff.into()),
         ("dead_letter_queue", text(&settings.dead_letter_queue)),
-        ("time_to_live", wire_duration(settings.time_to_live).into()),
+        ("time_to_live", format_proto_duration(settings.time_to_live).into()),
         ("max_messages", count(settings.max_messages)),
         ("max_bytes", count(settings.max_bytes)),
         ("overflow", choice(settings.overflow().as_str_name(), "OVERFLOW_")),
-        ("deduplication_window", wire_duration(settings.deduplication_window).into()),
+        ("deduplication_window", format_proto_duration(settings.deduplication_window).into()),
         ("single_active_consumer", flag(settings.single_active_consumer)),
         ("paused", flag(settings.paused)),
         ("description", text(&settings.description)),
@@ -241,7 +241,7 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
 }
 
 /// Splits `retry_backoff` into its three flag names. Other settings pass through unchanged.
-pub(super) fn as_flags((name, value): (String, Value)) -> Vec<(String, Value)> {
+pub(super) fn split_into_flags((name, value): (String, Value)) -> Vec<(String, Value)> {
     match value {
         Value::Object(parts) if name == "retry_backoff" => {
             parts.into_iter().map(|(part, value)| (format!("retry_{part}"), value)).collect()

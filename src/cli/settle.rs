@@ -14,7 +14,7 @@ use serde_json::json;
 use super::argument::{duration, integer};
 use super::connection::with_client;
 use super::output::Output;
-use super::{Global, record};
+use super::{GlobalArgs, record};
 
 #[derive(Debug, Args)]
 struct ReceiptArgs {
@@ -56,7 +56,7 @@ pub(super) struct Extend {
 }
 
 impl Ack {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.ack(&queue, &receipts).await?;
@@ -67,7 +67,7 @@ impl Ack {
 }
 
 impl Nack {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let Self { receipts: ReceiptArgs { queue, receipts }, delay, dead_letter, reason } = self;
         let options = bbq_client::Nack { delay, dead_letter, reason, unstarted: false };
         with_client(global, async |client| {
@@ -79,7 +79,7 @@ impl Nack {
 }
 
 impl Extend {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.extend(&queue, &receipts, self.lease_duration).await?;
@@ -101,7 +101,7 @@ fn report_outcomes(
             .find(|failed| failed.receipt == *receipt)
             .map_or(success_label, |failed| outcome_name(failed.reason));
         let json = json!({"receipt": receipt, "outcome": outcome});
-        output.record(format_args!("{receipt} {outcome}"), &json)?;
+        output.print_result(format_args!("{receipt} {outcome}"), &json)?;
     }
     match failed {
         [] => Ok(()),
@@ -129,7 +129,7 @@ fn outcome_name(reason: ReceiptFailure) -> &'static str {
 pub(super) struct Receive {
     /// The queue
     queue: String,
-    /// The most messages to fetch, up to 1000
+    /// The maximum number of messages to fetch, up to 1000
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = integer::<u32>(1..=1000),
         allow_negative_numbers = true)]
     max: u32,
@@ -149,7 +149,7 @@ pub(super) struct Receive {
 }
 
 impl Receive {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| {
             let client = client.with_consumer_name(&self.name);
@@ -157,7 +157,7 @@ impl Receive {
             let mut settlements = Vec::new();
             for delivery in deliveries {
                 let line = [delivery.receipt().as_bytes(), b"\t", delivery.body()].concat();
-                output.message(&line, || record::delivery(&delivery))?;
+                output.print_message(&line, || record::delivery_json(&delivery))?;
                 if self.ack {
                     settlements.push(delivery.ack());
                 }

@@ -19,12 +19,12 @@ use clap::Args;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::{command, duration, integer};
-use super::connection::{stop_signal, with_client};
+use super::connection::{cancel_on_signal, with_client};
 use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
 use super::output::Output;
-use super::record::{self, counted_was};
+use super::record::{self, count_with_verb};
 
 /// The long-poll time of one Receive call.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
@@ -61,7 +61,7 @@ pub(super) struct Subscribe {
     #[arg(long, value_name = "DURATION", requires = "exec", default_value = "25s", value_parser = duration,
         allow_hyphen_values = true)]
     grace: Duration,
-    /// The most messages leased at once [default: 100; with --exec, the value of --parallel]
+    /// The maximum number of messages leased at once [default: 100; with --exec, the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     max_in_flight: Option<u32>,
@@ -81,16 +81,16 @@ enum DeliverySource {
 struct Poller {
     client: Client,
     queue: String,
-    lease: Option<Duration>,
-    /// The most messages per call.
+    lease_duration: Option<Duration>,
+    /// The maximum number of messages per call.
     batch_size: u64,
-    buffered: VecDeque<Delivery>,
+    buffered_deliveries: VecDeque<Delivery>,
 }
 
 impl Subscribe {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let stop = stop_signal()?;
+            let stop = cancel_on_signal()?;
             let client = client.with_consumer_name(&self.name);
             let mut output = Output::new(global);
             match &self.exec {
@@ -110,11 +110,11 @@ impl Subscribe {
         runner: Arc<CommandRunner>,
         stop: CancellationToken,
     ) -> Result<()> {
-        let done = runner.done.clone();
+        let stop_fetching = runner.stop_fetching.clone();
         let shutdown = async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = done.cancelled() => {}
+                () = stop_fetching.cancelled() => {}
             }
         };
         let work_result = if self.fetch_settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
@@ -126,8 +126,8 @@ impl Subscribe {
             };
             let mut work = client.work(&self.queue, handler).concurrency(self.parallel).grace(self.grace);
             work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(shutdown);
-            if let Some(lease) = self.lease_duration {
-                work = work.lease_duration(lease);
+            if let Some(lease_duration) = self.lease_duration {
+                work = work.lease_duration(lease_duration);
             }
             work.await
         };
@@ -147,21 +147,21 @@ impl Subscribe {
         let mut poller = Poller {
             client,
             queue: self.queue.clone(),
-            lease: None,
+            lease_duration: None,
             batch_size: 1,
-            buffered: VecDeque::new(),
+            buffered_deliveries: VecDeque::new(),
         };
         let parallel = usize::try_from(self.parallel).unwrap_or(1);
         let mut running = JoinSet::new();
         tokio::pin!(shutdown);
-        let result = 'taking: loop {
+        let result = 'fetching: loop {
             // Keep this future alive when a command finishes: dropping it could lose a fetched message.
             let next = poller.next(1);
             tokio::pin!(next);
             let delivery = loop {
                 tokio::select! {
                     biased;
-                    () = &mut shutdown => break 'taking Ok(()),
+                    () = &mut shutdown => break 'fetching Ok(()),
                     Some(_) = running.join_next() => {}
                     delivery = &mut next, if running.len() < parallel => break delivery,
                 }
@@ -183,13 +183,13 @@ impl Subscribe {
     async fn open_source(&self, client: Client) -> Result<DeliverySource> {
         if self.should_poll(&client).await? {
             let batch_size = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
-            let (queue, lease) = (self.queue.clone(), self.lease_duration);
+            let (queue, lease_duration) = (self.queue.clone(), self.lease_duration);
             return Ok(DeliverySource::Poller(Poller {
                 client,
                 queue,
-                lease,
+                lease_duration,
                 batch_size,
-                buffered: VecDeque::new(),
+                buffered_deliveries: VecDeque::new(),
             }));
         }
         // With --no-ack, no message ever leaves the in-flight window, so the window must fit the whole count.
@@ -198,8 +198,8 @@ impl Subscribe {
         if let Some(in_flight) = self.max_in_flight.or(window_for_count) {
             builder = builder.max_in_flight(in_flight);
         }
-        if let Some(lease) = self.lease_duration {
-            builder = builder.lease_duration(lease);
+        if let Some(lease_duration) = self.lease_duration {
+            builder = builder.lease_duration(lease_duration);
         }
         Ok(DeliverySource::Stream(builder.start().await?))
     }
@@ -237,7 +237,7 @@ impl Subscribe {
                 biased;
                 () = stop.cancelled() => break,
                 delivery = source.next(remaining) => match delivery {
-                    Ok(delivery) => self.print(delivery, &tracker, &mut unacked, output),
+                    Ok(delivery) => self.print_and_ack(delivery, &tracker, &mut unacked, output),
                     Err(error) => Err(error.into()),
                 },
             };
@@ -254,25 +254,25 @@ impl Subscribe {
         match (failed_count, self.count) {
             (0, _) | (_, None) => Ok(()),
             (failed_count, Some(_)) => {
-                bail!("{} not settled and will be redelivered", counted_was(failed_count, "message"))
+                bail!("{} not settled and will be redelivered", count_with_verb(failed_count, "message"))
             }
         }
     }
 
-    fn print(
+    fn print_and_ack(
         &self,
         delivery: Delivery,
         tracker: &SettlementTracker,
         unacked: &mut Vec<Delivery>,
         output: &mut Output,
     ) -> Result<()> {
-        let printed = output.message(delivery.body(), || record::delivery(&delivery));
+        let printed = output.print_message(delivery.body(), || record::delivery_json(&delivery));
         if let Err(error) = printed {
-            tracker.send(delivery.nack());
+            tracker.track(delivery.nack());
             return Err(error);
         }
         if !self.no_ack {
-            tracker.send(delivery.ack());
+            tracker.track(delivery.ack());
         } else if !delivery.receipt().is_empty() {
             unacked.push(delivery);
         }
@@ -297,8 +297,8 @@ impl DeliverySource {
     /// requeues its messages.
     fn requeue_buffered(&mut self, tracker: &SettlementTracker) {
         if let Self::Poller(poller) = self {
-            for delivery in poller.buffered.drain(..) {
-                tracker.send(delivery.nack_with(Nack::unstarted()));
+            for delivery in poller.buffered_deliveries.drain(..) {
+                tracker.track(delivery.nack_with(Nack::unstarted()));
             }
         }
     }
@@ -307,12 +307,12 @@ impl DeliverySource {
 impl Poller {
     async fn next(&mut self, remaining: u64) -> Result<Delivery, Error> {
         loop {
-            if let Some(delivery) = self.buffered.pop_front() {
+            if let Some(delivery) = self.buffered_deliveries.pop_front() {
                 return Ok(delivery);
             }
             let max = u32::try_from(remaining.min(self.batch_size)).unwrap_or(1);
-            match self.client.receive(&self.queue, max, LONG_POLL_WAIT, self.lease).await {
-                Ok(deliveries) => self.buffered.extend(deliveries),
+            match self.client.receive(&self.queue, max, LONG_POLL_WAIT, self.lease_duration).await {
+                Ok(deliveries) => self.buffered_deliveries.extend(deliveries),
                 Err(error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_))) => {
                     tracing::warn!(%error, "trying again");
                     tokio::time::sleep(RETRY_DELAY).await;

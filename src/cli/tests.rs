@@ -117,7 +117,7 @@ fn an_out_of_range_value_is_rejected_with_its_range() {
         ("bbq queue create q --max-bytes -1", "64KiB, 16MiB or 2GiB"),
         ("bbq queue create q --max-bytes 1MB", "64KiB, 16MiB or 2GiB"),
         ("bbq queue create q --retry-initial 1s --retry-multiplier -2", "give a number, 1 or more"),
-        ("bbq queue create q --lease-duration 99999999999999999999h", "it is too long"),
+        ("bbq queue create q --lease-duration 99999999999999999999h", "the duration is too long"),
         ("bbq publish q x --priority -1", "give a whole number, 0 to 9"),
         ("bbq publish q x --priority=-1", "give a whole number, 0 to 9"),
         ("bbq publish q x --priority 10", "give a whole number, 0 to 9"),

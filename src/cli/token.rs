@@ -10,11 +10,11 @@ use bbq_client::proto;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::{duration, grant};
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
-use super::record::{self, object, wire_time};
+use super::record::{self, format_timestamp, json_object};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenCommand {
@@ -41,8 +41,8 @@ pub(super) enum TokenCommand {
 pub(super) struct CreateTokenArgs {
     /// The name of the token
     name: String,
-    /// publish, consume, manage or admin, optionally limited to queues by `:NAME` or `:PREFIX*`; may be
-    /// repeated
+    /// A permission: publish, consume, manage or admin, optionally limited to queues by `:NAME` or
+    /// `:PREFIX*`; may be repeated
     #[arg(long = "grant", value_name = "GRANT", value_parser = grant, required = true)]
     grants: Vec<proto::Grant>,
     /// Instead of a secret, accept client certificates with this SPIFFE ID or DNS name, such as
@@ -56,7 +56,7 @@ pub(super) struct CreateTokenArgs {
 }
 
 impl TokenCommand {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create(CreateTokenArgs { name, grants, ttl, certificate: None }) => {
@@ -64,8 +64,8 @@ impl TokenCommand {
             }
             Self::Create(CreateTokenArgs { name, grants, ttl, certificate: Some(pattern) }) => {
                 let token = client.create_token_for(&pattern, &name, grants, ttl).await?;
-                let text = format!("token {} is for client certificates of {pattern}", token.id);
-                output.record(text, &token_json(&token).into())
+                let text = format!("token {} accepts client certificates that match {pattern}", token.id);
+                output.print_result(text, &token_json(&token).into())
             }
             Self::Rotate { id, overlap } => {
                 let rotated = client.rotate_token(&id, overlap).await?;
@@ -74,9 +74,11 @@ impl TokenCommand {
             }
             Self::List => {
                 let tokens = client.all_tokens().await?;
-                let rows =
-                    tokens.iter().map(|token| (cells(token), token_json(token).into())).collect::<Vec<_>>();
-                output.rows(
+                let rows = tokens
+                    .iter()
+                    .map(|token| (table_cells(token), token_json(token).into()))
+                    .collect::<Vec<_>>();
+                output.print_table(
                     ["ID", "NAME", "GRANTS", "CREATED", "EXPIRES", "LAST USED", "FOR"].map(Column::Text),
                     &rows,
                     "no tokens",
@@ -84,7 +86,7 @@ impl TokenCommand {
             }
             Self::Revoke { id } => {
                 client.revoke_token(&id).await?;
-                output.record(format_args!("token {id} is revoked"), &json!({"revoked": id}))
+                output.print_result(format_args!("token {id} was revoked"), &json!({"revoked": id}))
             }
         })
         .await
@@ -94,33 +96,34 @@ impl TokenCommand {
 fn print_secret(output: &mut Output, (token, secret): (proto::Token, String)) -> Result<()> {
     let mut json = token_json(&token);
     json.insert("secret".to_owned(), secret.clone().into());
-    let expiry =
-        wire_time(token.expires_at).map(|expiry| format!(", valid until {expiry}")).unwrap_or_default();
+    let expiry = format_timestamp(token.expires_at)
+        .map(|expiry| format!(", valid until {expiry}"))
+        .unwrap_or_default();
     print_stderr(format_args!("token {}{expiry}; save this secret, it is shown only once:", token.id));
-    output.record(secret, &json.into())
+    output.print_result(secret, &json.into())
 }
 
 fn token_json(token: &proto::Token) -> Map<String, Value> {
-    let grants = token.grants.iter().map(record::grant).collect::<Vec<_>>();
-    object([
+    let grants = token.grants.iter().map(record::format_grant).collect::<Vec<_>>();
+    json_object([
         ("id", token.id.clone().into()),
         ("name", token.name.clone().into()),
         ("grants", grants.into()),
-        ("created_at", wire_time(token.created_at).into()),
-        ("expires_at", wire_time(token.expires_at).into()),
-        ("last_used_at", wire_time(token.last_used_at).into()),
+        ("created_at", format_timestamp(token.created_at).into()),
+        ("expires_at", format_timestamp(token.expires_at).into()),
+        ("last_used_at", format_timestamp(token.last_used_at).into()),
         ("for", Some(token.certificate_name.clone()).filter(|name| !name.is_empty()).into()),
     ])
 }
 
-fn cells(token: &proto::Token) -> [String; 7] {
+fn table_cells(token: &proto::Token) -> [String; 7] {
     [
         token.id.clone(),
         token.name.clone(),
-        token.grants.iter().map(record::grant).collect::<Vec<_>>().join(" "),
-        wire_time(token.created_at).unwrap_or_default(),
-        wire_time(token.expires_at).unwrap_or_else(|| "never".to_owned()),
-        wire_time(token.last_used_at).unwrap_or_else(|| "never".to_owned()),
+        token.grants.iter().map(record::format_grant).collect::<Vec<_>>().join(" "),
+        format_timestamp(token.created_at).unwrap_or_default(),
+        format_timestamp(token.expires_at).unwrap_or_else(|| "never".to_owned()),
+        format_timestamp(token.last_used_at).unwrap_or_else(|| "never".to_owned()),
         token.certificate_name.clone(),
     ]
 }

@@ -7,17 +7,17 @@ use bbq_client::proto;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::Global;
+use super::GlobalArgs;
 use super::argument::attribute;
 use super::connection::with_client;
 use super::output::{Column, Output};
-use super::record::{empty_list_hint, object, wire_time};
+use super::record::{empty_list_hint, format_timestamp, json_object};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum TopicSubcommand {
+pub(super) enum TopicCommand {
     /// Create a topic; succeeds if it already exists
     Create {
-        /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
+        /// The topic's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
         name: String,
     },
     /// List topics and their bindings
@@ -43,7 +43,8 @@ pub(super) struct BindingArgs {
     topic: String,
     /// The queue, in the same namespace
     queue: String,
-    /// Words separated by dots; * matches one word and # any number [default: match every routing key]
+    /// The routing key pattern: words separated by dots, where * matches one word and # any number of words
+    /// [default: match every routing key]
     #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
     pattern: String,
     /// An attribute that a message must have; may be repeated
@@ -51,29 +52,29 @@ pub(super) struct BindingArgs {
     attributes: Vec<(String, String)>,
 }
 
-impl TopicSubcommand {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+impl TopicCommand {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create { name } => {
                 let topic = client.create_topic(&name).await?;
-                output.record(format_args!("topic {name} is ready"), &topic_json(&topic))
+                output.print_result(format_args!("topic {name} is ready"), &topic_json(&topic))
             }
             Self::List { prefix } => {
                 let mut topics = client.all_topics().await?;
                 topics.retain(|topic| topic.name.starts_with(&prefix));
                 let rows: Vec<_> = topics.iter().flat_map(topic_rows).collect();
                 let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES"].map(Column::Text);
-                output.rows(columns, &rows, &empty_list_hint(&prefix, "topic"))
+                output.print_table(columns, &rows, &empty_list_hint(&prefix, "topic"))
             }
             Self::Delete { name } => {
                 client.delete_topic(&name).await?;
-                output.record(format_args!("topic {name} is deleted"), &json!({"deleted": name}))
+                output.print_result(format_args!("topic {name} was deleted"), &json!({"deleted": name}))
             }
             Self::Bind(binding) => {
                 let (topic, queue, binding_proto) = binding.into_parts();
                 client.create_binding(&topic, binding_proto.clone()).await?;
-                output.record(
+                output.print_result(
                     format_args!("queue {queue} is bound to {topic}"),
                     &binding_json(&topic, &binding_proto),
                 )
@@ -82,7 +83,7 @@ impl TopicSubcommand {
                 let (topic, queue, binding_proto) = binding.into_parts();
                 client.delete_binding(&topic, binding_proto.clone()).await?;
                 let json = json!({"unbound": binding_json(&topic, &binding_proto)});
-                output.record(format_args!("queue {queue} is unbound from {topic}"), &json)
+                output.print_result(format_args!("queue {queue} is unbound from {topic}"), &json)
             }
         })
         .await
@@ -103,7 +104,7 @@ fn attributes_json(binding: &proto::Binding) -> Value {
 
 fn binding_json(topic: &str, binding: &proto::Binding) -> Value {
     let proto::Binding { queue, pattern, .. } = binding;
-    object([
+    json_object([
         ("topic", topic.into()),
         ("queue", queue.as_str().into()),
         ("pattern", pattern.as_str().into()),
@@ -114,16 +115,16 @@ fn binding_json(topic: &str, binding: &proto::Binding) -> Value {
 
 fn topic_json(topic: &proto::Topic) -> Value {
     let binding = |binding: &proto::Binding| {
-        object([
+        json_object([
             ("queue", binding.queue.as_str().into()),
             ("pattern", binding.pattern.as_str().into()),
             ("attributes", attributes_json(binding)),
         ])
     };
     let bindings: Vec<_> = topic.bindings.iter().map(binding).collect();
-    object([
+    json_object([
         ("name", topic.name.as_str().into()),
-        ("created_at", wire_time(topic.created_at).into()),
+        ("created_at", format_timestamp(topic.created_at).into()),
         ("bindings", json!(bindings)),
     ])
     .into()

@@ -15,15 +15,15 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Global;
-use super::argument::{duration, integer, to_proto};
-use super::connection::{stop_signal, with_client};
+use super::GlobalArgs;
+use super::argument::{duration, integer, to_proto_duration};
+use super::connection::{cancel_on_signal, with_client};
 use super::live;
 use super::output::{
     Column::{self, Number, Text},
     Output,
 };
-use super::record::{format_duration, object, wire_time};
+use super::record::{format_duration, format_timestamp, json_object};
 
 /// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -73,9 +73,9 @@ struct PausedQueues {
 }
 
 impl WatchArgs {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let stop = stop_signal()?;
+            let stop = cancel_on_signal()?;
             if !global.json && self.count.is_none() && io::stdin().is_terminal() && io::stdout().is_terminal()
             {
                 let queue_selection = (self.prefix.as_str(), self.name.as_deref());
@@ -116,7 +116,7 @@ impl WatchArgs {
     ) -> Result<()> {
         let request = proto::WatchStatsRequest {
             queue: self.name.clone().unwrap_or_default(),
-            interval: Some(to_proto(self.interval)),
+            interval: Some(to_proto_duration(self.interval)),
             prefix: self.prefix.clone(),
         };
         let mut paused = PausedQueues::default();
@@ -166,20 +166,23 @@ fn print_report(
     output: &mut Output,
 ) -> Result<()> {
     let report_time = report.at.and_then(|at| SystemTime::try_from(at).ok());
-    let rows: Vec<_> =
-        report.queues.iter().map(|queue| cells(queue, report_time, paused.contains(&queue.queue))).collect();
-    let mut heading = wire_time(report.at).unwrap_or_default();
+    let rows: Vec<_> = report
+        .queues
+        .iter()
+        .map(|queue| table_cells(queue, report_time, paused.contains(&queue.queue)))
+        .collect();
+    let mut heading = format_timestamp(report.at).unwrap_or_default();
     if report.truncated {
         heading += &format!(", the first {} queues", rows.len());
     }
     output.redraw_table(&heading, COLUMNS, &rows, || {
         let queues: Vec<_> =
             report.queues.iter().map(|queue| queue_json(queue, paused.contains(&queue.queue))).collect();
-        json!({"at": wire_time(report.at), "queues": queues, "truncated": report.truncated})
+        json!({"at": format_timestamp(report.at), "queues": queues, "truncated": report.truncated})
     })
 }
 
-fn cells(
+fn table_cells(
     report: &proto::QueueReport,
     report_time: Option<SystemTime>,
     is_paused: bool,
@@ -205,7 +208,7 @@ fn cells(
 
 fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
     let stats = report.stats.unwrap_or_default();
-    object([
+    json_object([
         ("queue", report.queue.clone().into()),
         ("ready", stats.ready.into()),
         ("delayed", stats.delayed.into()),
@@ -214,7 +217,7 @@ fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
         ("dead", stats.dead.into()),
         ("bytes", stats.bytes.into()),
         ("consumers", stats.consumers.into()),
-        ("oldest_published_at", wire_time(stats.oldest_published_at).into()),
+        ("oldest_published_at", format_timestamp(stats.oldest_published_at).into()),
         ("published_per_second", report.published_per_second.into()),
         ("delivered_per_second", report.delivered_per_second.into()),
         ("redelivered_per_second", report.redelivered_per_second.into()),
@@ -246,7 +249,7 @@ mod tests {
         };
         let now = at(1090).and_then(|at| SystemTime::try_from(at).ok());
         assert_eq!(
-            cells(&report, now, true),
+            table_cells(&report, now, true),
             ["jobs", "3", "0", "", "1", "", "0", "2.00 KiB", "1m 30s", "12", "0", "0", "paused"]
         );
         let json = queue_json(&report, true);

@@ -15,10 +15,10 @@ use clap::Args;
 use http::Uri;
 use tokio::process::Command;
 
-use super::Global;
+use super::GlobalArgs;
 use super::connection::load_profile;
 use super::output::Output;
-use super::record::object;
+use super::record::json_object;
 use crate::config::Config;
 use crate::server::PAGE;
 
@@ -33,14 +33,15 @@ pub(super) struct WebArgs {
 }
 
 impl WebArgs {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let (path, profile) = load_profile(global.profile.as_deref())?;
         let page_url = match fs::read_to_string(path.with_file_name(PAGE)) {
             Ok(page_url) => page_url.trim().to_owned(),
             // The server writes that file next to the profile, so this profile was probably copied here.
             Err(_) => guess_address(&profile.url).ok_or_else(|| {
                 anyhow!(
-                    "{} does not give the web page's address; open it in a browser and log in with the token",
+                    "cannot determine the web page's address from {}; open the page in a browser and log in \
+                     with the token",
                     path.display()
                 )
             })?,
@@ -50,7 +51,8 @@ impl WebArgs {
         let token = token.filter(|_| page_url.starts_with("https:") || path.with_file_name(PAGE).exists());
         let address =
             token.map_or_else(|| page_url.clone(), |token| format!("{page_url}/#token={}", token.trim()));
-        Output::new(global).record(&address, &object([("address", address.as_str().into())]).into())?;
+        Output::new(global)
+            .print_result(&address, &json_object([("address", address.as_str().into())]).into())?;
         let has_browser = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
         if !self.no_open && (has_browser || cfg!(target_os = "macos")) {
             // Not fatal, because the address has been printed.

@@ -18,7 +18,7 @@ use crate::service::{self, ClusterError, ClusterReply, proto};
 use crate::transport::tls;
 
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// Long enough for the leader to notice that a node has stopped responding.
+/// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
 /// The largest accepted difference between a joining node's clock and the leader's.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
@@ -40,7 +40,7 @@ impl ClusterAdmin {
     /// Makes this server the first node of a new cluster, unless it is already in one.
     async fn bootstrap(&self) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let _guard = cluster.joins.mutex.lock().await;
+        let _guard = cluster.join_state.mutex.lock().await;
         let config = cluster.config();
         if config.cluster_id != 0 {
             return self.update_address(&config).await;
@@ -50,11 +50,12 @@ impl ClusterAdmin {
             return Err(ClusterError::NotReady(
                 "this server has no ca.key, so it cannot issue certificates for other nodes. If it was \
                  restored from a backup, copy ca.key from the old server. Otherwise move ca.pem, server.pem \
-                 and server.key away, restart it, and give clients the new ca.pem"
+                  and server.key out of the data directory, restart the server, and give clients the new \
+                  ca.pem"
                     .into(),
             ));
         }
-        let address = cluster.context.address().map_err(|error| not_ready(&error))?;
+        let address = cluster.context.advertised_address().map_err(|error| not_ready(&error))?;
         let id = super::new_cluster_id();
         let membership = Membership::new(id, FIRST_NODE_ID, address, cluster.context.listen, Vec::new());
         let directory = cluster.data_dir();
@@ -80,11 +81,14 @@ impl ClusterAdmin {
     /// Updates the address of a cluster's only node, which may have moved since the cluster was created.
     async fn update_address(&self, config: &ClusterConfig) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let address = cluster.context.address().map_err(|error| ClusterError::NotReady(error.to_string()))?;
+        let address = cluster
+            .context
+            .advertised_address()
+            .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         match &config.nodes[..] {
             [node] if node.address != address => {
                 let node = raft::Node { id: node.id, address };
-                cluster.propose(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
+                cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
         }
@@ -112,9 +116,13 @@ impl ClusterAdmin {
         let expiry = unix_time() + JOIN_TOKEN_TTL;
         let expires_at =
             prost_types::Timestamp { seconds: i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX), nanos: 0 };
-        let node =
-            cluster.joins.last_invited_id.load(Ordering::Relaxed).saturating_add(1).max(config.next_node_id);
-        cluster.joins.last_invited_id.store(node, Ordering::Relaxed);
+        let node = cluster
+            .join_state
+            .last_invited_id
+            .load(Ordering::Relaxed)
+            .saturating_add(1)
+            .max(config.next_node_id);
+        cluster.join_state.last_invited_id.store(node, Ordering::Relaxed);
         Ok(proto::InviteNodeResponse {
             join_token: join_token.to_string(),
             expires_at: Some(expires_at),
@@ -139,7 +147,7 @@ impl ClusterAdmin {
         let Some((host, _)) = address.rsplit_once(':') else {
             return Err(invalid_field("address", format!("{address:?} is not of the form host:port")));
         };
-        let _guard = cluster.joins.mutex.lock().await;
+        let _guard = cluster.join_state.mutex.lock().await;
         let config = cluster.config();
         if config.cluster_id == 0 {
             return Err(ClusterError::NotReady(
@@ -158,7 +166,7 @@ impl ClusterAdmin {
             .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         let id = config.next_node_id;
         let node = raft::Node { id, address };
-        cluster.propose(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
+        cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
         Ok(proto::JoinClusterResponse {
             cluster: config.cluster_id,
             node: id,
@@ -171,7 +179,7 @@ impl ClusterAdmin {
     }
 
     /// Transfers leadership to node `to`, or to the best candidate if `to` is 0.
-    async fn transfer(&self, to: u64) -> Result<(), ClusterError> {
+    async fn transfer_leadership(&self, to: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
         let ClusterStatus { config, leader, .. } = cluster.status().await?;
         if to != 0 && config.address(to).is_none() {
@@ -198,7 +206,8 @@ impl ClusterAdmin {
             }
         }
         Err(ClusterError::Unavailable(
-            "the other node did not take over; check in `bbq cluster status` that it is up and has disk space"
+            "the target node did not take over as leader; check in `bbq cluster status` that it is up and \
+             has disk space"
                 .into(),
         ))
     }
@@ -227,7 +236,7 @@ impl ClusterAdmin {
                 remaining_voters.len()
             )));
         }
-        cluster.propose(&ConfChange::Members(vec![(node, None)])).await
+        cluster.commit_conf_change(&ConfChange::Members(vec![(node, None)])).await
     }
 }
 
@@ -271,7 +280,7 @@ impl service::ClusterControl for ClusterAdmin {
     }
 
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()> {
-        Box::pin(self.transfer(node))
+        Box::pin(self.transfer_leadership(node))
     }
 
     fn remove(&self, node: u64) -> ClusterReply<'_, ()> {

@@ -34,34 +34,35 @@ const LEADER_HEADER: &str = "bbq-leader";
 pub struct Forwarder {
     dialer: Dialer,
     address: String,
-    pool: LeaderPool,
-    retired: CancellationToken,
+    pool: ConnectionPool,
+    /// The signal that fails all open calls. It is cancelled after a leader change or at shutdown.
+    abort_signal: CancellationToken,
 }
 
 /// After a leader change, how long forwarded calls may still wait for the old leader's own response.
-const RETIRE_GRACE: Duration = Duration::from_millis(300);
+const ABORT_GRACE: Duration = Duration::from_millis(300);
 
 impl Forwarder {
     pub(super) fn new(dialer: Dialer, address: String) -> Self {
-        Self { dialer, address, pool: LeaderPool::default(), retired: CancellationToken::new() }
+        Self { dialer, address, pool: ConnectionPool::default(), abort_signal: CancellationToken::new() }
     }
 
-    /// Called when the leader has changed. Calls that are still open [`RETIRE_GRACE`] later will fail.
-    pub(super) fn retire(&self) {
-        let retired = self.retired.clone();
+    /// Fails the calls that are still open after [`ABORT_GRACE`]. Used on a leader change and at shutdown.
+    pub(super) fn abort_calls_after_grace(&self) {
+        let abort_signal = self.abort_signal.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(RETIRE_GRACE).await;
-            retired.cancel();
+            tokio::time::sleep(ABORT_GRACE).await;
+            abort_signal.cancel();
         });
     }
 
-    async fn get_or_connect(&self, caller: ForwardedCaller) -> std::io::Result<SendRequest<Body>> {
-        let slot = self.pool.slot(caller);
+    async fn get_or_connect(&self, caller: PoolKey) -> std::io::Result<SendRequest<Body>> {
+        let slot = self.pool.connection_slot(caller);
         let mut connection = slot.lock().await;
         match &*connection {
             Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let sender = self.dialer.connect_grpc(&self.address, self.retired.clone()).await?;
+                let sender = self.dialer.connect_grpc(&self.address, self.abort_signal.clone()).await?;
                 *connection = Some(sender.clone());
                 Ok(sender)
             }
@@ -73,7 +74,7 @@ impl Forwarder {
         let (head, body) = request.into_parts();
         let caller = identify_caller(authenticator, &head).await;
         let mut request = Request::from_parts(head, body);
-        let connected = self.retired.run_until_cancelled(self.get_or_connect(caller)).await;
+        let connected = self.abort_signal.run_until_cancelled(self.get_or_connect(caller)).await;
         let mut connection = match connected
             .unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into()))
         {
@@ -81,7 +82,7 @@ impl Forwarder {
             Err(error) => {
                 let reason =
                     format!("cannot reach the leader at {} ({error}); try again in a moment", self.address);
-                return try_other_node(&no_leader(&reason));
+                return try_other_node_response(&no_leader(&reason));
             }
         };
         origin::set_origin_header(&mut request);
@@ -92,36 +93,36 @@ impl Forwarder {
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
         let pending_response = connection.send_request(request).map_err(std::io::Error::other);
-        let result = self.retired.run_until_cancelled(pending_response).await;
+        let result = self.abort_signal.run_until_cancelled(pending_response).await;
         match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
             Ok(mut response) => {
                 if let Ok(address) = HeaderValue::from_str(&self.address) {
                     response.headers_mut().insert(LEADER_HEADER, address);
                 }
-                response.map(|body| relay_body(Body::new(body), self.retired.clone()))
+                response.map(|body| relay_body(Body::new(body), self.abort_signal.clone()))
             }
-            Err(error) => try_other_node(&connection_lost(&self.address, &error)),
+            Err(error) => try_other_node_response(&connection_lost_status(&self.address, &error)),
         }
     }
 }
 
 /// An error response that tells the client to try another node, which may be able to reach the leader.
-pub(super) fn try_other_node(status: &tonic::Status) -> Response<Body> {
+pub(super) fn try_other_node_response(status: &tonic::Status) -> Response<Body> {
     let mut response = status.clone().into_http();
     response.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static(""));
     response
 }
 
-fn connection_lost(address: &str, error: &std::io::Error) -> tonic::Status {
+fn connection_lost_status(address: &str, error: &std::io::Error) -> tonic::Status {
     let address = if address.is_empty() { String::new() } else { format!(" at {address}") };
     leader_lost(format!(
         "lost the connection to the leader{address} ({error}); the call may have taken effect"
     ))
 }
 
-/// Relays the leader's response body. If the connection fails, ends it with trailers that say so.
-fn relay_body(upstream: Body, retired: CancellationToken) -> Body {
-    let mut retired = Box::pin(retired.cancelled_owned());
+/// Relays the leader's response body. If the connection fails, the body ends with an error status.
+fn relay_body(upstream: Body, abort_signal: CancellationToken) -> Body {
+    let mut abort_signal = Box::pin(abort_signal.cancelled_owned());
     body::wrap(upstream, move |upstream, context| {
         let error = match body::poll(upstream, context) {
             Poll::Ready(Some(Err(status))) => {
@@ -130,19 +131,19 @@ fn relay_body(upstream: Body, retired: CancellationToken) -> Body {
             }
             Poll::Ready(frame) => return Poll::Ready(frame),
             Poll::Pending => {
-                ready!(retired.as_mut().poll(context));
+                ready!(abort_signal.as_mut().poll(context));
                 // Dropping the body now would look like a cancellation by the client, and the leader would
                 // requeue its messages. Keep it until the connection has closed.
                 let upstream = std::mem::take(upstream);
                 tokio::spawn(async move {
-                    tokio::time::sleep(RETIRE_GRACE).await;
+                    tokio::time::sleep(ABORT_GRACE).await;
                     drop(upstream);
                 });
                 std::io::ErrorKind::ConnectionAborted.into()
             }
         };
         let mut trailers = HeaderMap::new();
-        connection_lost("", &error).add_header(&mut trailers)?;
+        connection_lost_status("", &error).add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     })
 }
@@ -151,24 +152,24 @@ fn relay_body(upstream: Body, retired: CancellationToken) -> Body {
 const CONNECTIONS_MAX: usize = 256;
 
 /// The pool's key. Calls without a valid token share `None`, so invalid tokens cannot force handshakes.
-type ForwardedCaller = Option<Owner>;
+type PoolKey = Option<Owner>;
 
 /// A lazily opened connection.
 type ConnectionSlot = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 
 /// The connections to the leader, each with the time of its last use.
 #[derive(Default)]
-struct LeaderPool(Mutex<HashMap<ForwardedCaller, (ConnectionSlot, Instant)>>);
+struct ConnectionPool(Mutex<HashMap<PoolKey, (ConnectionSlot, Instant)>>);
 
 /// The pool key for a call. This is not authorization: the leader checks the token again.
-async fn identify_caller(authenticator: &Authenticator, head: &Parts) -> ForwardedCaller {
+async fn identify_caller(authenticator: &Authenticator, head: &Parts) -> PoolKey {
     let peer = head.extensions.get::<PeerInfo>()?;
     let caller = authenticator.caller(&head.headers, peer.certificate.as_ref()).ok()?;
     Some(authenticator.verify(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
 }
 
-impl LeaderPool {
-    fn slot(&self, caller: ForwardedCaller) -> ConnectionSlot {
+impl ConnectionPool {
+    fn connection_slot(&self, caller: PoolKey) -> ConnectionSlot {
         let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !pool.contains_key(&caller)
             && pool.len() >= CONNECTIONS_MAX
@@ -191,8 +192,8 @@ mod tests {
 
     #[test]
     fn each_token_has_its_own_connection_and_the_pool_is_bounded() {
-        let pool = LeaderPool::default();
-        let slot = |name: u32| pool.slot(Some(Owner::Token(name.to_string().into())));
+        let pool = ConnectionPool::default();
+        let slot = |name: u32| pool.connection_slot(Some(Owner::Token(name.to_string().into())));
         assert!(Arc::ptr_eq(&slot(1), &slot(1)));
         assert!(!Arc::ptr_eq(&slot(1), &slot(2)));
         (0..1000).for_each(|name| drop(slot(name)));

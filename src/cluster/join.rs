@@ -27,7 +27,7 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
     let NodeContext { config, listen } = context;
     let directory = config.data_dir.clone();
     if let Some(existing) = Membership::load(&directory)? {
-        if !existing.joined(join_token.cluster) {
+        if !existing.is_or_was_member_of(join_token.cluster) {
             bail!("{} belongs to another cluster; use a new directory (--data-dir)", directory.display());
         }
         tracing::info!(node = existing.node, "already a member; ignoring the join token");
@@ -40,7 +40,7 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
             directory.display()
         );
     }
-    let address = context.address()?;
+    let address = context.advertised_address()?;
     let is_loopback = |address: &String| address.starts_with("127.") || address.starts_with("localhost:");
     if is_loopback(&address) && !join_token.addresses.iter().any(is_loopback) {
         bail!(
@@ -98,7 +98,7 @@ fn join_profile(join_token: &JoinToken) -> anyhow::Result<Profile> {
         token: Some(join_token.token.clone()),
         client_certificate: base.client_certificate,
         client_key: base.client_key,
-        ..Profile::new(super::url(&join_token.addresses))
+        ..Profile::new(super::profile_url(&join_token.addresses))
     })
 }
 
@@ -110,13 +110,13 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
     let directory = &context.config.data_dir;
     match Membership::load(directory)? {
         Some(Membership { node, address, seeds, .. })
-            if !seeds.is_empty() && context.address()? != address =>
+            if !seeds.is_empty() && context.advertised_address()? != address =>
         {
             bail!(
-                "the cluster knows this node ({node}) at {address}, but its address is now {}; start it at \
-                 the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and \
+                "node {node} is registered in the cluster at {address}, but its address is now {}; start it \
+                 at the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and \
                  rejoin",
-                context.address()?
+                context.advertised_address()?
             )
         }
         Some(Membership { node, lost_entries: true, .. }) => bail!(

@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 
 const PREFIX: &str = "bbq-join-";
 
-/// A decoded join token. It contains a secret with admin rights.
+/// A decoded join token. It contains a secret with admin permissions.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct JoinToken {
     /// The cluster id.

@@ -65,7 +65,7 @@ impl Membership {
     /// Whether this node is or was a member of `cluster`. Former membership counts because the node may still
     /// be started with the old cluster's join token.
     #[must_use]
-    pub fn joined(&self, cluster: u64) -> bool {
+    pub fn is_or_was_member_of(&self, cluster: u64) -> bool {
         self.cluster == cluster || self.previous_cluster == Some(cluster)
     }
 
@@ -94,7 +94,8 @@ impl Membership {
         })?;
         if membership.version != FORMAT_VERSION {
             bail!(
-                "{} has format version {}, which this bbq does not support; use the bbq that wrote it",
+                "{} has format version {}, which this binary does not support; use the bbq version that \
+                 wrote it",
                 path.display(),
                 membership.version
             );

@@ -54,15 +54,15 @@ pub type OnAddresses = Box<dyn Fn(&[String]) + Send + Sync>;
 
 /// Callbacks from the cluster into the rest of the server.
 pub struct Hooks {
-    /// Called whenever this node becomes the leader.
+    /// Builds the service stack whenever this node becomes the leader.
     pub build_stack: BuildStack,
-    /// Called whenever the cluster configuration changes.
+    /// Receives the members' addresses whenever the cluster configuration changes.
     pub on_addresses: OnAddresses,
 }
 
 /// The `url` of a client profile for these nodes: a comma-separated list, tried in order.
 #[must_use]
-pub fn url(addresses: &[String]) -> String {
+pub fn profile_url(addresses: &[String]) -> String {
     addresses.iter().map(|address| format!("https://{address}")).collect::<Vec<_>>().join(",")
 }
 
@@ -74,11 +74,11 @@ pub struct Cluster {
     hooks: Hooks,
     route: watch::Sender<Route>,
     /// The value of the `bbq-nodes` response header.
-    nodes: watch::Sender<Option<HeaderValue>>,
+    nodes_header: watch::Sender<Option<HeaderValue>>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
     is_stopping: AtomicBool,
-    joins: JoinState,
+    join_state: JoinState,
 }
 
 impl Cluster {
@@ -97,10 +97,10 @@ impl Cluster {
             authenticator,
             hooks,
             route: watch::Sender::new(Route::NoLeader),
-            nodes: watch::Sender::default(),
+            nodes_header: watch::Sender::default(),
             node: Mutex::default(),
             is_stopping: AtomicBool::new(false),
-            joins: JoinState::default(),
+            join_state: JoinState::default(),
         });
         let weak = Arc::downgrade(&cluster);
         cluster.authenticator.table.set_replication(Replicate(Box::new(move |contents| {
@@ -108,7 +108,7 @@ impl Cluster {
                 return Ok(());
             };
             let change = ConfChange::Tokens(contents.to_vec().into());
-            let result = tokio::runtime::Handle::current().block_on(cluster.propose(&change));
+            let result = tokio::runtime::Handle::current().block_on(cluster.commit_conf_change(&change));
             result.map_err(std::io::Error::other)
         })));
         cluster
@@ -117,7 +117,7 @@ impl Cluster {
     /// Ends the forwarded calls, so that they do not delay shutdown.
     pub fn stop_forwarding(&self) {
         if let Route::Forward(forwarder) = &*self.route.borrow() {
-            forwarder.retire();
+            forwarder.abort_calls_after_grace();
         }
     }
 
@@ -146,7 +146,7 @@ impl Cluster {
         format!(
             "the cluster has no quorum as seen from this node: {} {verb} unreachable. Start the nodes that \
              are down, or try another node. If most nodes are permanently lost, `bbq cluster force-new` \
-             continues with this one alone",
+             makes this node a one-node cluster",
             unreachable.join(" and ")
         )
     }
@@ -157,13 +157,13 @@ impl Cluster {
         self.route.subscribe()
     }
 
-    fn node(&self) -> MutexGuard<'_, Option<NodeHandle>> {
+    fn lock_node(&self) -> MutexGuard<'_, Option<NodeHandle>> {
         self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a command to the node. If none is running, the command and its reply channel are dropped.
     pub fn send_command(&self, command: NodeCommand) {
-        let node = self.node();
+        let node = self.lock_node();
         if let Some(node) = &*node {
             _ = node.commands.send(command);
         }
@@ -171,8 +171,8 @@ impl Cluster {
 
     /// The broker's handle, if this node is the leader.
     #[must_use]
-    pub fn handle(&self) -> Option<Handle> {
-        let node = self.node();
+    pub fn broker_handle(&self) -> Option<Handle> {
+        let node = self.lock_node();
         match &*node.as_ref()?.leadership.borrow() {
             Leadership::Local(handle) => Some(handle.clone()),
             Leadership::Unknown | Leadership::Remote(_) => None,
@@ -182,19 +182,19 @@ impl Cluster {
     /// The latest committed cluster configuration that this node knows.
     #[must_use]
     pub fn config(&self) -> ClusterConfig {
-        let node = self.node();
+        let node = self.lock_node();
         node.as_ref().map(|node| node.config.borrow().clone()).unwrap_or_default()
     }
 
     /// The handler for inbound connections from other nodes.
     #[must_use]
-    pub fn on_frames(self: &Arc<Self>) -> FrameHandler {
+    pub fn peer_connection_handler(self: &Arc<Self>) -> FrameHandler {
         let cluster = Arc::clone(self);
-        FrameHandler(Arc::new(move |frames| {
+        FrameHandler(Arc::new(move |connection| {
             let cluster = Arc::clone(&cluster);
             Box::pin(async move {
-                if let Some(frames) = cluster.peers.serve_inbound(frames).await
-                    && let Err(error) = snapshot::serve(&cluster, frames).await
+                if let Some(connection) = cluster.peers.serve_inbound(connection).await
+                    && let Err(error) = snapshot::serve(&cluster, connection).await
                 {
                     tracing::info!("cannot send a snapshot to another node: {error:#}");
                 }
@@ -217,7 +217,7 @@ impl Cluster {
             let (node, handle) = started;
             let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
             let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
-            *self.node() = Some(handle);
+            *self.lock_node() = Some(handle);
             if self.is_stopping.load(Ordering::SeqCst) {
                 self.send_command(NodeCommand::Stop);
             }
@@ -230,7 +230,8 @@ impl Cluster {
                         && let Err(error) = Membership::mark_lost_entries(&self.data_dir())
                     {
                         tracing::error!(
-                            "do not restart this node: it lost entries and cannot record that: {error:#}"
+                            "do not restart this node: it lost entries, and could not record the loss in \
+                             node.json: {error:#}"
                         );
                     }
                     return exit.map(drop).map_err(Into::into);
@@ -297,7 +298,7 @@ impl Cluster {
                 },
             };
             if let Route::Forward(previous) = self.route.send_replace(route) {
-                previous.retire();
+                previous.abort_calls_after_grace();
             }
             if leadership.changed().await.is_err() {
                 return;
@@ -325,7 +326,7 @@ impl Cluster {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
                 let (tokens, contents) = (Arc::clone(&self.authenticator.table), current.tokens.clone());
                 self.peers.set_config(current);
-                self.nodes.send_replace(router::nodes_header(&addresses));
+                self.nodes_header.send_replace(router::nodes_header(&addresses));
                 (self.hooks.on_addresses)(&addresses);
                 let adopted = tokio::task::spawn_blocking(move || tokens.adopt(&contents)).await;
                 if let Ok(Err(error)) = adopted {
@@ -345,7 +346,7 @@ impl Cluster {
     }
 
     /// Proposes `change` and waits until it is committed. Retries while another change is in progress.
-    async fn propose(&self, change: &ConfChange) -> Result<(), ClusterError> {
+    async fn commit_conf_change(&self, change: &ConfChange) -> Result<(), ClusterError> {
         let busy_error = || {
             ClusterError::Unavailable(
                 "the cluster is busy with another configuration change; try again".into(),

@@ -30,7 +30,7 @@ pub struct NodeContext {
 
 impl NodeContext {
     /// The `host:port` at which the other nodes reach this one.
-    pub(super) fn address(&self) -> anyhow::Result<String> {
+    pub(super) fn advertised_address(&self) -> anyhow::Result<String> {
         if !self.config.advertise.is_empty() {
             return Ok(self.config.advertise.clone());
         }

@@ -52,11 +52,11 @@ pub struct PeerConnections {
     /// The cluster id and this node's id; zeros on a standalone server.
     identity: watch::Sender<(u64, u64)>,
     config: watch::Sender<ClusterConfig>,
-    outbound: Mutex<HashMap<ConnectionKey, mpsc::Sender<RaftMessage>>>,
+    outbound_queues: Mutex<HashMap<ConnectionKey, mpsc::Sender<RaftMessage>>>,
     /// When a misdirected connection was last logged.
     last_warning: Mutex<Option<Instant>>,
-    /// Cancelled when a peer reports that this node was removed.
-    removed: CancellationToken,
+    /// The signal that is cancelled when a peer reports that this node was removed.
+    removal_signal: CancellationToken,
     /// Delivers inbound messages to the running node.
     inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
 }
@@ -72,9 +72,9 @@ impl PeerConnections {
             dialer: OnceLock::new(),
             identity: watch::Sender::default(),
             config: watch::Sender::default(),
-            outbound: Mutex::default(),
+            outbound_queues: Mutex::default(),
             last_warning: Mutex::default(),
-            removed: CancellationToken::new(),
+            removal_signal: CancellationToken::new(),
             inbox: Mutex::default(),
         })
     }
@@ -98,12 +98,12 @@ impl PeerConnections {
     }
 
     pub(super) fn mark_removed(&self) {
-        self.removed.cancel();
+        self.removal_signal.cancel();
     }
 
     /// Waits until a peer reports that this node was removed. Cancel safe.
     pub(super) async fn until_removed(&self) {
-        self.removed.cancelled().await;
+        self.removal_signal.cancelled().await;
     }
 
     /// Creates the inbox for a newly started node, replacing the previous one.
@@ -114,8 +114,8 @@ impl PeerConnections {
     }
 
     /// Serves an inbound connection until it closes. If the peer wants a snapshot, returns the connection.
-    pub(super) async fn serve_inbound(&self, mut frames: FramedConnection) -> Option<FramedConnection> {
-        let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, frames.next()).await else { return None };
+    pub(super) async fn serve_inbound(&self, mut connection: FramedConnection) -> Option<FramedConnection> {
+        let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, connection.next()).await else { return None };
         let Hello { cluster, from, to, wants_snapshot } = Hello::decode(hello).ok()?;
         let identity = *self.identity.borrow();
         // A new node does not know its peers' ids yet, so its snapshot request has 0 as the recipient.
@@ -135,19 +135,19 @@ impl PeerConnections {
             return None;
         }
         if wants_snapshot && !self.is_removed(from) {
-            return Some(frames);
+            return Some(connection);
         }
         loop {
             if self.is_removed(from) {
-                _ = frames.send(Bytes::from_static(REMOVED_FRAME)).await;
+                _ = connection.send(Bytes::from_static(REMOVED_FRAME)).await;
                 // Closing with unread data would reset the connection and could discard the reply.
-                _ = timeout(HANDSHAKE_TIMEOUT, async { while let Some(Ok(_)) = frames.next().await {} })
+                _ = timeout(HANDSHAKE_TIMEOUT, async { while let Some(Ok(_)) = connection.next().await {} })
                     .await;
                 return None;
             }
-            let Some(Ok(frame)) = frames.next().await else {
+            let Some(Ok(frame)) = connection.next().await else {
                 // A network failure is usually silent, so this most likely means that the peer stopped.
-                self.deliver(RaftMessage::disconnected(from)).await;
+                self.deliver_to_inbox(RaftMessage::disconnected(from)).await;
                 return None;
             };
             let message = RaftMessage::decode(frame.freeze())
@@ -156,7 +156,7 @@ impl PeerConnections {
                 tracing::warn!(from, "cannot decode a Raft message from a peer; check its version");
                 return None;
             };
-            self.deliver(message).await;
+            self.deliver_to_inbox(message).await;
         }
     }
 
@@ -166,7 +166,7 @@ impl PeerConnections {
         config.address(node).is_none() && node < config.next_node_id
     }
 
-    async fn deliver(&self, message: RaftMessage) {
+    async fn deliver_to_inbox(&self, message: RaftMessage) {
         let inbox = lock(&self.inbox).clone();
         if let Some(inbox) = inbox {
             // While the node restarts from a snapshot, messages are dropped.
@@ -181,7 +181,7 @@ impl PeerConnections {
             tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
             sender
         };
-        lock(&self.outbound).entry(key).or_insert_with(start_sender).clone()
+        lock(&self.outbound_queues).entry(key).or_insert_with(start_sender).clone()
     }
 
     /// Sends queued messages to node `to`, reconnecting after each failure.
@@ -203,10 +203,10 @@ impl PeerConnections {
         wants_snapshot: bool,
     ) -> std::io::Result<FramedConnection> {
         let no_dialer = || std::io::Error::other("this server's certificate is not from the cluster's CA");
-        let mut frames = self.dialer().ok_or_else(no_dialer)?.connect_framed(address).await?;
+        let mut connection = self.dialer().ok_or_else(no_dialer)?.connect_framed(address).await?;
         let (cluster, from) = *self.identity.borrow();
-        frames.send(Bytes::from(Hello { cluster, from, to, wants_snapshot }.encode_to_vec())).await?;
-        Ok(frames)
+        connection.send(Bytes::from(Hello { cluster, from, to, wants_snapshot }.encode_to_vec())).await?;
+        Ok(connection)
     }
 
     /// Asks each peer whether this node is still a member. A peer replies only if this node was removed.
@@ -214,8 +214,8 @@ impl PeerConnections {
         let own_id = self.identity.borrow().1;
         let nodes = self.config.borrow().nodes.clone();
         for node in nodes.iter().filter(|node| node.id != own_id) {
-            let Ok(mut frames) = self.connect((node.id, &node.address), false).await else { continue };
-            let reply = timeout(HANDSHAKE_TIMEOUT, frames.next()).await;
+            let Ok(mut connection) = self.connect((node.id, &node.address), false).await else { continue };
+            let reply = timeout(HANDSHAKE_TIMEOUT, connection.next()).await;
             if matches!(reply, Ok(Some(Ok(reply))) if reply == REMOVED_FRAME) {
                 return self.mark_removed();
             }
@@ -240,17 +240,17 @@ impl PeerConnections {
     ) -> std::io::Result<()> {
         let not_member = || std::io::Error::other("the peer is not a member of the cluster");
         let address = self.config.borrow().address(to).map(str::to_owned).ok_or_else(not_member)?;
-        let mut frames = self.connect((to, &address), false).await?;
+        let mut connection = self.connect((to, &address), false).await?;
         let mut next = Some(first);
         while let Some(message) = next {
-            frames.feed(Bytes::from(message.encode())).await?;
+            connection.feed(Bytes::from(message.encode())).await?;
             next = match messages.try_recv() {
                 Ok(message) => Some(message),
                 Err(_) => {
-                    SinkExt::<Bytes>::flush(&mut frames).await?;
+                    SinkExt::<Bytes>::flush(&mut connection).await?;
                     tokio::select! {
                         message = messages.recv() => message,
-                        reply = frames.next() => {
+                        reply = connection.next() => {
                             if reply.is_some_and(|reply| reply.is_ok_and(|reply| reply == REMOVED_FRAME)) {
                                 self.mark_removed();
                             }

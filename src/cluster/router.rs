@@ -17,14 +17,14 @@ use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 use super::Cluster;
-use super::forward::{Forwarder, try_other_node};
+use super::forward::{Forwarder, try_other_node_response};
 use crate::service::status::no_leader;
 use crate::transport::{PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// Replaces [`LEADER_WAIT`] on a node that has just lost leadership. Such a node is probably cut off from the
-/// others, so its clients should try another node soon.
+/// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
+/// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_DEPOSED: Duration = Duration::from_millis(300);
 
 /// Response header with the addresses of all nodes. Clients fail over to them.
@@ -55,13 +55,13 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infalli
 pub struct Router {
     route: watch::Receiver<Route>,
     /// The value of [`NODES_HEADER`].
-    nodes: watch::Receiver<Option<HeaderValue>>,
+    nodes_header: watch::Receiver<Option<HeaderValue>>,
     cluster: Arc<Cluster>,
 }
 
 impl Router {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { route: cluster.route(), nodes: cluster.nodes.subscribe(), cluster }
+        Self { route: cluster.route(), nodes_header: cluster.nodes_header.subscribe(), cluster }
     }
 
     async fn respond(mut self, request: Request<Body>) -> Response<Body> {
@@ -81,7 +81,7 @@ impl Router {
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
-                return try_other_node(&no_leader(&self.cluster.no_leader_message().await));
+                return try_other_node_response(&no_leader(&self.cluster.no_leader_message().await));
             }
         }
     }
@@ -124,7 +124,7 @@ impl Service<Request<Body>> for Router {
                 }
             };
         // Fast path: a one-node cluster adds no header, so the response future needs no wrapper.
-        let Some(nodes) = self.nodes.borrow().clone() else { return response };
+        let Some(nodes) = self.nodes_header.borrow().clone() else { return response };
         Box::pin(async move {
             let mut response = response.await?;
             response.headers_mut().insert(NODES_HEADER, nodes);

@@ -43,7 +43,7 @@ pub(super) struct Snapshot {
     /// The index of the last entry that the snapshot includes.
     applied_index: u64,
     /// The connection to the leader, which retains its journal while this is open.
-    source: FramedConnection,
+    leader_connection: FramedConnection,
 }
 
 enum FetchError {
@@ -61,7 +61,7 @@ impl From<anyhow::Error> for FetchError {
 
 /// Sends a snapshot if this node is the leader: the cluster configuration, a backup in chunks, and an empty
 /// frame. Then retains the journal until the follower closes the connection.
-pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
+pub(super) async fn serve(cluster: &Cluster, mut connection: FramedConnection) -> anyhow::Result<()> {
     let journal_pin = Arc::new(());
     let (reply, exported) = oneshot::channel();
     cluster.send_command(NodeCommand::Snapshot(BackupRequest {
@@ -75,12 +75,12 @@ pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> an
     let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
     // Read after the checkpoint was taken, so it includes every configuration change up to that point.
     let cluster_config = cluster.status().await?.config;
-    frames.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
+    connection.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
     while let Some(chunk) = chunks.next().await {
-        frames.send(chunk?).await?;
+        connection.send(chunk?).await?;
     }
-    frames.send(Bytes::new()).await?;
-    frames.next().await;
+    connection.send(Bytes::new()).await?;
+    connection.next().await;
     drop(journal_pin);
     Ok(())
 }
@@ -118,12 +118,12 @@ async fn fetch(
 ) -> Result<Snapshot, FetchError> {
     let remote_error = |reason: &'static str| FetchError::Remote(anyhow!(reason));
     let requested = peers.request_snapshot(node, address).await;
-    let mut source = requested.map_err(|error| FetchError::Remote(error.into()))?;
-    let cluster_config = source
+    let mut leader_connection = requested.map_err(|error| FetchError::Remote(error.into()))?;
+    let cluster_config = leader_connection
         .next()
         .await
         .and_then(Result::ok)
-        .ok_or_else(|| remote_error("it is not the leader"))?
+        .ok_or_else(|| remote_error("the peer is not the leader"))?
         .freeze();
     if cluster_config == REMOVED_FRAME {
         peers.mark_removed();
@@ -132,7 +132,7 @@ async fn fetch(
     let mut file = std::fs::File::create(path).context("cannot create the download file")?;
     let mut bytes = 0;
     loop {
-        let chunk = source
+        let chunk = leader_connection
             .next()
             .await
             .and_then(Result::ok)
@@ -153,7 +153,7 @@ async fn fetch(
     });
     let applied_index = staged.await.context("cannot unpack the snapshot")??.applied.index;
     tracing::info!(bytes, entry = applied_index, "downloaded a snapshot");
-    Ok(Snapshot { cluster_config, applied_index, source })
+    Ok(Snapshot { cluster_config, applied_index, leader_connection })
 }
 
 /// Downloads a new node's first snapshot, retrying until one of the seed nodes is the leader.
@@ -221,7 +221,7 @@ pub(super) async fn install(
     peers: &Arc<PeerConnections>,
     (snapshot, last_index): (Snapshot, Option<u64>),
 ) -> anyhow::Result<StartedNode> {
-    let Snapshot { cluster_config, applied_index, source } = snapshot;
+    let Snapshot { cluster_config, applied_index, leader_connection } = snapshot;
     if last_index.is_none_or(|last_index| last_index < applied_index) {
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
@@ -234,7 +234,7 @@ pub(super) async fn install(
     tokio::spawn(async move {
         // The wait also ends if the node stops. Closing the connection lets the leader purge its journal.
         _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
-        drop(source);
+        drop(leader_connection);
     });
     Ok(started)
 }

@@ -159,7 +159,7 @@ impl ClusterConfig {
 
 impl ConfChange {
     /// Encodes the change as the payload of a log entry.
-    pub(super) fn payload(&self, config: &ClusterConfig) -> Bytes {
+    pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
             Self::Tokens(tokens) => (TOKENS_TAG, tokens.to_vec()),
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),

@@ -20,7 +20,7 @@ pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
     file: ClusterConfigFile,
     /// The feature version of this binary.
-    supported: u32,
+    supported_version: u32,
 }
 
 impl ConfigStore {
@@ -28,7 +28,7 @@ impl ConfigStore {
     pub(super) fn open(
         reader: &JournalReader,
         initial: ClusterConfig,
-        supported: u32,
+        supported_version: u32,
     ) -> Result<Self, RaftError> {
         let (file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
         let is_new = stored.is_none();
@@ -36,7 +36,7 @@ impl ConfigStore {
             None => initial,
             Some(decoded) => decoded.map_err(|error| RaftError::Disk(io::Error::other(error)))?,
         };
-        let mut store = Self { config, file, supported };
+        let mut store = Self { config, file, supported_version };
         store.check_version(store.config.feature_version)?;
         if is_new {
             store.write()?;
@@ -49,7 +49,7 @@ impl ConfigStore {
     }
 
     fn check_version(&self, required: u32) -> Result<(), RaftError> {
-        let supported = self.supported;
+        let supported = self.supported_version;
         if required > supported { Err(RaftError::UnsupportedVersion { required, supported }) } else { Ok(()) }
     }
 
@@ -59,7 +59,7 @@ impl ConfigStore {
         // A configuration that came with a snapshot may already include some of these entries.
         let applied_index = self.config.index;
         for entry in committed.iter().filter(|entry| entry.index > applied_index) {
-            let malformed = |error| RaftError::Entry { id: log::id(entry), error };
+            let malformed = |error| RaftError::Entry { id: log::entry_id(entry), error };
             if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 let (change, nodes) = decode_members(&entry.data).map_err(malformed)?;
                 let conf_state = raft.apply_conf_change(&change)?;

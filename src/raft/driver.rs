@@ -57,7 +57,7 @@ pub enum NodeCommand {
 
 /// What [`RaftDriver::next`] returns.
 pub(crate) enum DriverEvent {
-    /// `None` if the store's threads have exited.
+    /// An event from the store; `None` if the store's threads have exited.
     Store(Option<StoreEvent>),
     Message(RaftMessage),
     Tick,
@@ -65,27 +65,27 @@ pub(crate) enum DriverEvent {
 }
 
 pub(crate) struct RaftDriver {
-    events: mpsc::UnboundedReceiver<StoreEvent>,
+    store_events: mpsc::UnboundedReceiver<StoreEvent>,
     commands: mpsc::UnboundedReceiver<NodeCommand>,
     mailbox: Option<Mailbox>,
-    /// `None` on a standalone server.
+    /// The local Raft node; `None` on a standalone server.
     node: Option<RaftNode>,
-    ticks: Interval,
+    tick_timer: Interval,
     /// Proposed configuration changes that are not committed yet.
-    proposals: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
-    watchers: Watchers,
+    pending_proposals: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
+    publishers: StatePublishers,
     /// The latest reading of the leader's clock, and when this node saw it.
     leader_clock: Option<(Timestamp, Instant)>,
     is_stopping: bool,
 }
 
 /// Publishes changes of the Raft state to the rest of the server.
-pub(crate) struct Watchers {
+pub(crate) struct StatePublishers {
     pub(crate) config: watch::Sender<ClusterConfig>,
     pub(crate) sync_state: watch::Sender<SyncState>,
 }
 
-impl Default for Watchers {
+impl Default for StatePublishers {
     fn default() -> Self {
         Self { config: watch::Sender::default(), sync_state: watch::Sender::new(SyncState::CaughtUp) }
     }
@@ -93,41 +93,41 @@ impl Default for Watchers {
 
 impl RaftDriver {
     /// A driver for a server that can never join a cluster.
-    pub(crate) fn standalone(events: mpsc::UnboundedReceiver<StoreEvent>) -> Self {
-        Self::new(events, mpsc::unbounded_channel().1, None, Watchers::default())
+    pub(crate) fn standalone(store_events: mpsc::UnboundedReceiver<StoreEvent>) -> Self {
+        Self::new(store_events, mpsc::unbounded_channel().1, None, StatePublishers::default())
     }
 
     pub(crate) fn new(
-        events: mpsc::UnboundedReceiver<StoreEvent>,
+        store_events: mpsc::UnboundedReceiver<StoreEvent>,
         commands: mpsc::UnboundedReceiver<NodeCommand>,
         mailbox: Option<Mailbox>,
-        watchers: Watchers,
+        publishers: StatePublishers,
     ) -> Self {
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let proposals = Vec::new();
+        let mut tick_timer = interval(TICK);
+        tick_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let pending_proposals = Vec::new();
         Self {
-            events,
+            store_events,
             commands,
             mailbox,
             node: None,
-            ticks,
-            proposals,
-            watchers,
+            tick_timer,
+            pending_proposals,
+            publishers,
             leader_clock: None,
             is_stopping: false,
         }
     }
 
     /// Leaves standalone mode: from now on, entries go through `node`.
-    pub(crate) fn join(&mut self, node: RaftNode) {
-        self.watchers.config.send_replace(node.config().clone());
+    pub(crate) fn enable_raft(&mut self, node: RaftNode) {
+        self.publishers.config.send_replace(node.config().clone());
         self.node = Some(node);
     }
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn next(&mut self) -> DriverEvent {
-        let Self { events, commands, mailbox, node, ticks, .. } = self;
+        let Self { store_events, commands, mailbox, node, tick_timer, .. } = self;
         let in_cluster = node.is_some();
         let message = async {
             match mailbox {
@@ -137,9 +137,9 @@ impl RaftDriver {
         };
         tokio::select! {
             biased;
-            event = events.recv() => DriverEvent::Store(event),
+            event = store_events.recv() => DriverEvent::Store(event),
             Some(command) = commands.recv() => DriverEvent::Command(command),
-            _ = ticks.tick(), if in_cluster => DriverEvent::Tick,
+            _ = tick_timer.tick(), if in_cluster => DriverEvent::Tick,
             Some(message) = message => DriverEvent::Message(message),
             else => pending().await,
         }
@@ -147,11 +147,11 @@ impl RaftDriver {
 
     /// The next store event, without waiting.
     pub(crate) fn try_store_event(&mut self) -> Option<StoreEvent> {
-        self.events.try_recv().ok()
+        self.store_events.try_recv().ok()
     }
 
     pub(crate) fn has_store_events(&self) -> bool {
-        !self.events.is_empty()
+        !self.store_events.is_empty()
     }
 
     /// Whether [`NodeCommand::Stop`] was received.
@@ -192,7 +192,7 @@ impl RaftDriver {
     pub(crate) fn on_tick(&mut self, store: &Store) {
         let Some(node) = &mut self.node else { return };
         node.tick();
-        node.report_disk(store.disk_space(), store.disk_free_bytes());
+        node.set_disk_status(store.disk_space(), store.disk_free_bytes());
         status::record_metrics(node);
         if node.leader_term().is_none() {
             return;
@@ -224,7 +224,7 @@ impl RaftDriver {
             (NodeCommand::Bootstrap(options, reply), None) => {
                 let durable_index = replica.journal.durable_index();
                 let created = RaftNode::new(options, replica, durable_index);
-                let result = created.map(|node| self.join(node)).map_err(|error| error.to_string());
+                let result = created.map(|node| self.enable_raft(node)).map_err(|error| error.to_string());
                 // The send fails if the caller has stopped waiting. The cluster is created regardless.
                 _ = reply.send(result);
             }
@@ -232,7 +232,7 @@ impl RaftDriver {
                 _ = reply.send(Err("this node is already in a cluster".into()));
             }
             (NodeCommand::ProposeConfChange(change, reply), Some(node)) => match node.propose(&change) {
-                Ok(id) => self.proposals.push((id, reply)),
+                Ok(id) => self.pending_proposals.push((id, reply)),
                 Err(error) => _ = reply.send(Err(error)),
             },
             (NodeCommand::ProposeConfChange(_, reply), None) => _ = reply.send(Err(ProposeError::NotLeader)),
@@ -266,10 +266,10 @@ impl RaftDriver {
         }
         let config = node.config();
         let sync_state = node.sync_state();
-        self.watchers
+        self.publishers
             .sync_state
             .send_if_modified(|current| std::mem::replace(current, sync_state) != sync_state);
-        self.watchers.config.send_if_modified(|current| {
+        self.publishers.config.send_if_modified(|current| {
             // Compare only the index: the token table may be large, and this runs after every entry.
             let changed = current.index != config.index;
             if changed {
@@ -278,7 +278,7 @@ impl RaftDriver {
             changed
         });
         let is_overwritten = |id: LogId| node.log_id(id.index) != Some(id);
-        let finished = self.proposals.extract_if(.., |(id, reply)| {
+        let finished = self.pending_proposals.extract_if(.., |(id, reply)| {
             is_overwritten(*id) || id.index <= config.index || reply.is_closed()
         });
         for (id, reply) in finished {
@@ -291,7 +291,7 @@ impl RaftDriver {
     pub(crate) fn next_log_id(&self, replica: &Replica) -> Option<LogId> {
         match &self.node {
             Some(node) => node.next_log_id(replica),
-            None => Some(replica.last().next()),
+            None => Some(replica.last_id().next()),
         }
     }
 
@@ -328,13 +328,14 @@ impl RaftDriver {
         self.node.as_ref().map_or_else(|| replica.journal.commit_index(), RaftNode::commit_index)
     }
 
-    /// See [`RaftNode::read_index`]. Returns 0 on a standalone server, which needs no confirmation.
+    /// Asks a quorum to confirm leadership; see [`RaftNode::read_index`]. Returns 0 on a standalone server,
+    /// which needs no confirmation.
     pub(crate) fn read_index(&mut self) -> u64 {
         self.node.as_mut().map_or(0, RaftNode::read_index)
     }
 
-    /// See [`RaftNode::confirmed_read`].
-    pub(crate) fn confirmed_read(&self) -> u64 {
-        self.node.as_ref().map_or(0, RaftNode::confirmed_read)
+    /// The highest read id that a quorum has confirmed; 0 on a standalone server.
+    pub(crate) fn confirmed_read_id(&self) -> u64 {
+        self.node.as_ref().map_or(0, RaftNode::confirmed_read_id)
     }
 }

@@ -19,7 +19,7 @@ use super::RaftError;
 /// First byte of a journal entry that changes the membership.
 pub(super) const MEMBERS_TAG: u8 = 2;
 
-/// Above this size, entries that are durable are evicted from the cache.
+/// The size limit of the entry cache. Only durable entries are evicted, so the cache may exceed it.
 const CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// A read position in the journal. It is kept between calls, because a follower that catches up reads
@@ -33,7 +33,7 @@ struct Cursor {
 pub(super) struct Log {
     journal: JournalReader,
     cursor: RefCell<Option<Cursor>>,
-    /// See [`Log::defer_error`].
+    /// An I/O error that was hidden from raft-rs; see [`Log::defer_error`].
     read_error: RefCell<Option<io::Error>>,
     /// The journal's first index at startup.
     first_index: u64,
@@ -48,7 +48,7 @@ pub(super) struct Log {
 }
 
 /// Converts a journal record to a raft-rs entry.
-pub(super) fn entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
+pub(super) fn to_raft_entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
     let mut entry = Entry { term, index, ..Entry::default() };
     if payload.first() == Some(&MEMBERS_TAG) {
         entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -59,8 +59,8 @@ pub(super) fn entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
     entry
 }
 
-/// The journal payload for `entry`: the inverse of [`entry()`].
-pub(super) fn payload(entry: &Entry) -> Bytes {
+/// The journal payload for `entry`: the inverse of [`to_raft_entry`].
+pub(super) fn to_journal_payload(entry: &Entry) -> Bytes {
     if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
         [&[MEMBERS_TAG], &entry.data[..]].concat().into()
     } else {
@@ -68,7 +68,7 @@ pub(super) fn payload(entry: &Entry) -> Bytes {
     }
 }
 
-pub(super) fn id(entry: &Entry) -> LogId {
+pub(super) fn entry_id(entry: &Entry) -> LogId {
     LogId { term: entry.term, index: entry.index }
 }
 
@@ -137,8 +137,8 @@ impl Log {
         self.read_error.take().map_or(Ok(()), |error| Err(RaftError::Unreadable(error)))
     }
 
-    fn last(&self) -> LogId {
-        self.cache.back().map_or(self.last_uncached, id)
+    fn last_id(&self) -> LogId {
+        self.cache.back().map_or(self.last_uncached, entry_id)
     }
 
     /// The position of entry `index` in the cache; `None` if the entry precedes the cache.
@@ -154,9 +154,9 @@ impl Log {
             return Ok(self.last_uncached);
         }
         let found = match self.cache_index(index) {
-            Some(position) => self.cache.get(position).map(id),
+            Some(position) => self.cache.get(position).map(entry_id),
             None => match self.read_from_journal(index, index + 1, 0) {
-                Ok(entries) => entries.first().map(id),
+                Ok(entries) => entries.first().map(entry_id),
                 Err(error) => {
                     // The journal remembers the id of the last entry that it purged.
                     let purged = self.journal.id_before_first().map_err(storage_error)?;
@@ -180,7 +180,7 @@ impl Log {
             bytes += payload.len();
             id.index < until && (entries.is_empty() || bytes <= max_bytes)
         }) {
-            entries.push(entry(id, &payload));
+            entries.push(to_raft_entry(id, &payload));
             cursor.advance()?;
         }
         self.cursor.replace(Some(cursor));
@@ -190,7 +190,7 @@ impl Log {
     /// Appends `entries`, replacing any entries at or after the first one's index.
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
-        if first.index <= self.last().index {
+        if first.index <= self.last_id().index {
             // The cursor may have read ahead into the part that is being replaced.
             self.cursor.take();
         }
@@ -215,7 +215,7 @@ impl Log {
         while self.cache_bytes > CACHE_BYTES_MAX
             && let Some(entry) = self.cache.pop_front_if(|entry| entry.index <= durable_index)
         {
-            self.last_uncached = id(&entry);
+            self.last_uncached = entry_id(&entry);
             self.cache_bytes -= entry.data.len();
         }
     }
@@ -269,7 +269,7 @@ impl Storage for Log {
     }
 
     fn last_index(&self) -> Result<u64> {
-        Ok(self.last().index)
+        Ok(self.last_id().index)
     }
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> Result<Snapshot> {

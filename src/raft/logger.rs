@@ -19,7 +19,7 @@ impl slog::Drain for TracingDrain {
     type Err = slog::Never;
 
     fn log(&self, record: &Record<'_>, context: &OwnedKVList) -> Result<(), slog::Never> {
-        let line = Line { record, context };
+        let line = RecordDisplay { record, context };
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{line}"),
             Level::Warning => tracing::warn!(target: "raft", "{line}"),
@@ -32,12 +32,12 @@ impl slog::Drain for TracingDrain {
 
 /// Displays a record's message followed by its `key=value` pairs. They cannot be `tracing` fields, whose
 /// names must be known at compile time.
-struct Line<'a> {
+struct RecordDisplay<'a> {
     record: &'a Record<'a>,
     context: &'a OwnedKVList,
 }
 
-impl fmt::Display for Line<'_> {
+impl fmt::Display for RecordDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_fmt(*self.record.msg())?;
         let mut pairs = PairWriter(f);

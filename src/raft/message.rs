@@ -28,7 +28,7 @@ pub struct RaftMessage {
     pub(super) message: Message,
     pub(super) report: NodeReport,
     /// The leader's clock; zero if the sender is not the leader.
-    time: Timestamp,
+    leader_time: Timestamp,
 }
 
 /// The encoding of a [`RaftMessage`]. Tags 1 to 14 hold fields of the raft-rs `Message`.
@@ -64,7 +64,7 @@ struct WireMessage {
     #[prost(int64, tag = "14")]
     priority: i64,
     #[prost(uint64, tag = "15")]
-    time: u64,
+    leader_time: u64,
     #[prost(uint32, tag = "16")]
     feature_version: u32,
     #[prost(bool, tag = "17")]
@@ -97,7 +97,7 @@ struct WireSnapshot {
 
 impl RaftMessage {
     pub(super) fn new(message: Message, report: NodeReport) -> Self {
-        Self { message, report, time: Timestamp::default() }
+        Self { message, report, leader_time: Timestamp::default() }
     }
 
     /// A local notification that node `from` closed its connection, usually because its process exited.
@@ -112,13 +112,13 @@ impl RaftMessage {
     /// Attaches the leader's clock. Followers pass `None`.
     #[must_use]
     pub fn with_leader_time(self, time: Option<Timestamp>) -> Self {
-        Self { time: time.unwrap_or_default(), ..self }
+        Self { leader_time: time.unwrap_or_default(), ..self }
     }
 
     /// The sender's clock, if the sender was the leader.
     #[must_use]
     pub fn leader_time(&self) -> Option<Timestamp> {
-        Some(self.time).filter(|time| *time != Timestamp::default())
+        Some(self.leader_time).filter(|time| *time != Timestamp::default())
     }
 
     /// The recipient's node id.
@@ -156,8 +156,8 @@ impl RaftMessage {
             ..
         } = self.message;
         let to_wire_entry = |entry| {
-            let LogId { term, index } = log::id(entry);
-            WireEntry { term, index, payload: log::payload(entry) }
+            let LogId { term, index } = log::entry_id(entry);
+            WireEntry { term, index, payload: log::to_journal_payload(entry) }
         };
         let snapshot = (self.message.get_msg_type() == MessageType::MsgSnapshot).then(|| {
             let metadata = self.message.get_snapshot().get_metadata();
@@ -180,7 +180,7 @@ impl RaftMessage {
             reject_hint,
             context: self.message.context.clone(),
             priority,
-            time: self.time.0,
+            leader_time: self.leader_time.0,
             feature_version: self.report.feature_version,
             disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
@@ -200,7 +200,7 @@ impl RaftMessage {
         (message.reject, message.reject_hint) = (wire.reject, wire.reject_hint);
         (message.context, message.priority) = (wire.context, wire.priority);
         let from_wire_entry =
-            |WireEntry { term, index, payload }| log::entry(LogId { term, index }, &payload);
+            |WireEntry { term, index, payload }| log::to_raft_entry(LogId { term, index }, &payload);
         message.entries = wire.entries.into_iter().map(from_wire_entry).collect::<Vec<_>>().into();
         if let Some(WireSnapshot { term, index, voters, learners }) = wire.snapshot {
             let metadata = message.mut_snapshot().mut_metadata();
@@ -212,7 +212,7 @@ impl RaftMessage {
             disk_low: wire.disk_low,
             disk_free: wire.disk_free,
         };
-        Some(Self { message, report, time: Timestamp(wire.time) })
+        Some(Self { message, report, leader_time: Timestamp(wire.leader_time) })
     }
 }
 

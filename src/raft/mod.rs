@@ -28,7 +28,7 @@ use std::io;
 use bbq_types::LogId;
 pub use config::{ClusterConfig, ConfChange, Node, Role};
 pub use config_store::force_new_cluster;
-pub(crate) use driver::{DriverEvent, RaftDriver, Watchers};
+pub(crate) use driver::{DriverEvent, RaftDriver, StatePublishers};
 pub use driver::{Mailbox, NodeCommand, Transport};
 pub use message::{NodeReport, RaftMessage};
 pub use node::RaftNode;
@@ -52,7 +52,7 @@ pub struct RaftOptions {
     pub id: u64,
     /// The configuration to use if none is stored yet.
     pub initial_config: ClusterConfig,
-    /// Seeds the randomized election timeout. Must differ between nodes.
+    /// Seeds the randomized election timeout. The seed must differ between nodes.
     pub seed: u64,
     /// The feature version that this node supports: [`FEATURE_VERSION`], except in tests.
     pub feature_version: u32,

@@ -1,6 +1,6 @@
 //! One Raft node: feeds ticks and messages to raft-rs, and applies its `Ready` output to the replica.
 //!
-//! It is deterministic: the same calls in the same order give the same results. The simulation relies on it.
+//! It is deterministic: the same calls in the same order give the same results. The simulation needs this.
 //!
 //! Invariants:
 //! - The term and vote are durable before any message that depends on them is sent (figure 2).
@@ -22,12 +22,12 @@ use super::pending::{ApplyQueue, OutgoingMessages};
 use super::{ClusterConfig, ConfChange, Node, ProposeError, RaftError, RaftOptions};
 use crate::raft::replica::Replica;
 
-/// The leader sends a heartbeat on every tick.
+/// The interval between the leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// The most unacknowledged append messages per follower. The limit is small because, for a follower that is
-/// catching up, the leader may have to read all these messages from disk in one blocking step.
+/// The maximum number of unacknowledged append messages per follower. The limit is small because, for a
+/// follower that is catching up, the leader may have to read all of them from disk in one blocking step.
 const INFLIGHT_APPENDS_MAX: usize = 16;
 
 /// A member of a Raft cluster.
@@ -67,7 +67,7 @@ impl RaftNode {
         let config_store = ConfigStore::open(&reader, initial_config, feature_version)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
-        let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last().index));
+        let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last_id().index));
         replica.journal.commit(commit_index);
         let log =
             Log::new(&replica.journal, vote_file.latest(), commit_index, config_store.config.conf_state());
@@ -205,7 +205,7 @@ impl RaftNode {
     pub fn is_up_to_date(&self, replica: &Replica) -> bool {
         replica.is_ready()
             && self.apply_queue.is_drained()
-            && replica.last().index == self.raft.raft.raft_log.last_index()
+            && replica.last_id().index == self.raft.raft.raft_log.last_index()
     }
 
     /// This node's id.
@@ -251,7 +251,7 @@ impl RaftNode {
             return Err(ProposeError::Pending);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
-        self.propose_entry(log::entry(id, &change.payload(&self.config_store.config)))
+        self.propose_entry(log::to_raft_entry(id, &change.encode_payload(&self.config_store.config)))
             .map_err(|_| ProposeError::Pending)?;
         Ok(id)
     }
@@ -288,7 +288,7 @@ impl RaftNode {
     }
 
     /// Updates the disk status that this node attaches to its messages.
-    pub fn report_disk(&mut self, disk_space: DiskSpace, disk_free: u64) {
+    pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64) {
         self.report =
             NodeReport { disk_low: matches!(disk_space, DiskSpace::Low { .. }), disk_free, ..self.report };
     }
@@ -310,7 +310,7 @@ impl RaftNode {
 
     /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.
     ///
-    /// The result of a read that was made before this call may be sent once [`RaftNode::confirmed_read`]
+    /// The result of a read that was made before this call may be sent once [`RaftNode::confirmed_read_id`]
     /// reaches the returned id and the entries that the read saw are committed. A request can get lost, but
     /// the confirmation of a later request also confirms all earlier ones.
     pub fn read_index(&mut self) -> u64 {
@@ -321,7 +321,7 @@ impl RaftNode {
 
     /// The highest read id that a quorum has confirmed.
     #[must_use]
-    pub fn confirmed_read(&self) -> u64 {
+    pub fn confirmed_read_id(&self) -> u64 {
         self.confirmed_read_id
     }
 
@@ -364,7 +364,7 @@ impl RaftNode {
         let messages = ready.take_messages();
         let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
         let snapshot_recipients: Vec<u64> = snapshots.map(|message| message.to).collect();
-        self.outgoing.send(messages);
+        self.outgoing.push_sendable(messages);
         for read_state in ready.take_read_states() {
             let read_id = read_state.request_ctx.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
             self.confirmed_read_id = self.confirmed_read_id.max(read_id);
@@ -375,13 +375,13 @@ impl RaftNode {
         let unapplied = self.apply_queue.filter_unapplied(entries);
         if let Some(first) = unapplied.first() {
             self.outgoing.discard_from(first.index);
-            if first.index <= replica.last().index {
+            if first.index <= replica.last_id().index {
                 // The entry conflicts with this node's log: delete it and all that follow (§5.3).
                 replica.truncate(self.raft.store().log_id(first.index - 1)?);
             }
         }
-        self.apply_queue.replace(unapplied);
-        self.outgoing.send_after(ready.number(), last_index, ready.take_persisted_messages());
+        self.apply_queue.enqueue(unapplied);
+        self.outgoing.hold_until_durable(ready.number(), last_index, ready.take_persisted_messages());
         self.raft.advance_append_async(ready);
         self.config_store.apply(&committed_entries, &mut self.raft)?;
         self.raft.advance_apply();

@@ -13,15 +13,15 @@ use super::message::NodeReport;
 /// journal. Usually that write was never acknowledged. But the damage may also have hit acknowledged entries,
 /// and then this node's vote could elect a leader that lacks them (§5.4.1).
 const ABSTAIN_TICKS: u64 = 100;
-/// The leader considers a peer unreachable after this many ticks without a message.
+/// The number of ticks without a message after which the leader considers a peer unreachable.
 pub(super) const UNREACHABLE_TICKS: u64 = 5;
 /// The limit that replaces [`UNREACHABLE_TICKS`] on a node that is not the leader. It is longer because such
 /// nodes exchange messages with each other only during elections.
 pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
-/// A node at most this many entries behind the commit index counts as caught up.
+/// The maximum number of entries by which a node may lag behind the commit index and count as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 1000;
 
-/// A node also counts as caught up after more than this many heartbeats without an append.
+/// The number of heartbeats without an append beyond which a node also counts as caught up.
 const IDLE_HEARTBEATS_MIN: u32 = 5;
 
 /// How far a node is behind the leader.
@@ -44,7 +44,7 @@ pub(super) struct PeerTracker {
     sync_state: SyncState,
     /// Heartbeats since the last append from the leader.
     idle_heartbeats: u32,
-    /// The node stays out of elections until this tick, or until it has caught up.
+    /// The tick until which the node stays out of elections, unless it catches up earlier.
     abstains_until: u64,
 }
 

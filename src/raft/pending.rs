@@ -16,7 +16,7 @@ use crate::raft::replica::Replica;
 #[derive(Default)]
 pub(super) struct ApplyQueue {
     /// Entries that this leader has applied and proposed, but not yet seen in a `Ready`.
-    proposed: VecDeque<LogId>,
+    already_applied: VecDeque<LogId>,
     /// Entries that are in the log but not applied yet.
     to_apply: VecDeque<Entry>,
 }
@@ -24,7 +24,7 @@ pub(super) struct ApplyQueue {
 impl ApplyQueue {
     /// Records that the leader has already applied entry `id`.
     pub(super) fn push_proposed(&mut self, id: LogId) {
-        self.proposed.push_back(id);
+        self.already_applied.push_back(id);
     }
 
     /// Whether no entry is waiting to be applied.
@@ -34,14 +34,15 @@ impl ApplyQueue {
 
     /// Removes from `entries` those that this leader has already applied.
     pub(super) fn filter_unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
-        let is_own = |entry: &Entry| self.proposed.pop_front_if(|own| *own == log::id(entry)).is_some();
+        let is_own =
+            |entry: &Entry| self.already_applied.pop_front_if(|own| *own == log::entry_id(entry)).is_some();
         entries.into_iter().skip_while(is_own).collect()
     }
 
     /// Queues `entries`, replacing any queued entries at or after the first one's index.
-    pub(super) fn replace(&mut self, entries: Vec<Entry>) {
+    pub(super) fn enqueue(&mut self, entries: Vec<Entry>) {
         if let Some(first) = entries.first() {
-            self.proposed.clear();
+            self.already_applied.clear();
             self.to_apply.retain(|entry| entry.index < first.index);
         }
         self.to_apply.extend(entries);
@@ -52,9 +53,9 @@ impl ApplyQueue {
         while replica.is_ready()
             && let Some(entry) = self.to_apply.pop_front()
         {
-            let id = log::id(&entry);
+            let id = log::entry_id(&entry);
             replica
-                .apply_and_append(id, &log::payload(&entry))
+                .apply_and_append(id, &log::to_journal_payload(&entry))
                 .map_err(|error| RaftError::Entry { id, error })?;
         }
         Ok(())
@@ -79,16 +80,16 @@ struct UnpersistedReady {
 
 impl OutgoingMessages {
     /// Queues messages that need not wait for the disk.
-    pub(super) fn send(&mut self, messages: Vec<Message>) {
+    pub(super) fn push_sendable(&mut self, messages: Vec<Message>) {
         self.sendable.extend(messages);
     }
 
     /// Holds `messages` until the journal is durable up to `last_index`.
-    pub(super) fn send_after(&mut self, ready_number: u64, last_index: u64, messages: Vec<Message>) {
+    pub(super) fn hold_until_durable(&mut self, ready_number: u64, last_index: u64, messages: Vec<Message>) {
         // Heartbeat responses skip the wait. Otherwise slow disks would make the leader lose its quorum.
         let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
         let (heartbeat_responses, messages): (Vec<_>, _) = messages.into_iter().partition(is_heartbeat);
-        self.send(heartbeat_responses);
+        self.push_sendable(heartbeat_responses);
         self.unpersisted.push_back(UnpersistedReady { ready_number, last_index, messages });
     }
 

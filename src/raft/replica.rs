@@ -41,9 +41,9 @@ pub struct Replica {
     // Declared before `store` so that it is dropped first: a running checkpoint waits for the journal.
     pub journal: Journal,
     pub store: Store,
-    hashes: Option<HashLog>,
+    hash_log: Option<HashLog>,
     /// The engine's time after the last entry.
-    time: Timestamp,
+    last_entry_time: Timestamp,
     /// The last index covered by the latest checkpoint, finished or running.
     checkpointed_index: u64,
     /// The checkpoint that the store reloaded after a truncation. The state is rebuilt from it once the
@@ -71,15 +71,24 @@ impl Replica {
         journal: Journal,
         store: Store,
         (snapshot, replay): (Snapshot, Replay),
-        hashes: Option<&Path>,
+        hash_log_path: Option<&Path>,
     ) -> Result<(Self, u64), RecoveryError> {
-        let hash_log_error =
-            |error| RecoveryError::Hashes { path: hashes.map(Path::to_owned).unwrap_or_default(), error };
+        let hash_log_error = |error| RecoveryError::Hashes {
+            path: hash_log_path.map(Path::to_owned).unwrap_or_default(),
+            error,
+        };
         let engine = restore_engine(snapshot);
-        let hashes = hashes.map(HashLog::open).transpose().map_err(hash_log_error)?;
-        let time = engine.record().now;
-        let mut replica =
-            Self { engine, journal, store, hashes, time, checkpointed_index: 0, rebuild_from: None };
+        let hash_log = hash_log_path.map(HashLog::open).transpose().map_err(hash_log_error)?;
+        let last_entry_time = engine.record().now;
+        let mut replica = Self {
+            engine,
+            journal,
+            store,
+            hash_log,
+            last_entry_time,
+            checkpointed_index: 0,
+            rebuild_from: None,
+        };
         let mut replayed = 0;
         for entry in replay {
             replica.replay(entry?).map_err(hash_log_error)?;
@@ -92,7 +101,7 @@ impl Replica {
     fn replay(&mut self, entry: ReplayEntry) -> io::Result<()> {
         let id = entry.id;
         self.apply(entry);
-        self.time = self.engine.record().now;
+        self.last_entry_time = self.engine.record().now;
         self.record_hash(id)
     }
 
@@ -119,7 +128,7 @@ impl Replica {
     pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> io::Result<()> {
         let bytes = self.journal.append(id, entry, notify_on);
         self.store.record_append(bytes);
-        self.time = self.engine.record().now;
+        self.last_entry_time = self.engine.record().now;
         self.record_hash(id)
     }
 
@@ -157,7 +166,7 @@ impl Replica {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
         let applied_index = snapshot.applied.index;
         drop_in_background(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
-        self.time = self.engine.record().now;
+        self.last_entry_time = self.engine.record().now;
         self.checkpointed_index = applied_index;
         for entry in self.journal.replay(applied_index + 1).map_err(RecoveryError::Journal)? {
             let path = PathBuf::new();
@@ -167,12 +176,12 @@ impl Replica {
     }
 
     fn record_hash(&mut self, entry: LogId) -> io::Result<()> {
-        self.hashes.as_mut().map_or(Ok(()), |hashes| hashes.record(entry.index, &self.engine))
+        self.hash_log.as_mut().map_or(Ok(()), |hash_log| hash_log.record(entry.index, &self.engine))
     }
 
     /// The id of the last entry in the journal.
     #[must_use]
-    pub fn last(&self) -> LogId {
+    pub fn last_id(&self) -> LogId {
         self.journal.last_id()
     }
 
@@ -197,31 +206,35 @@ impl Replica {
 
     /// The number of entries that are not yet both durable and committed.
     #[must_use]
-    pub fn in_flight(&self) -> u64 {
+    pub fn entries_in_flight(&self) -> u64 {
         let stable_index = self.journal.commit_index().min(self.journal.durable_index());
-        self.last().index.saturating_sub(stable_index)
+        self.last_id().index.saturating_sub(stable_index)
     }
 
     /// Starts a checkpoint of all appended entries. Returns false if one is already running, nothing has
     /// changed, or the state is being rebuilt.
     pub fn begin_checkpoint(&mut self) -> bool {
-        let is_unchanged = self.last().index == self.checkpointed_index && !self.store.backup_requested();
+        let is_unchanged = self.last_id().index == self.checkpointed_index && !self.store.backup_requested();
         if self.store.checkpoint_running() || is_unchanged || !self.is_ready() {
             return false;
         }
-        debug_assert_eq!(self.engine.record().now, self.time, "checkpoint in the middle of an entry");
-        self.checkpointed_index = self.last().index;
+        debug_assert_eq!(
+            self.engine.record().now,
+            self.last_entry_time,
+            "checkpoint in the middle of an entry"
+        );
+        self.checkpointed_index = self.last_id().index;
         let dirty = self.engine.take_dirty();
-        self.store.begin_checkpoint(self.last(), self.engine.record(), dirty);
+        self.store.begin_checkpoint(self.last_id(), self.engine.record(), dirty);
         true
     }
 
     /// Whether a finished checkpoint covers every entry.
     #[must_use]
     pub fn is_checkpointed(&self) -> bool {
-        self.checkpointed_index == self.last().index
+        self.checkpointed_index == self.last_id().index
             && !self.store.checkpoint_running()
-            && self.in_flight() == 0
+            && self.entries_in_flight() == 0
     }
 }
 

@@ -8,7 +8,7 @@ use crate::raft::{ClusterConfig, NodeReport, RaftNode};
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// The default value on a standalone server.
+    /// The committed configuration; `ClusterConfig::default()` on a standalone server.
     pub config: ClusterConfig,
     pub leader: Option<u64>,
     /// The index of this node's last entry.
@@ -61,7 +61,7 @@ pub(super) fn record_metrics(raft: &RaftNode) {
 }
 
 pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
-    let last_index = replica.last().index;
+    let last_index = replica.last_id().index;
     let Some(raft) = raft else {
         let commit_index = replica.journal.commit_index();
         return ClusterStatus {

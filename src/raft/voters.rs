@@ -16,7 +16,7 @@ pub(crate) enum PeerDiskSpace {
     Exhausted,
 }
 
-/// A learner can be promoted when it is at most this many entries behind.
+/// The maximum number of entries by which a learner may lag behind the leader and still be promoted.
 const LEARNER_LAG_MAX: u64 = 1000;
 
 /// The best voter to take over as leader. Prefers voters that are reachable, then those with disk space,

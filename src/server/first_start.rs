@@ -106,7 +106,7 @@ pub(super) fn tokens(
 pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
     let path = config.data_dir.join(PROFILE);
     let Ok(mut profile) = Profile::load(&path) else { return };
-    let url = cluster::url(addresses);
+    let url = cluster::profile_url(addresses);
     if profile.url != url {
         profile.url = url;
         if let Err(error) = save_profile(&profile, &path) {

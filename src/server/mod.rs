@@ -152,7 +152,7 @@ pub async fn run(
     };
     let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_uses_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
-    let on_frames = cluster.on_frames();
+    let on_frames = cluster.peer_connection_handler();
     let router = cluster.router();
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
@@ -311,7 +311,7 @@ async fn stop(
     broker_task: BrokerTask,
 ) -> anyhow::Result<()> {
     tokens::save_last_use(tokens, cluster).await;
-    if cluster.handle().is_some() && cluster.config().voters.len() > 1 {
+    if cluster.broker_handle().is_some() && cluster.config().voters.len() > 1 {
         tracing::info!("transferring leadership before shutdown");
         if let Err(error) =
             service::ClusterControl::transfer_leader(&ClusterAdmin(Arc::clone(cluster)), 0).await
@@ -323,7 +323,7 @@ async fn stop(
     let timed_drain = tokio::time::timeout(drain_timeout(config), async {
         drain.begin();
         cluster.stop_forwarding();
-        if let Some(handle) = cluster.handle() {
+        if let Some(handle) = cluster.broker_handle() {
             handle.drain().await;
         }
         drain.finished().await;

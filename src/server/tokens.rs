@@ -88,7 +88,7 @@ pub(super) async fn save_uses_hourly(table: Arc<TokenTable>, cluster: Arc<Cluste
 /// Saves the last-use times on the leader, which sees every call and is the only node that changes tokens.
 pub(super) async fn save_last_use(table: &Arc<TokenTable>, cluster: &Cluster) {
     let table = Arc::clone(table);
-    if cluster.handle().is_some()
+    if cluster.broker_handle().is_some()
         && let Ok(Err(error)) = spawn_blocking(move || table.save_last_use()).await
     {
         tracing::info!(%error, "cannot save the last-use times of tokens");

@@ -24,7 +24,7 @@ async fn a_list_shows_extra_columns_only_when_needed() {
     assert!(server.run(&["queue", "watch", "--count", "1"]).await.ok().contains("paused"));
     let report = server.run(&["queue", "watch", "q", "--count", "1", "--json"]).await.json().remove(0);
     assert_eq!(report["queues"][0]["paused"], true);
-    assert_eq!(server.run(&["queue", "resume", "q"]).await.ok(), "queue q is resumed\n");
+    assert_eq!(server.run(&["queue", "resume", "q"]).await.ok(), "queue q was resumed\n");
 
     // One pending dead letter, and two messages blocked behind the head of their key.
     let create = ["queue", "create", "keyed", "--ordering", "by-key", "--dead-letter-queue", "none-yet"];
@@ -97,6 +97,6 @@ async fn counts_are_pluralized_correctly() {
     let full = server.run(&["publish", "q", "x"]).await.error_line();
     assert!(full.contains("it holds 1 message, the publish adds 1 message"), "{full}");
     let error = server.cli(&["publish", "q", "--lines", "-"]).stdin("a\n").run().await.error_line();
-    assert!(error.contains("0 messages were published before it"), "{error}");
+    assert!(error.contains("0 messages were published before this error"), "{error}");
     assert_eq!(server.run(&["queue", "purge", "q"]).await.ok(), "1 message removed from q\n");
 }

@@ -193,7 +193,7 @@ async fn a_redrive_can_select_by_source_queue() {
     }
     server.run(&["publish", "dead", "own"]).await.ok();
     let redriven = server.run(&["redrive", "dead", "--source", "other", "--json"]).await;
-    assert!(redriven.stderr.contains("150 from jobs, and --source is other"), "{redriven:?}");
+    assert!(redriven.stderr.contains("150 from jobs, excluded by --source other"), "{redriven:?}");
     assert_eq!(redriven.json(), [json!({"queue": "dead", "moved": 150, "left": 151})]);
     assert_eq!(
         (queue_stats(&client, "dead").await.ready, queue_stats(&client, "other").await.ready),

@@ -81,7 +81,7 @@ impl Entries {
 
     /// Checks that the state hash is the same as on every other replica after this entry.
     pub fn check(&mut self, replica: &Replica) -> Result<(), String> {
-        let (last, digest) = (replica.last(), digest(&replica.engine));
+        let (last, digest) = (replica.last_id(), digest(&replica.engine));
         if *self.digests.entry(last).or_insert(digest) == digest {
             Ok(())
         } else {

@@ -381,7 +381,7 @@ impl Node {
         }
         match self.scheduler.below(60) {
             drawn if drawn < self.tick_rate => self.raft.tick(),
-            12..30 if !model.healed && self.replica.in_flight() < 6 => {
+            12..30 if !model.healed && self.replica.entries_in_flight() < 6 => {
                 let has_request = !self.is_idle || self.scheduler.below(500) == 0;
                 if let Some(id) = self.raft.next_log_id(&self.replica).filter(|_| has_request) {
                     let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
@@ -394,7 +394,11 @@ impl Node {
             32..36 if self.raft.next_log_id(&self.replica).is_some() => {
                 let read_id = if self.bugs.skip_read_index { 0 } else { self.raft.read_index() };
                 let acknowledged = model.acknowledged.iter().map(|id| id.index).max().unwrap_or_default();
-                self.reads.push_back(PendingRead { read_id, last: self.replica.last().index, acknowledged });
+                self.reads.push_back(PendingRead {
+                    read_id,
+                    last: self.replica.last_id().index,
+                    acknowledged,
+                });
             }
             30 => _ = self.replica.begin_checkpoint(),
             31 if !model.healed && self.scheduler.below(20) == 0 => {
@@ -430,7 +434,7 @@ impl Node {
             self.waiting.clear();
             self.reads.clear();
         }
-        let confirmed = self.raft.confirmed_read();
+        let confirmed = self.raft.confirmed_read_id();
         while let Some(read) =
             self.reads.pop_front_if(|read| read.read_id <= confirmed && read.last <= committed)
         {
@@ -449,7 +453,7 @@ impl Node {
         if !self.raft.is_up_to_date(&self.replica) {
             return Ok(());
         }
-        let last = self.replica.last();
+        let last = self.replica.last_id();
         if self.checked != Some(last) {
             model.entries.check(&self.replica)?;
             self.checked = Some(last);

@@ -86,7 +86,7 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
 impl Model {
     /// Checks a recovered replica: no committed entry may be missing.
     fn check_recovered(&mut self, replica: &Replica) -> Result<(), String> {
-        let last = replica.last();
+        let last = replica.last_id();
         if last.index < self.committed {
             return Err(format!("the log ends at {last}, but {} entries were committed", self.committed));
         }
@@ -103,7 +103,7 @@ impl Model {
     }
 
     fn verify(&mut self, replica: &Replica) -> Result<(), String> {
-        if replica.last().index > 0 {
+        if replica.last_id().index > 0 {
             self.entries.check(replica)?;
         }
         self.entries.verify(replica, &self.log)
@@ -131,7 +131,7 @@ impl Node {
     }
 
     async fn step(&mut self) -> Result<(), String> {
-        let in_flight = self.replica.last().index - self.replica.journal.durable_index();
+        let in_flight = self.replica.last_id().index - self.replica.journal.durable_index();
         match self.draw(100) {
             _ if in_flight > 6 => self.handle_event().await,
             0..50 => self.append(),
@@ -162,7 +162,7 @@ impl Node {
 
     fn append(&mut self) -> Result<(), String> {
         let mut model = self.model.lock().unwrap();
-        let id = LogId { term: model.terms, index: self.replica.last().index + 1 };
+        let id = LogId { term: model.terms, index: self.replica.last_id().index + 1 };
         let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
         self.replica.append(id, entry, NotifyOn::Durable).unwrap();
         model.log.push(id);
@@ -173,7 +173,7 @@ impl Node {
     async fn cut(&mut self) -> Result<(), String> {
         let last = {
             let mut model = self.model.lock().unwrap();
-            let kept = model.committed + self.draw(self.replica.last().index + 1 - model.committed);
+            let kept = model.committed + self.draw(self.replica.last_id().index + 1 - model.committed);
             let kept = usize::try_from(kept).unwrap();
             model.terms += 1;
             kept.checked_sub(1).map_or(LogId::default(), |position| model.log[position])

@@ -89,7 +89,7 @@ impl Publisher {
             return Some((publish.caller, publish.call));
         }
         let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
-        let after_index = state.replica().last().index + u64::from(!batch.is_empty());
+        let after_index = state.replica().last_id().index + u64::from(!batch.is_empty());
         if after_index > commit_index && is_large(state, &call) {
             self.deferred_large = Some(LargePublish { caller, call, after_index });
             return None;

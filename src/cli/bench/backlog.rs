@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::super::Global;
+use super::super::GlobalArgs;
 use super::super::argument::integer;
 use super::super::output::Output;
 use super::report::{Report, allocated_bytes, read_status_kib};
@@ -29,8 +29,8 @@ pub(super) struct Backlog {
         allow_negative_numbers = true)]
     size: u32,
     /// The kind of message bodies
-    #[arg(long, value_enum, default_value_t = Bodies::Text)]
-    bodies: Bodies,
+    #[arg(long, value_enum, default_value_t = BodyKind::Text)]
+    bodies: BodyKind,
     /// Restart with SIGKILL instead of SIGTERM
     #[arg(long)]
     kill: bool,
@@ -40,7 +40,7 @@ const QUEUE: &str = "backlog";
 
 /// The kind of message bodies. It matters because the server compresses them on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Bodies {
+enum BodyKind {
     /// JSON orders with varying content
     Text,
     /// Random bytes, which are incompressible
@@ -49,7 +49,7 @@ enum Bodies {
 
 impl Backlog {
     #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
-    pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
+    pub(super) async fn run(&self, global: &GlobalArgs, output: &mut Output) -> Result<()> {
         let target_args = TargetArgs { spawn: true, durability: BenchDurability::Synced };
         let mut target = BenchServer::open(&target_args, global).await?;
         let client = target.connect().await?;
@@ -80,8 +80,8 @@ impl Backlog {
         self.drain(&client).await?;
         report.add("drain_per_s", messages / started.elapsed().as_secs_f64(), "msg/s acked");
         report.add("drained_rss_mib", rss_mib(&target), "MiB");
-        target.finish().await?;
-        output.record(report.text(), &report.json())
+        target.shut_down().await?;
+        output.print_result(report.text(), &report.json())
     }
 
     async fn fill(&self, client: &Client) -> Result<()> {
@@ -99,11 +99,11 @@ impl Backlog {
         let size = usize::try_from(self.size).unwrap_or(0);
         let mut body = Vec::with_capacity(size + 256);
         match self.bodies {
-            Bodies::Random => {
+            BodyKind::Random => {
                 body.resize(size, 0);
                 random.fill(&mut body[..]);
             }
-            Bodies::Text => {
+            BodyKind::Text => {
                 while body.len() < size {
                     let (id, customer, cents): (u128, u32, u16) = random.random();
                     let order = format!(

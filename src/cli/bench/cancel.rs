@@ -10,14 +10,14 @@ use bbq_client::{Client, Message, Subscription};
 use clap::Args;
 use tokio::time::{Instant, timeout};
 
-use super::super::Global;
+use super::super::GlobalArgs;
 use super::super::argument::integer;
 use super::super::output::Output;
 use super::TargetArgs;
 use super::report::{Report, latency_histogram};
 use super::target::BenchServer;
 
-/// A message that is not redelivered within this time counts as lost.
+/// How long to wait for a delivery before the message counts as lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measure the time from cancelling a stream to the redelivery of its messages
@@ -39,7 +39,7 @@ pub(super) struct Cancel {
 }
 
 impl Cancel {
-    pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
+    pub(super) async fn run(&self, global: &GlobalArgs, output: &mut Output) -> Result<()> {
         let target = BenchServer::open(&self.target_args, global).await?;
         let (first_client, second_client) = (target.connect().await?, target.connect().await?);
         target.create_queue(&first_client, &self.queue).await?;
@@ -56,14 +56,14 @@ impl Cancel {
             publish_latencies.saturating_record(micros(started.elapsed()));
             first_client.purge_queue(&self.queue).await?;
         }
-        target.finish().await?;
+        target.shut_down().await?;
         let mut report = Report::default();
         report.add("rounds", f64::from(self.rounds), "");
         report.add_percentiles("", &cancel_latencies);
         // Baselines for the figures above: a round trip, and a round trip with an fsync.
         report.add_percentiles("call_", &call_latencies);
         report.add_percentiles("publish_", &publish_latencies);
-        output.record(report.text(), &report.json())
+        output.print_result(report.text(), &report.json())
     }
 
     async fn measure_round(&self, first_client: &Client, second_client: &Client) -> Result<Duration> {

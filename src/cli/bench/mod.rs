@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use workload::Workload;
 
-use super::Global;
+use super::GlobalArgs;
 use super::output::Output;
 
 /// Measure a server's throughput and latency
@@ -54,7 +54,7 @@ enum BenchDurability {
 }
 
 impl Bench {
-    pub(super) async fn run(self, global: &Global) -> Result<()> {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         match self.command {
             None => self.workload.run(&self.target_args, global, &mut output).await,

@@ -94,9 +94,9 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) async fn now(target: &BenchServer) -> Result<Self> {
+    pub(super) async fn sample(target: &BenchServer) -> Result<Self> {
         let metrics = match target.operations_address() {
-            Some(address) => Some(scrape(address).await?),
+            Some(address) => Some(scrape_metrics(address).await?),
             None => None,
         };
         let server_pid = target.pid().map(|pid| pid.to_string());
@@ -156,7 +156,7 @@ fn read_bytes_written(pid: &str) -> Option<f64> {
     io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
 }
 
-async fn scrape(address: &str) -> Result<String> {
+async fn scrape_metrics(address: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await.context("cannot read the server's metrics")?;
     let request = format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;

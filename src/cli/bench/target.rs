@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use super::super::Global;
+use super::super::GlobalArgs;
 use super::{BenchDurability, TargetArgs};
 
 pub(super) struct BenchServer {
@@ -31,7 +31,7 @@ struct SpawnedServer {
 }
 
 impl BenchServer {
-    pub(super) async fn open(target_args: &TargetArgs, global: &Global) -> Result<Self> {
+    pub(super) async fn open(target_args: &TargetArgs, global: &GlobalArgs) -> Result<Self> {
         let (spawned, path) = if target_args.spawn {
             let spawned = SpawnedServer::start(
                 tempfile::tempdir().context("cannot create a temporary data directory")?,
@@ -68,7 +68,7 @@ impl BenchServer {
         let stats = created.stats.unwrap_or_default();
         if stats.ready + stats.leased > 0 {
             bail!(
-                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or name another \
+                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or specify another queue \
                  with --queue"
             );
         }
@@ -103,7 +103,7 @@ impl BenchServer {
     }
 
     /// Shuts a spawned server down gracefully.
-    pub(super) async fn finish(mut self) -> Result<()> {
+    pub(super) async fn shut_down(mut self) -> Result<()> {
         match &mut self.spawned {
             Some(spawned) => spawned.stop(Signal::TERM).await,
             None => Ok(()),
@@ -131,7 +131,7 @@ impl SpawnedServer {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start the server")?;
-        let stdout = child.stdout.take().context("the server has no output")?;
+        let stdout = child.stdout.take().context("cannot read the server's standard output")?;
         let mut lines = BufReader::new(stdout).lines();
         let mut operations_address = None;
         while let Some(line) = lines.next_line().await? {

@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::super::Global;
-use super::super::argument::{integer, positive};
+use super::super::GlobalArgs;
+use super::super::argument::{integer, positive_number};
 use super::super::output::Output;
 use super::TargetArgs;
 use super::report::{Report, Usage, latency_histogram};
@@ -30,8 +30,9 @@ use super::target::BenchServer;
 
 /// The size of the send timestamp at the start of every body.
 const TIMESTAMP_BYTES: usize = 8;
-/// Bodies are slices of this many random bytes, which makes them incompressible and cheap to build.
-const NOISE_BYTES: usize = 4 << 20;
+/// The size of a shared buffer of random bytes. Bodies are slices of it, so they are incompressible and cheap
+/// to build.
+const RANDOM_BUFFER_BYTES: usize = 4 << 20;
 /// How long consumers may take to finish after the last publish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -54,17 +55,17 @@ pub(super) struct Workload {
     /// The number of consumers, each with its own connection
     #[arg(long, default_value_t = 4, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     consumers: u32,
-    /// The most unconfirmed messages per producer, and unacked messages per consumer
+    /// The maximum number of unconfirmed messages per producer, and of unacked messages per consumer
     #[arg(long, default_value_t = 256, value_parser = integer::<u32>(1..=10_000),
         allow_negative_numbers = true)]
     window: u32,
-    /// The total messages per second [default: unlimited]
-    #[arg(long, value_parser = positive, allow_negative_numbers = true)]
+    /// The total number of messages per second [default: unlimited]
+    #[arg(long, value_parser = positive_number, allow_negative_numbers = true)]
     rate: Option<f64>,
-    /// The most messages per Publish call [default: as many as the window allows]
+    /// The maximum number of messages per Publish call [default: as many as the window allows]
     #[arg(long, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true)]
     batch: Option<u32>,
-    /// The most concurrent Publish calls per producer
+    /// The maximum number of concurrent Publish calls per producer
     #[arg(long, default_value_t = 1, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     calls: u32,
 }
@@ -73,10 +74,10 @@ pub(super) struct Workload {
 struct BenchRun {
     queue: String,
     total: u64,
-    noise: Vec<u8>,
+    random_bytes: Vec<u8>,
     started: Instant,
-    received: AtomicU64,
-    done: Notify,
+    received_count: AtomicU64,
+    all_received: Notify,
     bar: ProgressBar,
 }
 
@@ -90,7 +91,7 @@ impl Workload {
     pub(super) async fn run(
         &self,
         target_args: &TargetArgs,
-        global: &Global,
+        global: &GlobalArgs,
         output: &mut Output,
     ) -> Result<()> {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
@@ -99,20 +100,20 @@ impl Workload {
         let target = BenchServer::open(target_args, global).await?;
         let admin = target.connect().await?;
         target.create_queue(&admin, &self.queue).await?;
-        let before = Usage::now(&target).await?;
+        let before = Usage::sample(&target).await?;
         let outcome = self.measure(&target).await?;
-        let usage = Usage::now(&target).await?.since(before);
+        let usage = Usage::sample(&target).await?.since(before);
         let stats = admin.get_queue(&self.queue).await?.stats.unwrap_or_default();
         if stats.ready + stats.leased > 0 {
             bail!("{} messages are left in queue {}", stats.ready + stats.leased, self.queue);
         }
-        target.finish().await?;
-        let report = self.report(&outcome, usage);
-        output.record(report.text(), &report.json())
+        target.shut_down().await?;
+        let report = self.build_report(&outcome, usage);
+        output.print_result(report.text(), &report.json())
     }
 
     #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
-    fn report(&self, outcome: &Measurement, usage: Usage) -> Report {
+    fn build_report(&self, outcome: &Measurement, usage: Usage) -> Report {
         let messages = self.messages as f64;
         let mut report = Report::default();
         report.add("messages", messages, "");
@@ -124,15 +125,15 @@ impl Workload {
     }
 
     async fn measure(&self, target: &BenchServer) -> Result<Measurement> {
-        let mut noise = vec![0; NOISE_BYTES + usize::try_from(self.size)?];
-        rand::fill(&mut noise[..]);
+        let mut random_bytes = vec![0; RANDOM_BUFFER_BYTES + usize::try_from(self.size)?];
+        rand::fill(&mut random_bytes[..]);
         let run = Arc::new(BenchRun {
             queue: self.queue.clone(),
             total: self.messages,
-            noise,
+            random_bytes,
             started: Instant::now(),
-            received: AtomicU64::new(0),
-            done: Notify::new(),
+            received_count: AtomicU64::new(0),
+            all_received: Notify::new(),
             bar: progress_bar(self.messages),
         });
         let (mut consumers, mut connections) = (JoinSet::new(), Vec::new());
@@ -160,7 +161,7 @@ impl Workload {
             DRAIN_TIMEOUT,
             join_tasks(&mut consumers, |latencies| _ = all_latencies.add(latencies)),
         );
-        drain.await.context("messages are missing")??;
+        drain.await.context("timed out waiting for the remaining messages")??;
         let delivery_time = run.started.elapsed() - started;
         futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
@@ -188,23 +189,23 @@ async fn join_tasks<T: 'static>(tasks: &mut JoinSet<Result<T>>, mut on_result: i
 }
 
 /// The size of part `index` when `total` is split evenly into `parts`.
-fn share(total: u64, parts: u64, index: u64) -> u64 {
+fn even_share(total: u64, parts: u64, index: u64) -> u64 {
     total / parts + u64::from(index < total % parts)
 }
 
 async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: u32) -> Result<()> {
-    let share = share(workload.messages, workload.producers.into(), index.into());
+    let share = even_share(workload.messages, workload.producers.into(), index.into());
     let publisher = client.publisher_with(&run.queue, workload.publisher_options());
     let size = usize::try_from(workload.size).unwrap_or(TIMESTAMP_BYTES);
     let mut random = SmallRng::seed_from_u64(rand::random());
     let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
     let mut pacer = Pacer::new(workload.rate, index, workload.producers);
     for _ in 0..share {
-        pacer.next().await;
+        pacer.wait_until_due().await;
         let mut body = BytesMut::with_capacity(size);
         body.put_u64(run.now_us());
-        let offset = random.random_range(0..NOISE_BYTES);
-        body.put_slice(&run.noise[offset..offset + size - TIMESTAMP_BYTES]);
+        let offset = random.random_range(0..RANDOM_BUFFER_BYTES);
+        body.put_slice(&run.random_bytes[offset..offset + size - TIMESTAMP_BYTES]);
         unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
         // The publisher enforces the window. Awaiting here only ends the run at the first error.
         if unconfirmed.len() > window
@@ -222,15 +223,15 @@ async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<H
         let delivery = tokio::select! {
             biased;
             delivery = subscription.next() => delivery,
-            () = run.done.notified() => break,
+            () = run.all_received.notified() => break,
         };
         let delivery = delivery.context("the stream ended")??;
         let sent_at_us = delivery.body().first_chunk().map_or(0, |stamp| u64::from_be_bytes(*stamp));
         latencies.saturating_record(run.now_us().saturating_sub(sent_at_us).max(1));
         delivery.ack_later();
         run.bar.inc(1);
-        if run.received.fetch_add(1, Ordering::Relaxed) + 1 >= run.total {
-            run.finish();
+        if run.received_count.fetch_add(1, Ordering::Relaxed) + 1 >= run.total {
+            run.stop_consumers();
             break;
         }
     }
@@ -244,10 +245,10 @@ impl BenchRun {
     }
 
     /// Wakes all consumers so that they exit.
-    fn finish(&self) {
-        self.done.notify_waiters();
+    fn stop_consumers(&self) {
+        self.all_received.notify_waiters();
         for _ in 0..1000 {
-            self.done.notify_one();
+            self.all_received.notify_one();
         }
     }
 }
@@ -278,7 +279,7 @@ impl Pacer {
     }
 
     /// Waits until the next message is due. A producer that has fallen behind catches up.
-    pub(super) async fn next(&mut self) {
+    pub(super) async fn wait_until_due(&mut self) {
         if let Some(interval) = self.interval {
             sleep_until(self.started + interval * self.sent).await;
             self.sent += 1;
@@ -295,7 +296,7 @@ mod tests {
         let began = Instant::now();
         let mut pacers = [0, 1, 2].map(|index| Pacer::new(Some(100.0), index, 3));
         for turn in 0..6 {
-            pacers[turn % 3].next().await;
+            pacers[turn % 3].wait_until_due().await;
             assert_eq!(began.elapsed().as_millis(), 10 * turn as u128);
         }
     }

@@ -22,11 +22,11 @@ const HELP: &str = "\
 enter    open, or explain       up, down, page keys, home, end
 
 p        pause or resume        P      purge the queue
-d        delete the message     f      promote it
+d        delete the message     f      promote the message
 r        redrive a dead letter to its source queue
 s        show messages in one state only
 
-q        quit                   any key closes this";
+q        quit                   any key closes this help";
 
 /// The title and width of each column of the queue list, after the queue's name.
 const QUEUE_COLUMNS: [(&str, u16); 10] = [
@@ -46,26 +46,26 @@ const QUEUE_COLUMNS: [(&str, u16); 10] = [
 const MESSAGE_COLUMNS: [(&str, u16); 5] =
     [("MESSAGE", 10), ("STATE", 8), ("ATTEMPTS", 8), ("AGE", 11), ("KEY", 14)];
 
-const WARNING: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
+const WARNING_STYLE: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
 
 pub(super) fn draw_screen(frame: &mut Frame<'_>, screen: &Screen) {
     let rows = [Constraint::Length(1), Constraint::Min(3), Constraint::Length(1)];
     let [top, middle, bottom] = Layout::vertical(rows).areas(frame.area());
     frame.render_widget(title_line(screen), top);
-    match &screen.opened {
+    match &screen.opened_queue {
         Some(opened) => draw_queue_details(frame, middle, screen, opened),
         None => draw_queue_list(frame, middle, screen),
     }
     frame.render_widget(status_line(screen), bottom);
     if screen.shows_help {
-        let area = centred(frame.area(), 70, 13);
+        let area = centered_area(frame.area(), 70, 13);
         frame.render_widget(Clear, area);
         frame.render_widget(Paragraph::new(HELP).block(Block::bordered().title(" Keys ")), area);
     }
 }
 
 fn title_line(screen: &Screen) -> Line<'_> {
-    let name = match &screen.opened {
+    let name = match &screen.opened_queue {
         Some(opened) if opened.selection.state == proto::MessageState::Unspecified => {
             escape(&opened.selection.queue)
         }
@@ -84,7 +84,7 @@ fn title_line(screen: &Screen) -> Line<'_> {
         let age = screen.report_time().and_then(|at| at.elapsed().ok()).map_or_else(String::new, |age| {
             format!(", data is {} old", format_duration(Duration::from_secs(age.as_secs())))
         });
-        spans.push(Span::styled(format!("  no connection{age}: {}", escape(error)), WARNING));
+        spans.push(Span::styled(format!("  no connection{age}: {}", escape(error)), WARNING_STYLE));
     }
     Line::from(spans)
 }
@@ -98,10 +98,13 @@ fn status_line(screen: &Screen) -> Line<'_> {
                 "Continue?".to_owned()
             }
         };
-        return Line::styled(format!(" {question} y deletes, any other key does not"), WARNING);
+        return Line::styled(
+            format!(" {question} Press y to delete, or any other key to cancel"),
+            WARNING_STYLE,
+        );
     }
-    if screen.is_typing || !screen.filter.is_empty() && screen.opened.is_none() {
-        let cursor = if screen.is_typing { "_" } else { "   esc shows all" };
+    if screen.is_editing_filter || !screen.filter.is_empty() && screen.opened_queue.is_none() {
+        let cursor = if screen.is_editing_filter { "_" } else { "   esc shows all" };
         return Line::from(format!(" /{}{cursor}", escape(&screen.filter)));
     }
     if let Some(notice) = &screen.notice {
@@ -115,7 +118,7 @@ fn draw_queue_list(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
     let rows = screen.visible_queues().into_iter().map(|report| {
         let stats = report.stats.unwrap_or_default();
         let lacks_consumer = stats.consumers == 0 && stats.ready > 0;
-        let paused = if screen.paused.contains(&report.queue) { "paused" } else { "" };
+        let paused = if screen.paused_queues.contains(&report.queue) { "paused" } else { "" };
         let cells = [
             format_count(stats.ready),
             format_count(stats.delayed),
@@ -129,12 +132,12 @@ fn draw_queue_list(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
             paused.to_owned(),
         ];
         // Column 5 is CONSUMERS.
-        let style = |column: usize| if column == 5 && lacks_consumer { WARNING } else { Style::new() };
+        let style = |column: usize| if column == 5 && lacks_consumer { WARNING_STYLE } else { Style::new() };
         let cells =
             cells.into_iter().enumerate().map(|(column, text)| right_aligned_cell(text).style(style(column)));
         Row::new(std::iter::once(Cell::from(escape(&report.queue))).chain(cells))
     });
-    draw_table(frame, area, ("NAME", &QUEUE_COLUMNS), rows.collect(), screen.selected);
+    draw_table(frame, area, ("NAME", &QUEUE_COLUMNS), rows.collect(), screen.selected_row);
 }
 
 fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
@@ -163,7 +166,7 @@ fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened
     let rows = details.messages.iter().map(|peeked| {
         let message = Message::from(peeked.message.clone().unwrap_or_default());
         let cells = [
-            record::state(peeked),
+            record::state_name(peeked),
             peeked.attempt.to_string(),
             format_age(now, peeked.published_at),
             preview(message.ordering_key.as_bytes()),
@@ -176,7 +179,7 @@ fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened
     widths.push(Constraint::Min(10));
     let titles = MESSAGE_COLUMNS.iter().map(|&(title, _)| title).chain(["BODY"]);
     let table = Table::new(rows, widths).header(Row::new(titles).dim());
-    let mut state = TableState::new().with_selected(opened.selected);
+    let mut state = TableState::new().with_selected(opened.selected_row);
     frame.render_stateful_widget(table.row_highlight_style(Modifier::REVERSED), middle, &mut state);
     if let Some(peeked) = opened.selected_message() {
         let title = format!(" message {} ", peeked.sequence);
@@ -189,14 +192,16 @@ fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened
 fn message_text(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static> {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let mut lines = Vec::new();
-    match &opened.explained {
+    match &opened.message_explanation {
         Some((sequence, explained)) if *sequence == peeked.sequence => {
             lines.push(
                 Line::from(format!("{} {}", escape(&explained.explanation), escape(&explained.advice)))
                     .bold(),
             );
         }
-        Some(_) | None => lines.push(Line::from("enter: why is it not delivered?").dim()),
+        Some(_) | None => {
+            lines.push(Line::from("press enter to see why this message is not being delivered").dim());
+        }
     }
     let attributes = message.attributes.iter();
     lines.extend(attributes.map(|(key, value)| Line::from(format!("{}: {}", escape(key), escape(value)))));
@@ -240,7 +245,7 @@ fn format_age(now: Option<SystemTime>, at: Option<prost_types::Timestamp>) -> St
     age.map_or_else(String::new, |secs| format_duration(Duration::from_secs(round(secs))))
 }
 
-fn centred(area: Rect, width: u16, height: u16) -> Rect {
+fn centered_area(area: Rect, width: u16, height: u16) -> Rect {
     let (width, height) = (width.min(area.width), height.min(area.height));
     Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height)
 }
@@ -250,7 +255,7 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::screen::{Details, ServerUpdate};
+    use super::super::screen::{QueueDetails, ServerUpdate};
     use super::*;
 
     fn drawn(shown: &Screen) -> Terminal<TestBackend> {
@@ -291,7 +296,7 @@ mod tests {
         let peeked = proto::PeekedMessage { sequence: 7, message: Some(message), ..Default::default() };
         let selection = screen.selection().unwrap();
         let (queue, explanation) = Default::default();
-        screen.on_update(ServerUpdate::Details(Box::new(Details {
+        screen.on_update(ServerUpdate::QueueDetails(Box::new(QueueDetails {
             selection,
             queue,
             explanation,

@@ -15,7 +15,7 @@ use crossterm::event::{Event, EventStream, KeyEventKind};
 use futures_util::StreamExt as _;
 use ratatui::DefaultTerminal;
 use screen::{Effect, Screen};
-use source::ScreenSource;
+use source::UpdateSource;
 use tokio_util::sync::CancellationToken;
 
 /// Shows one queue, or the list of queues with `prefix`, until the user quits.
@@ -25,7 +25,7 @@ pub(super) async fn run(
     interval: Duration,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let source = ScreenSource::new(client, prefix, interval);
+    let source = UpdateSource::new(client, prefix, interval);
     let mut terminal =
         ratatui::try_init().context("cannot initialize the terminal; --count 1 prints a table")?;
     let outcome = run_event_loop(&mut terminal, Screen::new(queue), source, stop).await;
@@ -36,7 +36,7 @@ pub(super) async fn run(
 async fn run_event_loop(
     terminal: &mut DefaultTerminal,
     mut screen: Screen,
-    mut source: ScreenSource,
+    mut source: UpdateSource,
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut keys = EventStream::new();

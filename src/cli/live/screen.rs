@@ -12,7 +12,7 @@ use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 const PAGE_ROWS: usize = 20;
 
 /// The state filters that the `s` key cycles through.
-const STATES: [proto::MessageState; 6] = [
+const STATE_FILTERS: [proto::MessageState; 6] = [
     proto::MessageState::Unspecified,
     proto::MessageState::Ready,
     proto::MessageState::Delayed,
@@ -48,10 +48,10 @@ pub(super) enum UserAction {
 pub(super) struct Screen {
     /// The text typed after `/`.
     pub(super) filter: String,
-    pub(super) is_typing: bool,
+    pub(super) is_editing_filter: bool,
     /// The index of the selected queue in the filtered list.
-    pub(super) selected: usize,
-    pub(super) opened: Option<OpenedQueue>,
+    pub(super) selected_row: usize,
+    pub(super) opened_queue: Option<OpenedQueue>,
     /// An action that waits for the user to confirm it with `y`.
     pub(super) pending_action: Option<UserAction>,
     pub(super) shows_help: bool,
@@ -60,38 +60,38 @@ pub(super) struct Screen {
     /// The error that interrupted the stats stream, while it is down.
     pub(super) stream_error: Option<String>,
     pub(super) report: proto::WatchStatsResponse,
-    pub(super) paused: HashSet<String>,
+    pub(super) paused_queues: HashSet<String>,
 }
 
 /// The queue that is shown in detail.
 #[derive(Debug)]
 pub(super) struct OpenedQueue {
     pub(super) selection: MessageSelection,
-    pub(super) details: Option<Box<Details>>,
-    pub(super) selected: usize,
+    pub(super) details: Option<Box<QueueDetails>>,
+    pub(super) selected_row: usize,
     /// The last requested explanation, with the sequence number of its message.
-    pub(super) explained: Option<(u64, proto::ExplainDeliveryResponse)>,
+    pub(super) message_explanation: Option<(u64, proto::ExplainDeliveryResponse)>,
 }
 
 impl OpenedQueue {
     fn new(queue: &str, state: proto::MessageState) -> Self {
         let selection = MessageSelection { queue: queue.to_owned(), state };
-        Self { selection, details: None, selected: 0, explained: None }
+        Self { selection, details: None, selected_row: 0, message_explanation: None }
     }
 
     pub(super) fn selected_message(&self) -> Option<&proto::PeekedMessage> {
-        self.details.as_ref()?.messages.get(self.selected)
+        self.details.as_ref()?.messages.get(self.selected_row)
     }
 }
 
 impl Screen {
     pub(super) fn new(queue: Option<&str>) -> Self {
         let opened = queue.map(|queue| OpenedQueue::new(queue, proto::MessageState::Unspecified));
-        Self { opened, ..Self::default() }
+        Self { opened_queue: opened, ..Self::default() }
     }
 
     pub(super) fn selection(&self) -> Option<MessageSelection> {
-        self.opened.as_ref().map(|opened| opened.selection.clone())
+        self.opened_queue.as_ref().map(|opened| opened.selection.clone())
     }
 
     /// The queues that match the filter.
@@ -109,29 +109,29 @@ impl Screen {
             ServerUpdate::Report(report) => {
                 self.stream_error = None;
                 self.report = report;
-                self.selected = self.selected.min(self.visible_queues().len().saturating_sub(1));
+                self.selected_row = self.selected_row.min(self.visible_queues().len().saturating_sub(1));
             }
-            ServerUpdate::Paused(paused) => self.paused = paused,
+            ServerUpdate::PausedQueues(paused) => self.paused_queues = paused,
             ServerUpdate::Disconnected(error) => self.stream_error = Some(error),
-            ServerUpdate::Details(details) => {
+            ServerUpdate::QueueDetails(details) => {
                 // Ignore a late response for a queue or filter that is no longer shown.
                 if let Some(opened) =
-                    self.opened.as_mut().filter(|opened| opened.selection == details.selection)
+                    self.opened_queue.as_mut().filter(|opened| opened.selection == details.selection)
                 {
-                    opened.selected = opened.selected.min(details.messages.len().saturating_sub(1));
+                    opened.selected_row = opened.selected_row.min(details.messages.len().saturating_sub(1));
                     opened.details = Some(details);
                 }
             }
             ServerUpdate::Explained(sequence, response) => {
-                if let Some(opened) = &mut self.opened {
-                    opened.explained = Some((sequence, response));
+                if let Some(opened) = &mut self.opened_queue {
+                    opened.message_explanation = Some((sequence, response));
                 }
             }
-            ServerUpdate::Done(notice) => {
+            ServerUpdate::ActionSucceeded(notice) => {
                 self.notice = Some(notice);
                 return Effect::Reload;
             }
-            ServerUpdate::Failed(error) => self.notice = Some(error),
+            ServerUpdate::CallFailed(error) => self.notice = Some(error),
         }
         Effect::Nothing
     }
@@ -147,8 +147,8 @@ impl Screen {
         if let Some(action) = self.pending_action.take() {
             return if key.code == KeyCode::Char('y') { Effect::Perform(action) } else { Effect::Nothing };
         }
-        if self.is_typing {
-            self.on_typed(key.code);
+        if self.is_editing_filter {
+            self.on_filter_key(key.code);
             return Effect::Nothing;
         }
         match key.code {
@@ -158,54 +158,55 @@ impl Screen {
                 Effect::Nothing
             }
             KeyCode::Char('p') => self.toggle_pause(),
-            _ if self.opened.is_some() => self.on_key_in_queue(key.code),
+            _ if self.opened_queue.is_some() => self.on_key_in_queue(key.code),
             _ => self.on_key_in_list(key.code),
         }
     }
 
-    fn on_typed(&mut self, key: KeyCode) {
+    fn on_filter_key(&mut self, key: KeyCode) {
         match key {
             KeyCode::Char(character) => self.filter.push(character),
             KeyCode::Backspace => _ = self.filter.pop(),
             KeyCode::Esc => {
                 self.filter.clear();
-                self.is_typing = false;
+                self.is_editing_filter = false;
             }
-            KeyCode::Enter => self.is_typing = false,
+            KeyCode::Enter => self.is_editing_filter = false,
             _ => {}
         }
-        self.selected = 0;
+        self.selected_row = 0;
     }
 
     fn on_key_in_list(&mut self, key: KeyCode) -> Effect {
         let count = self.visible_queues().len();
         match key {
-            KeyCode::Char('/') => self.is_typing = true,
+            KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Enter | KeyCode::Right => {
-                let name = self.visible_queues().get(self.selected).map(|queue| queue.queue.clone());
+                let name = self.visible_queues().get(self.selected_row).map(|queue| queue.queue.clone());
                 if let Some(name) = name {
-                    self.opened = Some(OpenedQueue::new(&name, proto::MessageState::Unspecified));
+                    self.opened_queue = Some(OpenedQueue::new(&name, proto::MessageState::Unspecified));
                     return Effect::Reload;
                 }
             }
-            other => self.selected = move_selection(self.selected, other, count),
+            other => self.selected_row = move_selection(self.selected_row, other, count),
         }
         Effect::Nothing
     }
 
     fn on_key_in_queue(&mut self, key: KeyCode) -> Effect {
-        let Some(opened) = &mut self.opened else { return Effect::Nothing };
+        let Some(opened) = &mut self.opened_queue else { return Effect::Nothing };
         let queue = opened.selection.queue.clone();
         let sequence = opened.selected_message().map(|message| message.sequence);
         match (key, sequence) {
             (KeyCode::Esc | KeyCode::Left, _) => {
-                self.opened = None;
+                self.opened_queue = None;
                 Effect::Reload
             }
             (KeyCode::Char('s'), _) => {
-                let index = STATES.iter().position(|state| *state == opened.selection.state).unwrap_or(0);
-                *opened = OpenedQueue::new(&queue, STATES[(index + 1) % STATES.len()]);
+                let index =
+                    STATE_FILTERS.iter().position(|state| *state == opened.selection.state).unwrap_or(0);
+                *opened = OpenedQueue::new(&queue, STATE_FILTERS[(index + 1) % STATE_FILTERS.len()]);
                 Effect::Reload
             }
             (KeyCode::Char('P'), _) => self.ask_confirmation(UserAction::Purge { queue }),
@@ -217,7 +218,7 @@ impl Screen {
             (KeyCode::Char('r'), Some(sequence)) => Effect::Perform(UserAction::Redrive { queue, sequence }),
             (other, _) => {
                 let count = opened.details.as_ref().map_or(0, |details| details.messages.len());
-                opened.selected = move_selection(opened.selected, other, count);
+                opened.selected_row = move_selection(opened.selected_row, other, count);
                 Effect::Nothing
             }
         }
@@ -229,12 +230,12 @@ impl Screen {
     }
 
     fn toggle_pause(&mut self) -> Effect {
-        let selected = || self.visible_queues().get(self.selected).map(|queue| queue.queue.clone());
-        let queue = self.opened.as_ref().map(|opened| opened.selection.queue.clone()).or_else(selected);
+        let selected = || self.visible_queues().get(self.selected_row).map(|queue| queue.queue.clone());
+        let queue = self.opened_queue.as_ref().map(|opened| opened.selection.queue.clone()).or_else(selected);
         let Some(queue) = queue else { return Effect::Nothing };
-        let paused = !self.paused.remove(&queue);
+        let paused = !self.paused_queues.remove(&queue);
         if paused {
-            self.paused.insert(queue.clone());
+            self.paused_queues.insert(queue.clone());
         }
         Effect::Perform(UserAction::Pause { queue, paused })
     }
@@ -258,19 +259,19 @@ fn move_selection(selected: usize, key: KeyCode, count: usize) -> usize {
 #[derive(Debug)]
 pub(super) enum ServerUpdate {
     Report(proto::WatchStatsResponse),
-    Paused(HashSet<String>),
+    PausedQueues(HashSet<String>),
     /// The stats stream failed with this error.
     Disconnected(String),
-    Details(Box<Details>),
+    QueueDetails(Box<QueueDetails>),
     Explained(u64, proto::ExplainDeliveryResponse),
     /// A user's action succeeded. Holds the notice to show.
-    Done(String),
-    Failed(String),
+    ActionSucceeded(String),
+    CallFailed(String),
 }
 
 /// One queue in detail.
 #[derive(Debug)]
-pub(super) struct Details {
+pub(super) struct QueueDetails {
     pub(super) selection: MessageSelection,
     pub(super) queue: proto::Queue,
     pub(super) explanation: proto::ExplainDeliveryResponse,
@@ -313,7 +314,7 @@ mod tests {
         assert_eq!(selection.queue, "mails-failed");
         let messages = [7, 8].map(|sequence| proto::PeekedMessage { sequence, ..Default::default() }).into();
         let (queue, explanation) = Default::default();
-        screen.on_update(ServerUpdate::Details(Box::new(Details {
+        screen.on_update(ServerUpdate::QueueDetails(Box::new(QueueDetails {
             selection,
             queue,
             explanation,
@@ -344,6 +345,6 @@ mod tests {
         let mut screen = with_queues(&["a", "b", "c"]);
         press(&mut screen, "G");
         screen.on_update(ServerUpdate::Report(proto::WatchStatsResponse::default()));
-        assert_eq!((screen.selected, press(&mut screen, "\n")), (0, Effect::Nothing));
+        assert_eq!((screen.selected_row, press(&mut screen, "\n")), (0, Effect::Nothing));
     }
 }

@@ -9,21 +9,21 @@ use bbq_client::{Client, Error, PageRequest, proto};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::screen::{Details, MessageSelection, ServerUpdate, UserAction};
-use crate::cli::argument::to_proto;
+use super::screen::{MessageSelection, QueueDetails, ServerUpdate, UserAction};
+use crate::cli::argument::to_proto_duration;
 
 /// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often to poll for paused queues.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The most queues that one poll for paused queues lists.
+/// The maximum number of queues to list when polling for paused queues.
 const QUEUES_MAX: u32 = 1000;
-/// The most messages that are shown for the opened queue.
+/// The maximum number of messages to show for the opened queue.
 const MESSAGES_MAX: u32 = 200;
 /// The capacity of the channel to the screen.
 const UPDATES_MAX: usize = 64;
 
-pub(super) struct ScreenSource {
+pub(super) struct UpdateSource {
     client: Client,
     sender: mpsc::Sender<ServerUpdate>,
     receiver: mpsc::Receiver<ServerUpdate>,
@@ -32,17 +32,17 @@ pub(super) struct ScreenSource {
     is_reloading: bool,
 }
 
-impl ScreenSource {
+impl UpdateSource {
     pub(super) fn new(client: &Client, prefix: &str, interval: Duration) -> Self {
         let (sender, receiver) = mpsc::channel(UPDATES_MAX);
         let mut tasks = JoinSet::new();
         let request = proto::WatchStatsRequest {
-            interval: Some(to_proto(interval)),
+            interval: Some(to_proto_duration(interval)),
             prefix: prefix.to_owned(),
             ..Default::default()
         };
         tasks.spawn(forward_reports(client.clone(), request, sender.clone()));
-        tasks.spawn(poll_paused(client.clone(), prefix.to_owned(), sender.clone()));
+        tasks.spawn(poll_paused_queues(client.clone(), prefix.to_owned(), sender.clone()));
         Self { client: client.clone(), sender, receiver, tasks, selection: None, is_reloading: false }
     }
 
@@ -56,11 +56,11 @@ impl ScreenSource {
         while self.tasks.try_join_next().is_some() {}
         match &update {
             ServerUpdate::Report(_) => self.reload(),
-            ServerUpdate::Details(_) | ServerUpdate::Failed(_) => self.is_reloading = false,
-            ServerUpdate::Paused(_)
+            ServerUpdate::QueueDetails(_) | ServerUpdate::CallFailed(_) => self.is_reloading = false,
+            ServerUpdate::PausedQueues(_)
             | ServerUpdate::Disconnected(_)
             | ServerUpdate::Explained(..)
-            | ServerUpdate::Done(_) => {}
+            | ServerUpdate::ActionSucceeded(_) => {}
         }
         update
     }
@@ -77,7 +77,9 @@ impl ScreenSource {
         self.is_reloading = true;
         let client = self.client.clone();
         self.spawn_call(async move {
-            load_details(&client, selection).await.map(|details| ServerUpdate::Details(Box::new(details)))
+            load_details(&client, selection)
+                .await
+                .map(|details| ServerUpdate::QueueDetails(Box::new(details)))
         });
     }
 
@@ -90,13 +92,13 @@ impl ScreenSource {
 
     pub(super) fn perform(&mut self, action: UserAction) {
         let client = self.client.clone();
-        self.spawn_call(async move { perform(&client, action).await.map(ServerUpdate::Done) });
+        self.spawn_call(async move { perform(&client, action).await.map(ServerUpdate::ActionSucceeded) });
     }
 
     fn spawn_call(&mut self, response: impl Future<Output = Result<ServerUpdate, Error>> + Send + 'static) {
         let sender = self.sender.clone();
         self.tasks.spawn(async move {
-            let update = response.await.unwrap_or_else(|error| ServerUpdate::Failed(error.to_string()));
+            let update = response.await.unwrap_or_else(|error| ServerUpdate::CallFailed(error.to_string()));
             // The screen may be gone.
             _ = sender.send(update).await;
         });
@@ -132,7 +134,7 @@ async fn forward_reports(
 }
 
 /// Polls for paused queues, which stats reports do not include.
-async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<ServerUpdate>) {
+async fn poll_paused_queues(client: Client, prefix: String, sender: mpsc::Sender<ServerUpdate>) {
     loop {
         let page = PageRequest { size: QUEUES_MAX, token: String::new() };
         // Ignore errors: a token that may watch stats may lack the permission to list queues.
@@ -140,7 +142,7 @@ async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<Server
             let is_paused =
                 |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|settings| settings.paused);
             let paused = page.items.into_iter().filter(is_paused).map(|queue| queue.name).collect();
-            if sender.send(ServerUpdate::Paused(paused)).await.is_err() {
+            if sender.send(ServerUpdate::PausedQueues(paused)).await.is_err() {
                 return;
             }
         }
@@ -148,14 +150,14 @@ async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<Server
     }
 }
 
-async fn load_details(client: &Client, selection: MessageSelection) -> Result<Details, Error> {
+async fn load_details(client: &Client, selection: MessageSelection) -> Result<QueueDetails, Error> {
     let page = PageRequest { size: MESSAGES_MAX, token: String::new() };
     let (queue, explanation, messages) = tokio::try_join!(
         client.get_queue(&selection.queue),
         client.explain_delivery(&selection.queue, 0),
         client.peek(&selection.queue, selection.state, page),
     )?;
-    Ok(Details { selection, queue, explanation, messages: messages.items })
+    Ok(QueueDetails { selection, queue, explanation, messages: messages.items })
 }
 
 /// Performs a user's action and returns the notice to show.
@@ -164,7 +166,7 @@ async fn perform(client: &Client, action: UserAction) -> Result<String, Error> {
         UserAction::Pause { queue, paused } => {
             let settings = proto::QueueSettings { paused, ..Default::default() };
             client.update_queue(&queue, settings, vec!["paused".to_owned()]).await?;
-            Ok(format!("{queue} is {}", if paused { "paused" } else { "resumed" }))
+            Ok(format!("{queue} was {}", if paused { "paused" } else { "resumed" }))
         }
         UserAction::Purge { queue } => {
             Ok(format!("{} messages purged from {queue}", client.purge_queue(&queue).await?))
@@ -173,13 +175,21 @@ async fn perform(client: &Client, action: UserAction) -> Result<String, Error> {
             let request =
                 proto::DeleteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
             let deleted = client.delete_messages(request).await?.deleted;
-            Ok(if deleted > 0 { format!("message {sequence} is deleted") } else { not_affected(sequence) })
+            Ok(if deleted > 0 {
+                format!("message {sequence} was deleted")
+            } else {
+                not_affected_notice(sequence)
+            })
         }
         UserAction::Promote { queue, sequence } => {
             let request =
                 proto::PromoteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
             let promoted = client.promote_messages(request).await?.promoted;
-            Ok(if promoted > 0 { format!("message {sequence} is ready") } else { not_affected(sequence) })
+            Ok(if promoted > 0 {
+                format!("message {sequence} is ready")
+            } else {
+                not_affected_notice(sequence)
+            })
         }
         UserAction::Redrive { queue, sequence } => {
             let request =
@@ -199,6 +209,6 @@ async fn perform(client: &Client, action: UserAction) -> Result<String, Error> {
     }
 }
 
-fn not_affected(sequence: u64) -> String {
+fn not_affected_notice(sequence: u64) -> String {
     format!("message {sequence} has changed state or no longer exists")
 }
