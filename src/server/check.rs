@@ -9,7 +9,7 @@ use super::first_start::{PROFILE, TOKENS};
 use crate::middleware::tokens::{TokenFileError, TokenTable};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
-const PROFILE_ADVICE: &str = "correct it, or put a copy of it back";
+const PROFILE_ADVICE: &str = "correct it, or restore it from a backup";
 
 /// Adds any problems with these files to `report`. Read-only and blocking.
 pub fn check(directory: &Path, report: &mut Report) {

@@ -19,7 +19,7 @@ use crate::cluster;
 use crate::config::{Config, Tls};
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
-use crate::transport::tls::{CertificateFiles, ClientFiles, ServerIdentity, generate_if_absent};
+use crate::transport::tls::{CertificateFiles, ClientAuthConfig, ServerIdentity, generate_if_absent};
 
 /// The client profile, which the CLI reads by default.
 pub(super) const PROFILE: &str = "client.toml";
@@ -50,7 +50,7 @@ pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Optio
         );
     }
     if let Some(ca) = client_ca {
-        identity = identity.with_client_auth(ClientFiles { ca, crl: client_crl, auth: client_auth })?;
+        identity = identity.with_client_auth(ClientAuthConfig { ca, crl: client_crl, auth: client_auth })?;
     }
     Ok((identity, ca))
 }

@@ -32,7 +32,7 @@ use tower_service::Service;
 
 use super::drain::Drain;
 use super::h2::H2Settings;
-use super::observer::{ConnectionCount, StreamCount, TransportObserver};
+use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::socket::accept_with_retry;
@@ -142,16 +142,16 @@ where
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let _count = ConnectionCount::open(&self.observer, Transport::Web);
+        let _connection_guard = OpenConnectionGuard::open(&self.observer, Transport::Web);
         let slot = Arc::new(slot);
         let call_service = service_fn(|request: Request<Incoming>| {
-            let stream_count = StreamCount::open(&self.observer, Transport::Web);
+            let stream_guard = OpenStreamGuard::open(&self.observer, Transport::Web);
             let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
             let mut request = request.map(|body| Body::new(body.map_err(aborted)));
             peer.insert_into(request.extensions_mut());
             slot.insert_into(request.extensions_mut());
             let response = self.service.clone().oneshot(request);
-            response.map_ok(|response| response.map(|body| crate::body::keeping(body, stream_count)))
+            response.map_ok(|response| response.map(|body| crate::body::keeping(body, stream_guard)))
         });
         let mut builder = http1::Builder::new();
         builder
@@ -187,7 +187,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let generated = generate_if_absent(directory.path(), &[]).unwrap();
         let ca = generate_if_absent(&directory.path().join("clients"), &[]).unwrap().ca;
-        let clients = crate::transport::tls::ClientFiles { ca, crl: None, auth: Default::default() };
+        let clients = crate::transport::tls::ClientAuthConfig { ca, crl: None, auth: Default::default() };
         let identity =
             ServerIdentity::load(&generated.server_files()).unwrap().with_client_auth(clients).unwrap();
         let listener = super::super::socket::bind_tcp("127.0.0.1:0".parse().unwrap()).unwrap();

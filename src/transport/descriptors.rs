@@ -9,14 +9,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// a checkpoint and a new journal file need a few more.
 const RESERVED_DESCRIPTORS: usize = 64;
 
-/// The server refuses to start if a listener would get fewer connections than this.
+/// The minimum number of connections per listener. If the limit allows fewer, the server refuses to start.
 const CONNECTIONS_MIN: usize = 16;
 
 /// The file descriptor limit is too low to serve clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may have {limit} files open, which is too few to serve: it needs {needed}; raise the \
-     limit (`ulimit -n`, LimitNOFILE= of systemd)"
+    "the open file limit is {limit} files, but the server needs {needed}; raise the limit (`ulimit -n`, or \
+     LimitNOFILE= in systemd)"
 )]
 pub struct FdLimitTooLow {
     pub limit: usize,

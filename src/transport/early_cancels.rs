@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Cancelling a call of at least this age is not counted.
+/// The age below which cancelling a call counts as an early cancel.
 const EARLY_CANCEL_AGE: Duration = Duration::from_secs(1);
 
 /// A token bucket for the early cancels of one connection.
-pub(super) struct EarlyCancels {
+pub(super) struct EarlyCancelLimiter {
     burst: f64,
     per_second: f64,
     bucket: Mutex<Bucket>,
@@ -28,7 +28,7 @@ struct Bucket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RateExceeded;
 
-impl EarlyCancels {
+impl EarlyCancelLimiter {
     pub(super) fn new(burst: u32, per_second: u32, now: Instant) -> Self {
         let (burst, per_second) = (f64::from(burst), f64::from(per_second));
         let bucket = Mutex::new(Bucket { tokens: burst, refilled_at: now });
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn cancels_beyond_the_burst_fail_until_the_bucket_refills() {
         let start = Instant::now();
-        let limiter = EarlyCancels::new(2, 10, start);
+        let limiter = EarlyCancelLimiter::new(2, 10, start);
         assert_eq!(limiter.record(start, start), Ok(()));
         assert_eq!(limiter.record(start, start), Ok(()));
         assert_eq!(limiter.record(start, start), Err(RateExceeded));
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn the_cancel_of_an_old_call_is_free() {
         let start = Instant::now();
-        let limiter = EarlyCancels::new(0, 0, start);
+        let limiter = EarlyCancelLimiter::new(0, 0, start);
         assert_eq!(limiter.record(start, start), Err(RateExceeded));
         assert_eq!(limiter.record(start, start + EARLY_CANCEL_AGE), Ok(()));
     }

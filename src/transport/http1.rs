@@ -33,8 +33,8 @@ const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Http1Settings {
-    /// The most open connections; a new one evicts the oldest. Raising it costs memory and a file descriptor
-    /// for each.
+    /// The maximum number of open connections. At the limit, a new connection evicts an old one. Each
+    /// connection costs memory and a file descriptor.
     pub connections_max: usize,
     /// How long a request's headers may take to arrive. Raising it lets stalled connections hold their slot
     /// longer.

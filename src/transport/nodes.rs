@@ -1,7 +1,7 @@
 //! Connections between the nodes of a cluster. They use the clients' TCP port, and are told apart by ALPN.
 //! Both ends present a certificate signed by the cluster's CA.
 //!
-//! Invariant: a connection to a vanished peer fails within a few seconds.
+//! Invariant: if a peer disappears without closing its connection, the connection fails within a few seconds.
 
 use std::fmt;
 use std::future::Future;
@@ -27,11 +27,12 @@ pub(super) const ALPN_FRAMES: &[u8] = b"bbq-peer/1";
 /// The ALPN protocol for gRPC calls over HTTP/2.
 pub(super) const ALPN_GRPC: &[u8] = b"bbq-call/1";
 
-/// The TLS server name. Every generated certificate includes it, whatever the node's address is.
+/// The TLS server name that is used to connect to any node. Every generated certificate includes it, whatever
+/// the node's address is.
 const SERVER_NAME: &str = "localhost";
 /// The timeout for connecting. It is also how long sent data or a ping may stay unacknowledged.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The largest frame. One log entry, holding one large request, must fit.
+/// The maximum size of a frame. It must be large enough for a log entry that holds the largest request.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// The HTTP/2 receive window of a stream, in bytes.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -54,15 +55,16 @@ impl fmt::Debug for FrameHandler {
     }
 }
 
-pub(super) fn frames(stream: TlsStream<TcpStream>) -> FramedConnection {
+/// Splits `stream` into length-delimited frames.
+pub(super) fn into_framed(stream: TlsStream<TcpStream>) -> FramedConnection {
     LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_framed(stream)
 }
 
 /// Connects to other nodes.
 #[derive(Clone)]
 pub struct Dialer {
-    frames: TlsConnector,
-    calls: TlsConnector,
+    framed_connector: TlsConnector,
+    grpc_connector: TlsConnector,
 }
 
 impl Dialer {
@@ -77,7 +79,7 @@ impl Dialer {
             client_config.alpn_protocols = vec![protocol.to_vec()];
             TlsConnector::from(Arc::new(client_config))
         };
-        Ok(Some(Self { frames: connector(ALPN_FRAMES), calls: connector(ALPN_GRPC) }))
+        Ok(Some(Self { framed_connector: connector(ALPN_FRAMES), grpc_connector: connector(ALPN_GRPC) }))
     }
 
     /// Opens a framed connection to the node at `address` (`host:port`).
@@ -85,20 +87,20 @@ impl Dialer {
     /// # Errors
     /// If the node is unreachable, or its certificate is not signed by the cluster's CA.
     pub async fn connect_framed(&self, address: &str) -> io::Result<FramedConnection> {
-        connect(&self.frames, address).await.map(frames)
+        connect(&self.framed_connector, address).await.map(into_framed)
     }
 
-    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `retired` closes it and fails its
-    /// calls.
+    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `close_signal` closes the connection
+    /// and fails its calls.
     ///
     /// # Errors
     /// If the node is unreachable, or its certificate is not signed by the cluster's CA.
     pub async fn connect_grpc(
         &self,
         address: &str,
-        retired: CancellationToken,
+        close_signal: CancellationToken,
     ) -> io::Result<SendRequest<Body>> {
-        let stream = connect(&self.calls, address).await?;
+        let stream = connect(&self.grpc_connector, address).await?;
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(PEER_TIMEOUT / 2)
@@ -110,7 +112,7 @@ impl Dialer {
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         // A connection error reaches the calls themselves, so the result is not needed here.
-        tokio::spawn(async move { retired.run_until_cancelled(connection).await });
+        tokio::spawn(async move { close_signal.run_until_cancelled(connection).await });
         Ok(sender)
     }
 }

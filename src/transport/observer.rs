@@ -37,32 +37,32 @@ pub struct NoopObserver;
 impl TransportObserver for NoopObserver {}
 
 /// Counts a connection as open until dropped.
-pub(super) struct ConnectionCount(Arc<dyn TransportObserver>, Transport);
+pub(super) struct OpenConnectionGuard(Arc<dyn TransportObserver>, Transport);
 
-impl ConnectionCount {
+impl OpenConnectionGuard {
     pub(super) fn open(observer: &Arc<dyn TransportObserver>, transport: Transport) -> Self {
         observer.connection_opened(transport);
         Self(Arc::clone(observer), transport)
     }
 }
 
-impl Drop for ConnectionCount {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.connection_closed(self.1);
     }
 }
 
 /// Counts a stream as open until dropped.
-pub(super) struct StreamCount(Arc<dyn TransportObserver>, Transport);
+pub(super) struct OpenStreamGuard(Arc<dyn TransportObserver>, Transport);
 
-impl StreamCount {
+impl OpenStreamGuard {
     pub(super) fn open(observer: &Arc<dyn TransportObserver>, transport: Transport) -> Self {
         observer.stream_opened(transport);
         Self(Arc::clone(observer), transport)
     }
 }
 
-impl Drop for StreamCount {
+impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
         self.0.stream_closed(self.1);
     }

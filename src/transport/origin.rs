@@ -24,9 +24,9 @@ const ORIGIN_HEADER: HeaderName = HeaderName::from_static("bbq-origin");
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Proxy {
-    /// By its address.
+    /// A proxy whose address is in this network.
     Network(IpNet),
-    /// By its client certificate.
+    /// A proxy whose client certificate matches this pattern.
     Certificate(CertificatePattern),
     /// Any peer on the Unix socket.
     UnixSocket,
@@ -58,8 +58,8 @@ impl TryFrom<String> for Proxy {
         let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         network.map(Self::Network).or_else(|_| text.parse().map(Self::Certificate)).map_err(|_| {
             format!(
-                "{text:?} is not a valid proxy; give an address, a network such as 10.0.0.0/8, the name \
-                 in its certificate, or `unix`"
+                "{text:?} is not a valid proxy; specify an IP address, a network such as 10.0.0.0/8, a name \
+                 from the proxy's certificate, or `unix`"
             )
         })
     }
@@ -121,7 +121,8 @@ fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
     })
 }
 
-/// Each proxy appends an element to the header. Only the last one comes from the proxy that we trust.
+/// Reads the client's certificate names from `x-forwarded-client-cert`. Each proxy appends an element to that
+/// header, and only the last element comes from the proxy that we trust.
 fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
     let header =
         String::from_utf8_lossy(headers.get_all(FORWARDED_CERT_HEADER).iter().next_back()?.as_bytes());

@@ -20,9 +20,9 @@ pub enum Transport {
     H2,
     /// HTTP/2 without TLS, on loopback or a unix socket.
     H2c,
-    /// From a browser.
+    /// HTTP/1.1 from a browser.
     Web,
-    /// From another node of the cluster, which either forwards a client's call or makes its own.
+    /// HTTP/2 from another node of the cluster, which either forwards a client's call or makes its own.
     Node,
 }
 

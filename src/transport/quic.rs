@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::transport::socket::{BindError, bind_udp};
 use crate::transport::tls::ServerIdentity;
 
-/// Unidirectional streams that a peer may open: control, two for QPACK, and spares (RFC 9114 §6.2).
+/// The maximum number of unidirectional streams that a peer may open: the control stream, two QPACK streams,
+/// and some spare ones (RFC 9114 §6.2).
 const UNI_STREAMS_MAX: u32 = 8;
 
 /// QUIC transport parameters.
@@ -29,12 +30,12 @@ pub struct QuicSettings {
     /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves
     /// packets, but a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
-    /// The receive window of a stream. Raising it costs as much memory for every stream.
+    /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
-    /// The receive window of a connection. Raising it costs as much memory for every connection.
+    /// The receive window of a connection. Each connection may use this much memory.
     pub connection_window_bytes: u32,
-    /// The most unacknowledged bytes per connection. Raising it costs as much memory for every connection,
-    /// and helps only on paths with a large bandwidth-delay product.
+    /// The maximum number of unacknowledged bytes per connection. Each connection may use this much memory.
+    /// Raising it helps only on paths with a large bandwidth-delay product.
     pub send_window_bytes: u32,
     /// How many concurrent calls a connection can always make. The actual limit is up to a seventh higher.
     /// Raising it costs a task and its buffers for each call.
@@ -64,7 +65,7 @@ impl QuicSettings {
     /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the
     /// headroom, a client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would
     /// then block forever.
-    fn streams_granted(&self) -> u32 {
+    fn quinn_stream_limit(&self) -> u32 {
         self.streams_max.saturating_add(self.streams_max / 7)
     }
 
@@ -76,7 +77,7 @@ impl QuicSettings {
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
             .receive_window(VarInt::from_u32(self.connection_window_bytes))
             .send_window(u64::from(self.send_window_bytes))
-            .max_concurrent_bidi_streams(VarInt::from_u32(self.streams_granted()))
+            .max_concurrent_bidi_streams(VarInt::from_u32(self.quinn_stream_limit()))
             .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
             .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))

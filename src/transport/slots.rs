@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::{ShareExhausted, Slot, Slots};
 
-/// Each token name may pin this many connections, regardless of its fair share.
+/// The number of connections that each token name may always pin, regardless of its fair share.
 const MIN_PER_OWNER: u64 = 4;
 
 /// The slots for a listener's connections, or for its handshakes.
 #[derive(Clone)]
 pub(super) struct ConnectionSlots {
     slots: Slots<Owner, CancellationToken>,
-    free: Arc<Semaphore>,
+    free_permits: Arc<Semaphore>,
     setting: &'static str,
 }
 
@@ -40,8 +40,9 @@ pub struct ConnectionSlot {
 /// Whether a slot is pinned, and until when.
 #[derive(Default)]
 struct PinState {
-    /// An atomic, so that each call can check it without locking `until`.
+    /// Whether the slot is pinned. This is an atomic, so that each call can check it without locking `until`.
     is_pinned: AtomicBool,
+    /// Notified when the slot is pinned.
     pinned: Notify,
     /// Cancelled when the access token that pinned the slot expires or is revoked.
     until: Mutex<Option<CancellationToken>>,
@@ -52,7 +53,7 @@ impl ConnectionSlots {
     pub(super) fn new(capacity: usize, setting: &'static str) -> Self {
         let capacity = capacity.clamp(1, Semaphore::MAX_PERMITS);
         let slots = Slots::new(u64::try_from(capacity).unwrap_or(u64::MAX), MIN_PER_OWNER);
-        Self { slots, free: Arc::new(Semaphore::new(capacity)), setting }
+        Self { slots, free_permits: Arc::new(Semaphore::new(capacity)), setting }
     }
 
     /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if
@@ -69,7 +70,7 @@ impl ConnectionSlots {
         if let Some(victim) = victim {
             victim.cancel();
         }
-        let permit = Arc::clone(&self.free).acquire_owned().await.ok();
+        let permit = Arc::clone(&self.free_permits).acquire_owned().await.ok();
         Some(ConnectionSlot {
             slot,
             eviction,
@@ -175,7 +176,7 @@ mod tests {
         let fourth = slots.acquire(address(3)).await.unwrap();
         assert!(!third.eviction.is_cancelled(), "a slot was free");
         drop((third, fourth));
-        assert_eq!(slots.free.available_permits(), 2);
+        assert_eq!(slots.free_permits.available_permits(), 2);
     }
 
     #[tokio::test]

@@ -26,18 +26,20 @@ pub enum BindError {
          address"
     )]
     InUse { protocol: &'static str, address: SocketAddr },
-    #[error("{protocol} {address} is not an address of this machine; listen on one that is, or on 0.0.0.0")]
+    #[error("{protocol} {address} is not an address of this machine; use a local address or 0.0.0.0")]
     NotLocal { protocol: &'static str, address: SocketAddr },
     /// The process lacks the privilege for this port.
-    #[error("{protocol} {address} is not permitted: ports below 1024 need a privilege; choose a higher port")]
+    #[error("{protocol} {address} cannot be bound: ports below 1024 require privileges; use a higher port")]
     NotPermitted { protocol: &'static str, address: SocketAddr },
     #[error("{protocol} {address} cannot be bound: {source}")]
     Io { protocol: &'static str, address: SocketAddr, source: io::Error },
     /// No port number was free on both UDP and TCP.
-    #[error("no port of {address} is free on both UDP and TCP after {PORT_ATTEMPTS_MAX} tries; name a port")]
-    NoPair { address: SocketAddr },
+    #[error(
+        "no port on {address} was free for both UDP and TCP in {PORT_ATTEMPTS_MAX} tries; specify a port"
+    )]
+    NoFreePort { address: SocketAddr },
     /// HTTP/2 without TLS was requested on an address that other hosts can reach.
-    #[error("{address} is not a loopback address: HTTP/2 without TLS is for loopback and unix sockets only")]
+    #[error("{address} is not a loopback address: HTTP/2 without TLS requires loopback or a Unix socket")]
     NotLoopback { address: SocketAddr },
     #[error("unix socket {path} cannot be bound: {source}")]
     Unix { path: std::path::PathBuf, source: io::Error },
@@ -59,9 +61,9 @@ impl BindError {
 /// A UDP and a TCP socket on the same port number, both non-blocking.
 #[derive(Debug)]
 pub struct BoundPair {
-    /// For [`quic::endpoint`](crate::transport::quic::endpoint).
+    /// The socket to pass to [`quic::endpoint`](crate::transport::quic::endpoint).
     pub udp: UdpSocket,
-    /// For [`h2::serve_tls`](crate::transport::h2::serve_tls); already listening.
+    /// The listener to pass to [`h2::serve_tls`](crate::transport::h2::serve_tls).
     pub tcp: TcpListener,
 }
 
@@ -92,7 +94,7 @@ pub fn bind_pair(address: SocketAddr) -> Result<BoundPair, BindError> {
             Err(error) => return Err(error),
         }
     }
-    Err(BindError::NoPair { address })
+    Err(BindError::NoFreePort { address })
 }
 
 /// Binds a non-blocking TCP listener.

@@ -271,7 +271,7 @@ async fn failed_acks_are_reported_once() {
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(1));
     let stderr = worker.stderr.text();
-    assert!(!stderr.contains("settlements failed"), "{stderr}");
+    assert!(!stderr.contains("cannot ack or nack"), "{stderr}");
     assert!(stderr.ends_with("error: 3 messages were not settled and will be redelivered\n"), "{stderr}");
     let mut warnings: Vec<_> = stderr.lines().filter(|line| line.starts_with("warning: ")).collect();
     let count = warnings.len();

@@ -306,7 +306,7 @@ async fn sighup_does_not_load_a_damaged_certificate() {
     server.signal(Signal::HUP);
     server.process.stderr.contains("certificate not reloaded; the old one stays in use").await;
     server.process.stderr.contains("server.pem: has no valid signature by ca.pem").await;
-    server.process.stderr.contains("the server generated that file: put a copy of it back").await;
+    server.process.stderr.contains("the server generated that file: restore it from a backup").await;
     for transport in [Transport::Http3, Transport::Http2] {
         server.client_over(transport).await.all_queues("").await.unwrap();
     }

@@ -20,8 +20,8 @@ use crate::{Error, Profile, Protocol};
 /// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long [`Client::close`] waits for unconfirmed publishes. It is generous, because giving up loses
-/// messages.
+/// How long [`Client::close`] waits for unconfirmed publishes. The timeout is generous, because giving up
+/// loses messages.
 const CLOSE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`Client::close`] waits for pending acks and nacks. Giving up only causes a redelivery.
 const CLOSE_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl Client {
         let deadline = Instant::now() + wait;
         let mut backoff = Backoff::new();
         while let Err(error) = client.rpc.channel.connect().await {
-            match backoff.within(deadline.saturating_duration_since(Instant::now()), &error) {
+            match backoff.delay_within(deadline.saturating_duration_since(Instant::now()), &error) {
                 Some(delay) if RetryPolicy::IfUnprocessed.allows(&error) => client.rpc.sleep(delay).await,
                 _ => return Err(error),
             }
@@ -81,7 +81,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects with the profile that `BBQ_PROFILE` names, or else `./bbq-data/client.toml`, which
+    /// Connects with the profile at the path in `BBQ_PROFILE`, or else with `./bbq-data/client.toml`, which
     /// `bbq serve` writes. See [`Profile::find`].
     ///
     /// Cancel safe.

@@ -36,7 +36,7 @@ pub struct Delivery {
     message: Message,
 }
 
-/// The queue that deliveries came from, with the means to settle them.
+/// The queue that deliveries came from, with the client and the [`Settler`] that settle them.
 pub(crate) struct SourceQueue {
     client: Client,
     queue: String,
@@ -75,7 +75,7 @@ impl Delivery {
         let receipt: Arc<str> = delivery.receipt.into();
         let lease = leases.filter(|_| !receipt.is_empty()).map(|leases| {
             let remaining = delivery.lease_remaining.and_then(|duration| Duration::try_from(duration).ok());
-            leases.hold(Arc::clone(&receipt), remaining)
+            leases.track(Arc::clone(&receipt), remaining)
         });
         let message: Message = delivery.message.unwrap_or_default().into();
         let is_at_risk = delivery.attempt > 1 || delivery.last_attempt;
@@ -110,7 +110,7 @@ impl Delivery {
         &self.message.attributes
     }
 
-    /// The queue it came from.
+    /// The name of the queue that the message came from.
     #[must_use]
     pub fn queue(&self) -> &str {
         &self.source.queue
@@ -226,7 +226,7 @@ impl Delivery {
         };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
-        let send_span = spans::send(destination, &mut messages, false);
+        let send_span = spans::start_send(destination, &mut messages, false);
         let publish = proto::PublishRequest {
             target: Some(target),
             routing_key: routing_key.to_owned(),
@@ -236,7 +236,7 @@ impl Delivery {
         // A message from an at-most-once queue has no receipt to ack.
         let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
         let ack_span =
-            (!acks.is_empty()).then(|| spans::settle("ack", &self.source.queue, &self.handle.trace));
+            (!acks.is_empty()).then(|| spans::start_settle("ack", &self.source.queue, &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
         let result = send_span.instrument(self.source.client.transact(request)).await;
         send_span.end(&result);
@@ -267,7 +267,7 @@ impl Delivery {
         }
     }
 
-    /// Takes the message out. Like dropping the delivery, this does not settle it.
+    /// Consumes the delivery and returns its message. Like dropping the delivery, this does not settle it.
     #[must_use]
     pub fn into_message(self) -> Message {
         self.message

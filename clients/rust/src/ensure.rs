@@ -1,7 +1,7 @@
 //! [`Client::ensure_queue`]: declares a queue idempotently.
 //!
 //! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a
-//! field mask that names only the settings given by the caller, so the other settings keep their values.
+//! field mask that lists only the settings given by the caller, so the other settings keep their values.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A builder for a queue declaration, created by [`Client::ensure_queue`]. Awaiting it returns the queue.
-#[must_use = "nothing is done before this is awaited"]
+#[must_use = "the queue is not created or updated until this is awaited"]
 #[derive(Clone)]
 pub struct EnsureQueue {
     client: Client,
@@ -69,9 +69,9 @@ settings! {
     dead_letter_queue(queue: impl Into<String>) = queue.into();
     /// How long a message may wait to be delivered; zero, the default, for no limit.
     time_to_live(time: Duration) = Some(proto_duration(time));
-    /// The most messages the queue may hold; 0, the default, for no limit.
+    /// The maximum number of messages in the queue; 0, the default, for no limit.
     max_messages(messages: u64) = messages;
-    /// The most bytes the queue may hold; 0, the default, for no limit.
+    /// The maximum size of the queue in bytes; 0, the default, for no limit.
     max_bytes(bytes: u64) = bytes;
     /// How a full queue handles a publish. By default the publish fails.
     overflow(overflow: Overflow) = overflow.into();

@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Error reasons that blame individual messages of a publish, or the size of its batch. They are listed
-/// because their status code is not INVALID_ARGUMENT, which would imply that by itself.
+/// Error reasons which mean that a publish failed because of individual messages or the size of its batch.
+/// The status code INVALID_ARGUMENT always means that, so only reasons with other codes are listed.
 const MESSAGE_SPECIFIC_REASONS: [&str; 7] = [
     "PRIORITY_NOT_SUPPORTED",
     "ORDERING_KEY_NOT_SUPPORTED",
@@ -178,7 +178,8 @@ impl Error {
         }
     }
 
-    /// Appends a note on whether anything was stored, if the status code alone does not tell the caller.
+    /// Appends a note to the error message that says whether anything was stored, if the status code alone
+    /// does not tell the caller.
     pub(crate) fn with_storage_note(mut self) -> Self {
         let unprocessed = self.is_unprocessed();
         if let Self::Unavailable(details)
@@ -227,7 +228,7 @@ impl Error {
 
     /// Clears the claim that the server did nothing, because an earlier attempt or part of the call may have
     /// been processed.
-    pub(crate) fn maybe_processed(mut self) -> Self {
+    pub(crate) fn mark_maybe_processed(mut self) -> Self {
         if let Self::Connect { .. } = self {
             return Self::unavailable(self.to_string());
         }
@@ -242,11 +243,11 @@ impl Error {
         self
     }
 
-    /// The connection was lost or the server is shutting down. The call may have been processed.
+    /// An error for a lost connection or a server that is shutting down. The call may have been processed.
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         let message = message.into();
         // In TLS 1.3, the server rejects our certificate only after our side of the handshake has completed.
-        match client_certificate_rejected(&message) {
+        match describe_certificate_rejection(&message) {
             Some(message) if is_client_certificate_expired(&message) => Self::unprocessed(message),
             Some(message) => {
                 Self::Unauthenticated(CallError { unprocessed: true, ..CallError::local(message) })
@@ -260,20 +261,22 @@ impl Error {
         Self::Unavailable(CallError { unprocessed: true, ..CallError::local(message) })
     }
 
-    /// The deadline passed before the call was sent. `previous` is the previous attempt's error.
+    /// An error for a deadline that passed before the call was sent. `previous` is the previous attempt's
+    /// error.
     pub(crate) fn no_connection(deadline: Duration, previous: Option<&Self>) -> Self {
-        let previous = previous.map(|error| format!("; before that: {error}")).unwrap_or_default();
+        let previous = previous.map(|error| format!("; previous error: {error}")).unwrap_or_default();
         let message = format!("no connection within {deadline:?}{previous}");
         Self::DeadlineExceeded(CallError { unprocessed: true, ..CallError::local(message) })
     }
 
-    /// The deadline passed after the call was sent. `previous` is the previous attempt's error.
+    /// An error for a deadline that passed after the call was sent. `previous` is the previous attempt's
+    /// error.
     pub(crate) fn no_response(deadline: Duration, previous: Option<&Self>) -> Self {
-        let previous = previous.map(|error| format!("; before that: {error}")).unwrap_or_default();
+        let previous = previous.map(|error| format!("; previous error: {error}")).unwrap_or_default();
         Self::DeadlineExceeded(CallError::local(format!("no response within {deadline:?}{previous}")))
     }
 
-    /// The client is closed, and nothing was sent.
+    /// An error for a call that was not sent because the client is closed.
     pub(crate) fn closed() -> Self {
         Self::Closed(CallError {
             unprocessed: true,
@@ -283,7 +286,7 @@ impl Error {
         })
     }
 
-    /// The client was closed while the call was in progress.
+    /// An error for a call that was in progress when the client was closed.
     pub(crate) fn closed_during_call() -> Self {
         Self::Closed(CallError::local("the client was closed; whether the call had an effect is not known"))
     }
@@ -421,7 +424,7 @@ fn implies_unprocessed(code: Code) -> bool {
 
 /// If `failure` is a TLS alert that rejects our certificate, returns it with a hint. By this point the alert
 /// is available only as text.
-pub(crate) fn client_certificate_rejected(failure: &str) -> Option<String> {
+pub(crate) fn describe_certificate_rejection(failure: &str) -> Option<String> {
     let lowercase = failure.to_lowercase();
     let is_from_server = lowercase.contains("received fatal alert") || lowercase.contains("aborted by peer");
     (is_from_server && (lowercase.contains("certificate") || lowercase.contains("unknownca"))).then(|| {
@@ -434,5 +437,5 @@ pub(crate) fn client_certificate_rejected(failure: &str) -> Option<String> {
 /// Whether the server rejected our certificate as expired. A retry may succeed, once the file has been
 /// renewed.
 pub(crate) fn is_client_certificate_expired(failure: &str) -> bool {
-    client_certificate_rejected(failure).is_some() && failure.to_lowercase().contains("expired")
+    describe_certificate_rejection(failure).is_some() && failure.to_lowercase().contains("expired")
 }

@@ -104,7 +104,7 @@ impl StdError for RetryAfter {
 impl StdError for Action {}
 
 /// The nack for a message whose handler failed with `error`.
-pub(crate) fn nack(error: &(dyn StdError + 'static)) -> Nack {
+pub(crate) fn nack_for_error(error: &(dyn StdError + 'static)) -> Nack {
     let mut nack = Nack { reason: format_error_chain(error), ..Nack::new() };
     match causes(error).find_map(<dyn StdError>::downcast_ref::<Action>) {
         Some(Action::DeadLetter) => nack.dead_letter = true,
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     fn nack_for(error: impl Into<HandlerError>) -> Nack {
-        nack(error.into().as_ref())
+        nack_for_error(error.into().as_ref())
     }
 
     #[test]

@@ -25,7 +25,7 @@ const LEASE_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct LeaseTracker {
     table: Arc<Mutex<LeaseTable>>,
-    /// Notified when a new lease is due earlier than the planned wake-up.
+    /// Wakes the extension task when a new lease must be extended earlier than the planned wake-up.
     rescheduled: Arc<Notify>,
     /// Notified when the last lease is removed.
     emptied: Arc<Notify>,
@@ -35,17 +35,17 @@ pub(crate) struct LeaseTracker {
 struct LeaseTable {
     /// The duration requested in extensions: the configured duration, or the longest seen in a delivery.
     lease_duration: Duration,
-    /// When the extension task wakes next. Most messages are settled before then, so keeping the leases
-    /// sorted by time would be wasted work.
+    /// When the extension task wakes next. It then scans all leases. Keeping them sorted by time would be
+    /// wasted work, because most messages are settled before the task wakes.
     next_check: Option<Instant>,
-    held: BTreeMap<u64, Lease>,
+    by_id: BTreeMap<u64, Lease>,
     last_id: u64,
 }
 
 struct Lease {
     receipt: Arc<str>,
     /// When to extend it next; `None` after the server has rejected an extension.
-    due: Option<Instant>,
+    extend_at: Option<Instant>,
     /// When it expires unless it is extended.
     expires_at: Instant,
     lost: CancellationToken,
@@ -55,7 +55,8 @@ struct Lease {
 pub(crate) struct LeaseGuard {
     id: u64,
     leases: LeaseTracker,
-    /// The original deadline. Before it, `is_expired` needs no lock.
+    /// The lease's deadline at the time of delivery. Until that time, `is_expired` does not need to lock the
+    /// table.
     expires_at: Instant,
     /// Cancelled when the server reports the lease as lost.
     pub(crate) lost: CancellationToken,
@@ -70,7 +71,7 @@ impl LeaseTracker {
     }
 
     /// Tracks a lease with `remaining` time left; `None` assumes the usual duration.
-    pub(crate) fn hold(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
+    pub(crate) fn track(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
         let mut table = self.table();
         let remaining = remaining.unwrap_or(table.lease_duration);
         table.lease_duration = table.lease_duration.max(remaining);
@@ -78,7 +79,7 @@ impl LeaseTracker {
         let (id, lost) = (table.last_id, CancellationToken::new());
         let now = Instant::now();
         let (due, expires_at) = (now + remaining / 2, now + remaining);
-        table.held.insert(id, Lease { receipt, due: Some(due), expires_at, lost: lost.clone() });
+        table.by_id.insert(id, Lease { receipt, extend_at: Some(due), expires_at, lost: lost.clone() });
         if table.next_check.is_none_or(|next| due < next) {
             table.next_check = Some(due);
             self.rescheduled.notify_one();
@@ -87,26 +88,26 @@ impl LeaseTracker {
     }
 
     /// Whether no lease was ever tracked, because the queue is at-most-once or nothing was delivered.
-    pub(crate) fn is_unused(&self) -> bool {
+    pub(crate) fn never_held_a_lease(&self) -> bool {
         self.table().last_id == 0
     }
 
     /// The receipts of the tracked leases, oldest first, up to the limit of a Subscribe request.
     pub(crate) fn receipts(&self) -> Vec<String> {
-        self.table().held.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
+        self.table().by_id.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
     }
 
     /// Records that the server has reset every lease's deadline, as it does when a new stream resumes them.
-    pub(crate) fn renew(&self) {
+    pub(crate) fn record_renewal(&self) {
         let mut table = self.table();
         let (now, lease_duration) = (Instant::now(), table.lease_duration);
         for id in table.ids() {
-            table.extend(id, now, lease_duration);
+            table.record_extension(id, now, lease_duration);
         }
     }
 
     /// Removes the leases that the server has reported as lost.
-    pub(crate) fn lose(&self, receipts: &HashSet<&str>) {
+    pub(crate) fn mark_lost(&self, receipts: &HashSet<&str>) {
         if receipts.is_empty() {
             return;
         }
@@ -114,25 +115,25 @@ impl LeaseTracker {
         // Cancel the newest first. The consumer runs concurrently, and could otherwise skip one lost message
         // and then receive a later one whose lease is lost too, but not yet marked.
         for id in table.ids().into_iter().rev() {
-            if table.held.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
-                table.lose(id);
+            if table.by_id.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
+                table.mark_lost(id);
             }
         }
         self.notify_if_empty(&table);
     }
 
     /// Marks every lease as lost, because the subscription has ended.
-    pub(crate) fn lose_all(&self) {
+    pub(crate) fn mark_all_lost(&self) {
         let mut table = self.table();
         for id in table.ids().into_iter().rev() {
-            table.lose(id);
+            table.mark_lost(id);
         }
         self.notify_if_empty(&table);
     }
 
     /// Waits until no lease is tracked. Supports only one waiter.
     pub(crate) async fn wait_until_empty(&self) {
-        while !self.table().held.is_empty() {
+        while !self.table().by_id.is_empty() {
             self.emptied.notified().await;
         }
     }
@@ -144,7 +145,7 @@ impl LeaseTracker {
             match next_check {
                 None => self.rescheduled.notified().await,
                 Some(due) => tokio::select! {
-                    () = tokio::time::sleep_until(due) => self.extend(&rpc, &queue).await,
+                    () = tokio::time::sleep_until(due) => self.extend_due_leases(&rpc, &queue).await,
                     () = self.rescheduled.notified() => {}
                 },
             }
@@ -152,11 +153,11 @@ impl LeaseTracker {
     }
 
     /// Extends, in one call, the leases that are due within an eighth of the lease duration.
-    async fn extend(&self, rpc: &Rpc, queue: &str) {
+    async fn extend_due_leases(&self, rpc: &Rpc, queue: &str) {
         let started = Instant::now();
         let (lease_duration, due): (Duration, Vec<(u64, Arc<str>)>) = {
             let table = self.table();
-            (table.lease_duration, table.due_by(started + table.lease_duration / 8))
+            (table.lease_duration, table.leases_due_by(started + table.lease_duration / 8))
         };
         if due.is_empty() {
             return;
@@ -171,10 +172,10 @@ impl LeaseTracker {
                 let failed: HashSet<&str> = failed.iter().map(|failed| failed.receipt.as_str()).collect();
                 for (id, receipt) in due {
                     if failed.contains(receipt.as_ref()) {
-                        table.reject(id);
+                        table.record_rejection(id);
                     } else {
                         // The server counts from a slightly later moment, so this deadline is conservative.
-                        table.extend(id, started, lease_duration);
+                        table.record_extension(id, started, lease_duration);
                     }
                 }
             }
@@ -188,7 +189,7 @@ impl LeaseTracker {
     }
 
     fn notify_if_empty(&self, table: &LeaseTable) {
-        if table.held.is_empty() {
+        if table.by_id.is_empty() {
             self.emptied.notify_one();
         }
     }
@@ -200,27 +201,27 @@ impl LeaseTracker {
 
 impl LeaseTable {
     fn schedule_next_check(&mut self) -> Option<Instant> {
-        self.next_check = self.held.values().filter_map(|lease| lease.due).min();
+        self.next_check = self.by_id.values().filter_map(|lease| lease.extend_at).min();
         self.next_check
     }
 
     /// The leases due by `time`, the most urgent first.
-    fn due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
+    fn leases_due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
         let mut due: Vec<_> =
-            self.held.iter().filter(|(_, lease)| lease.due.is_some_and(|due| due <= time)).collect();
-        due.sort_by_key(|(_, lease)| lease.due);
+            self.by_id.iter().filter(|(_, lease)| lease.extend_at.is_some_and(|due| due <= time)).collect();
+        due.sort_by_key(|(_, lease)| lease.extend_at);
         due.into_iter().take(RECEIPTS_MAX).map(|(id, lease)| (*id, Arc::clone(&lease.receipt))).collect()
     }
 
     fn ids(&self) -> Vec<u64> {
-        self.held.keys().copied().collect()
+        self.by_id.keys().copied().collect()
     }
 
     fn remove(&mut self, id: u64) -> Option<Lease> {
-        self.held.remove(&id)
+        self.by_id.remove(&id)
     }
 
-    fn lose(&mut self, id: u64) {
+    fn mark_lost(&mut self, id: u64) {
         if let Some(lease) = self.remove(id) {
             lease.lost.cancel();
         }
@@ -228,24 +229,24 @@ impl LeaseTable {
 
     /// Records a rejected extension. The lease stays in the table until the stream reports it lost, together
     /// with the later messages of its ordering key.
-    fn reject(&mut self, id: u64) {
-        if let Some(lease) = self.held.get_mut(&id) {
-            lease.due = None;
+    fn record_rejection(&mut self, id: u64) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.extend_at = None;
             lease.lost.cancel();
         }
     }
 
-    /// Records that the lease now lasts for `lease_duration` from `from`.
-    fn extend(&mut self, id: u64, start: Instant, lease_duration: Duration) {
-        if let Some(lease) = self.held.get_mut(&id) {
+    /// Records that the lease now lasts for `lease_duration` from `start`.
+    fn record_extension(&mut self, id: u64, start: Instant, lease_duration: Duration) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
             lease.expires_at = start + lease_duration;
         }
         self.postpone_extension(id, start + lease_duration / 2);
     }
 
     fn postpone_extension(&mut self, id: u64, until: Instant) {
-        if let Some(lease) = self.held.get_mut(&id) {
-            lease.due = lease.due.and(Some(until));
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.extend_at = lease.extend_at.and(Some(until));
         }
     }
 }
@@ -255,13 +256,13 @@ impl LeaseGuard {
     pub(crate) fn is_expired(&self) -> bool {
         let now = Instant::now();
         let has_expired =
-            |table: &LeaseTable| table.held.get(&self.id).is_none_or(|lease| lease.expires_at <= now);
+            |table: &LeaseTable| table.by_id.get(&self.id).is_none_or(|lease| lease.expires_at <= now);
         self.lost.is_cancelled() || (self.expires_at <= now && has_expired(&self.leases.table()))
     }
 
     /// Whether the stream has reported the lease as lost, or the subscription has ended.
     pub(crate) fn is_revoked(&self) -> bool {
-        self.lost.is_cancelled() && !self.leases.table().held.contains_key(&self.id)
+        self.lost.is_cancelled() && !self.leases.table().by_id.contains_key(&self.id)
     }
 
     /// Stops tracking the lease.
@@ -292,7 +293,7 @@ mod tests {
     fn due_receipts(leases: &LeaseTracker) -> Vec<String> {
         let table = leases.table();
         table
-            .due_by(Instant::now() + Duration::from_secs(600))
+            .leases_due_by(Instant::now() + Duration::from_secs(600))
             .iter()
             .map(|(_, receipt)| receipt.to_string())
             .collect()
@@ -302,8 +303,8 @@ mod tests {
     fn a_lease_is_due_at_half_its_time_and_removed_with_its_guard() {
         let leases = LeaseTracker::new(None);
         let start = Instant::now();
-        let long = leases.hold("long".into(), Some(Duration::from_secs(60)));
-        let short = leases.hold("short".into(), Some(Duration::from_secs(10)));
+        let long = leases.track("long".into(), Some(Duration::from_secs(60)));
+        let short = leases.track("short".into(), Some(Duration::from_secs(10)));
         assert_eq!(due_receipts(&leases), ["short", "long"]);
         assert_eq!(leases.receipts(), ["long", "short"]);
         let expected_range = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
@@ -311,19 +312,19 @@ mod tests {
         drop(short);
         assert_eq!(due_receipts(&leases), ["long"]);
         drop(long);
-        assert!(leases.table().held.is_empty());
+        assert!(leases.table().by_id.is_empty());
     }
 
     #[test]
     fn a_lost_lease_is_cancelled_and_a_late_extension_does_not_restore_it() {
         let leases = LeaseTracker::new(None);
-        let a = leases.hold("a".into(), Some(Duration::from_secs(10)));
-        let b = leases.hold("b".into(), Some(Duration::from_secs(10)));
+        let a = leases.track("a".into(), Some(Duration::from_secs(10)));
+        let b = leases.track("b".into(), Some(Duration::from_secs(10)));
         leases.table().postpone_extension(a.id, Instant::now() + Duration::from_secs(60));
         assert_eq!(due_receipts(&leases), ["b", "a"]);
-        leases.lose(&["a"].into());
+        leases.mark_lost(&["a"].into());
         assert!(a.is_expired() && a.lost.is_cancelled());
-        leases.table().extend(a.id, Instant::now(), Duration::from_secs(60));
+        leases.table().record_extension(a.id, Instant::now(), Duration::from_secs(60));
         assert_eq!(due_receipts(&leases), ["b"]);
         assert!(!b.is_expired());
         b.release();
@@ -333,19 +334,19 @@ mod tests {
     #[test]
     fn a_lease_that_was_not_extended_in_time_is_expired() {
         let leases = LeaseTracker::new(None);
-        let late = leases.hold("late".into(), Some(Duration::ZERO));
+        let late = leases.track("late".into(), Some(Duration::ZERO));
         assert!(late.is_expired());
-        leases.renew();
+        leases.record_renewal();
         assert!(!late.is_expired(), "the server kept it");
     }
 
     #[test]
     fn extensions_use_the_requested_or_the_longest_seen_duration() {
         let leases = LeaseTracker::new(None);
-        let _old = leases.hold("old".into(), Some(Duration::from_millis(10)));
+        let _old = leases.track("old".into(), Some(Duration::from_millis(10)));
         assert_eq!(leases.table().lease_duration, LEASE_MIN);
-        let _new = leases.hold("new".into(), Some(Duration::from_secs(5)));
-        let _old = leases.hold("old".into(), Some(Duration::from_secs(3)));
+        let _new = leases.track("new".into(), Some(Duration::from_secs(5)));
+        let _old = leases.track("old".into(), Some(Duration::from_secs(3)));
         assert_eq!(leases.table().lease_duration, Duration::from_secs(5));
         assert_eq!(
             LeaseTracker::new(Some(Duration::from_secs(9))).table().lease_duration,

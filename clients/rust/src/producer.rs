@@ -11,7 +11,8 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// The server remembers this many requests per producer, counted from the lowest unconfirmed one.
+/// The number of requests that the server remembers per producer, counted from the lowest unconfirmed
+/// sequence number.
 const WINDOW_MAX: u64 = 10_000;
 
 /// Assigns sequence numbers to the publish requests of a client and its clones.
@@ -49,7 +50,7 @@ impl Producer {
     /// Assigns the next sequence number, waiting while the window of unconfirmed requests is full.
     ///
     /// Cancel safe.
-    pub(crate) async fn begin(&self) -> PendingRequest {
+    pub(crate) async fn begin_request(&self) -> PendingRequest {
         loop {
             let window_advanced = self.window_advanced.notified();
             tokio::pin!(window_advanced);
@@ -105,14 +106,14 @@ mod tests {
     #[tokio::test]
     async fn a_request_waits_while_the_window_is_full() {
         let producer = Producer::new();
-        let first = producer.begin().await;
+        let first = producer.begin_request().await;
         for sequence in 2..=WINDOW_MAX {
-            let request = producer.begin().await;
+            let request = producer.begin_request().await;
             assert_eq!((request.sequence, request.first_unconfirmed), (sequence, 1));
         }
         let waiting = tokio::spawn({
             let producer = producer.clone();
-            async move { producer.begin().await }
+            async move { producer.begin_request().await }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished(), "the first request is still unconfirmed");

@@ -14,10 +14,10 @@ use crate::Error;
 /// The default profile of [`Profile::find`], relative to the current directory. `bbq serve` writes it.
 pub const PROFILE_PATH: &str = "bbq-data/client.toml";
 
-/// The environment variable that names a profile file.
+/// The environment variable that holds the path of a profile file.
 pub const PROFILE_VARIABLE: &str = "BBQ_PROFILE";
 
-/// The environment variable that names a token file, which overrides the profile's token.
+/// The environment variable that holds the path of a token file, which overrides the profile's token.
 const TOKEN_FILE_VARIABLE: &str = "BBQ_TOKEN_FILE";
 
 /// How to reach a server. The fields are the keys of `client.toml`.
@@ -31,7 +31,7 @@ pub struct Profile {
     /// The CA certificate that signed the server's certificate. Required for `https`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<Pem>,
-    /// Sent with each call as `authorization: Bearer`.
+    /// The access token, which is sent with each call as `authorization: Bearer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     /// A file that contains the token, instead of `token`. The client picks up a change within a second.
@@ -109,7 +109,7 @@ impl Profile {
         Ok(profile)
     }
 
-    /// Loads the profile at `explicit`, else the one that `BBQ_PROFILE` names, else `./bbq-data/client.toml`.
+    /// Loads the profile at `explicit`, else the file in `BBQ_PROFILE`, else `./bbq-data/client.toml`.
     /// `BBQ_TOKEN_FILE` replaces its token.
     ///
     /// # Errors
@@ -141,7 +141,7 @@ impl Profile {
         if !Path::new(PROFILE_PATH).exists() {
             return Err(Error::Profile(format!(
                 "there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, \
-                 or name a profile with --profile or {PROFILE_VARIABLE}"
+                 or specify a profile with --profile or {PROFILE_VARIABLE}"
             )));
         }
         Self::load(PROFILE_PATH)
@@ -196,7 +196,7 @@ impl Pem {
         match self {
             Self::Inline(text) => Ok(text.clone()),
             Self::File(path) => fs::read_to_string(path).map_err(|error| {
-                Error::Profile(format!("cannot read `{key}` of the profile, {}: {error}", path.display()))
+                Error::Profile(format!("cannot read the profile's `{key}` from {}: {error}", path.display()))
             }),
         }
     }
@@ -337,7 +337,7 @@ mod tests {
         assert!(error_for(Profile::new("https://127.0.0.1")).contains("lacks `ca`"));
         assert!(error_for(Profile::new("http://example.com")).contains("in the clear"));
         let http3 = Profile { transport: Transport::Http3, ..Profile::new("http://127.0.0.1:1") };
-        assert!(error_for(http3).contains("cannot speak HTTP/3"));
+        assert!(error_for(http3).contains("does not support HTTP/3"));
         let empty = Profile { ca: Some(Pem::Inline("-----BEGIN".into())), ..Profile::new("https://h") };
         assert!(error_for(empty).contains("`ca`"));
     }

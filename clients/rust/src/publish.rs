@@ -32,11 +32,11 @@ impl Client {
     /// [`Error::ResourceExhausted`] for a full queue, and those of any call.
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<u64, Error> {
         let mut messages = vec![proto::Message::from(message.into())];
-        let span = spans::send(queue, &mut messages, false);
+        let span = spans::start_send(queue, &mut messages, false);
         let published = span.instrument(self.publish_proto(queue, messages)).await;
         let published =
             published.and_then(|published| published.first().copied().ok_or_else(result_count_error));
-        span.confirm(published.as_ref().map(|published| published.sequence));
+        span.end_publish(published.as_ref().map(|published| published.sequence));
         Ok(published?.sequence)
     }
 
@@ -52,7 +52,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
-        let span = spans::send(queue, &mut messages, true);
+        let span = spans::start_send(queue, &mut messages, true);
         let published = span.instrument(self.publish_proto(queue, messages)).await;
         span.end(&published);
         published
@@ -93,7 +93,7 @@ impl Client {
         }
         let count = messages.len();
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
-        let span = spans::send(topic, &mut messages, true);
+        let span = spans::start_send(topic, &mut messages, true);
         let request = proto::PublishRequest {
             target: Some(Target::Topic(topic.to_owned())),
             routing_key: routing_key.to_owned(),
@@ -165,9 +165,10 @@ impl Client {
         &self,
         request: proto::PublishRequest,
     ) -> Result<Vec<proto::PublishResult>, Error> {
-        let pending = tokio::time::timeout(self.rpc.deadline, self.producer.begin()).await.map_err(|_| {
-            Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
-        })?;
+        let pending =
+            tokio::time::timeout(self.rpc.deadline, self.producer.begin_request()).await.map_err(|_| {
+                Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
+            })?;
         let request = proto::PublishRequest {
             producer_id: self.producer.id().to_owned(),
             request_sequence: pending.sequence,

@@ -27,12 +27,13 @@ use crate::{
 /// The limits of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublisherOptions {
-    /// The most messages per call: 1 to 10,000, 1,000 by default. A failed call fails all its messages.
+    /// The maximum number of messages per call: 1 to 10,000, 1,000 by default. A failed call fails all its
+    /// messages.
     pub call_messages_max: usize,
-    /// The most bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
+    /// The maximum number of bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
     pub call_bytes_max: usize,
-    /// The most concurrent calls; 1 by default. A higher value hides the round-trip time, but batches may
-    /// then be stored out of order.
+    /// The maximum number of concurrent calls; 1 by default. A higher value hides the round-trip time, but
+    /// batches may then be stored out of order.
     pub calls_in_flight: usize,
     /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
     /// use.
@@ -46,7 +47,7 @@ pub struct PublisherOptions {
 #[derive(Clone)]
 pub struct Publisher {
     queue: Arc<str>,
-    inbox: mpsc::UnboundedSender<Entry>,
+    inbox: mpsc::UnboundedSender<QueuedMessage>,
     window: Arc<Semaphore>,
     unconfirmed_max: u32,
     first_error: Arc<Mutex<Option<Error>>>,
@@ -63,20 +64,20 @@ pub struct Confirmation {
     result: oneshot::Receiver<Result<Published, Error>>,
 }
 
-struct Entry {
+struct QueuedMessage {
     message: proto::Message,
     bytes: usize,
     span: Span,
     result_sender: oneshot::Sender<Result<Published, Error>>,
     /// The message's share of `unconfirmed_max`, released with its confirmation.
     _permit: OwnedSemaphorePermit,
-    /// Closing the client waits until this is dropped.
+    /// Registers the message as unconfirmed. `Client::close` waits until this token is dropped.
     _pending: TaskTrackerToken,
 }
 
-impl Entry {
+impl QueuedMessage {
     fn complete(self, result: Result<Published, Error>) {
-        self.span.confirm(result.as_ref().map(|published| published.sequence));
+        self.span.end_publish(result.as_ref().map(|published| published.sequence));
         let _ = self.result_sender.send(result);
     }
 }
@@ -131,10 +132,10 @@ impl Publisher {
         let (result_sender, result) = oneshot::channel();
         // The window is never closed.
         if let Ok(permit) = Arc::clone(&self.window).acquire_owned().await {
-            let span = spans::send(&self.queue, std::slice::from_mut(&mut message), false);
+            let span = spans::start_send(&self.queue, std::slice::from_mut(&mut message), false);
             let bytes = framed_size(message.encoded_len());
             // The window bounds the channel. The send fails only if the runtime is shutting down.
-            let _ = self.inbox.send(Entry {
+            let _ = self.inbox.send(QueuedMessage {
                 message,
                 bytes,
                 span,
@@ -185,7 +186,7 @@ fn framed_size(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }
 
-/// The publisher's task.
+/// The background task of a publisher, which collects messages into batches and sends them.
 struct BatchSender {
     client: Client,
     queue: Arc<str>,
@@ -194,7 +195,7 @@ struct BatchSender {
 }
 
 impl BatchSender {
-    async fn run(self, mut inbox: mpsc::UnboundedReceiver<Entry>) {
+    async fn run(self, mut inbox: mpsc::UnboundedReceiver<QueuedMessage>) {
         let mut unsent = VecDeque::new();
         let mut calls = FuturesUnordered::new();
         let mut is_inbox_open = true;
@@ -216,7 +217,7 @@ impl BatchSender {
     }
 
     /// Takes the messages for the next call: always at least one.
-    fn take_batch(&self, unsent: &mut VecDeque<Entry>) -> Vec<Entry> {
+    fn take_batch(&self, unsent: &mut VecDeque<QueuedMessage>) -> Vec<QueuedMessage> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(entry) = unsent.front()
@@ -231,12 +232,12 @@ impl BatchSender {
     }
 
     /// Publishes a batch, bisecting it if the error is caused by individual messages.
-    async fn publish_batch(&self, batch: Vec<Entry>) {
+    async fn publish_batch(&self, batch: Vec<QueuedMessage>) {
         let mut parts = vec![batch];
         while let Some(mut part) = parts.pop() {
             let messages: Vec<_> = part.iter().map(|entry| entry.message.clone()).collect();
             // The call belongs to the trace of its first message.
-            let Some(trace) = messages.first().map(spans::of_message) else { continue };
+            let Some(trace) = messages.first().map(spans::context_of_message) else { continue };
             match trace.instrument(self.client.publish_proto(&self.queue, messages)).await {
                 Ok(published) => {
                     for (entry, published) in part.into_iter().zip(published) {

@@ -15,13 +15,14 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{Client, Delivery, Error, delivery::SourceQueue, leases::LeaseTracker, proto, retry::Backoff};
 
-/// After a stream has lasted this long, the reconnect backoff is reset.
+/// How long a stream must last before the reconnect backoff is reset.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
-type Responses = tonic::Streaming<proto::SubscribeResponse>;
-pub(crate) type Opened = Result<Responses, Error>;
+type SubscribeStream = tonic::Streaming<proto::SubscribeResponse>;
+pub(crate) type OpenResult = Result<SubscribeStream, Error>;
 
-pub(crate) enum Item {
+/// What the reader sends to the subscription.
+pub(crate) enum ReaderEvent {
     Delivery(Delivery),
     End(Error),
 }
@@ -33,7 +34,7 @@ pub(crate) struct Reader {
     pub(crate) source: Arc<SourceQueue>,
     pub(crate) leases: LeaseTracker,
     pub(crate) auto_extend: bool,
-    pub(crate) items: mpsc::Sender<Item>,
+    pub(crate) events: mpsc::Sender<ReaderEvent>,
     /// Cancelled when the subscription stops accepting messages.
     pub(crate) closing: CancellationToken,
     /// The reader cancels this once the messages that the application never received have been requeued.
@@ -44,34 +45,34 @@ pub(crate) struct Reader {
 enum StopReason {
     Lost(Error),
     /// The subscription is closing. The stream is still open.
-    Closing(Responses),
+    Closing(SubscribeStream),
 }
 
 impl Reader {
     /// Opens a stream that resumes the leases of the previous one.
-    pub(crate) async fn open(&self) -> Opened {
+    pub(crate) async fn open(&self) -> OpenResult {
         let receipts = self.leases.receipts();
         self.subscribe(proto::SubscribeRequest { receipts, ..self.request.clone() }).await
     }
 
     /// Opens a stream that resumes the application's leases, but receives no new messages.
-    async fn open_closing(&self) -> Opened {
+    async fn open_closing(&self) -> OpenResult {
         let receipts = self.leases.receipts();
         self.subscribe(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
     }
 
-    async fn subscribe(&self, request: proto::SubscribeRequest) -> Opened {
+    async fn subscribe(&self, request: proto::SubscribeRequest) -> OpenResult {
         let is_resuming = !request.receipts.is_empty();
         let mut stub = self.client.rpc.queue_service();
         let stream = self.client.rpc.open_stream(stub.subscribe(request)).await?;
         if is_resuming {
-            self.leases.renew();
+            self.leases.record_renewal();
         }
         Ok(stream)
     }
 
     /// Runs until the subscription is closed and holds no lease, or until an error that is not retryable.
-    pub(crate) async fn run(self, opened: Option<Opened>) {
+    pub(crate) async fn run(self, opened: Option<OpenResult>) {
         let _on_exit = self.requeued.clone().drop_guard();
         let _extender = self.auto_extend.then(|| {
             let extension_loop =
@@ -79,13 +80,13 @@ impl Reader {
             AbortOnDropHandle::new(tokio::spawn(extension_loop))
         });
         let result = self.read_and_reopen(opened).await;
-        self.leases.lose_all();
+        self.leases.mark_all_lost();
         if let Err(error) = result {
-            let _ = self.items.send(Item::End(error)).await;
+            let _ = self.events.send(ReaderEvent::End(error)).await;
         }
     }
 
-    async fn read_and_reopen(&self, opened: Option<Opened>) -> Result<(), Error> {
+    async fn read_and_reopen(&self, opened: Option<OpenResult>) -> Result<(), Error> {
         let mut backoff = Backoff::new();
         let mut initial_stream = opened;
         loop {
@@ -124,7 +125,7 @@ impl Reader {
     }
 
     /// Forwards deliveries until the stream ends or the subscription closes.
-    async fn read(&self, mut stream: Responses) -> StopReason {
+    async fn read(&self, mut stream: SubscribeStream) -> StopReason {
         loop {
             let response = tokio::select! {
                 biased;
@@ -136,12 +137,12 @@ impl Reader {
                 Ok(None) => return StopReason::Lost(Error::unavailable("the server ended the subscription")),
                 Err(status) => return StopReason::Lost(status.into()),
             };
-            self.leases.lose(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
+            self.leases.mark_lost(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
             // Track all leases before forwarding any, because the send below can block.
             let deliveries: Vec<Delivery> =
                 response.deliveries.into_iter().map(|delivery| self.track_delivery(delivery)).collect();
             for delivery in deliveries {
-                if self.items.send(Item::Delivery(delivery)).await.is_err() {
+                if self.events.send(ReaderEvent::Delivery(delivery)).await.is_err() {
                     self.closing.cancelled().await;
                     return StopReason::Closing(stream);
                 }
@@ -157,10 +158,10 @@ impl Reader {
     /// the application's leases. The server then requeues the other messages without counting an attempt, and
     /// delivers nothing new. Nacking those messages instead would not work, because the server would
     /// redeliver them to the same stream immediately.
-    async fn close_gracefully(&self, previous: Option<Responses>) -> Result<(), Error> {
+    async fn close_gracefully(&self, previous: Option<SubscribeStream>) -> Result<(), Error> {
         // There are no leases to take over. Opening a stream anyway would be harmful in an at-most-once
         // queue, where any message sent to it would be lost.
-        if self.leases.is_unused() {
+        if self.leases.never_held_a_lease() {
             return Ok(());
         }
         // Keep the old stream open. The server ends it once the closing stream has taken over.
@@ -186,12 +187,12 @@ impl Reader {
     }
 
     /// Processes the lost leases that a closing stream reports, until it ends.
-    async fn read_lost_leases(&self, mut stream: Responses) -> Error {
+    async fn read_lost_leases(&self, mut stream: SubscribeStream) -> Error {
         self.requeued.cancel();
         loop {
             match stream.message().await {
                 Ok(Some(response)) => {
-                    self.leases.lose(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
+                    self.leases.mark_lost(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
                 }
                 Ok(None) => return Error::unavailable("the server ended the subscription"),
                 Err(status) => return status.into(),
@@ -200,7 +201,7 @@ impl Reader {
     }
 }
 
-async fn drain(mut stream: Responses) {
+async fn drain(mut stream: SubscribeStream) {
     while let Ok(Some(_)) = stream.message().await {}
 }
 

@@ -9,9 +9,9 @@ use crate::message::proto_duration;
 use crate::rpc::{Rpc, call};
 use crate::{Error, ReceiptFailure, proto};
 
-/// The most receipts in one call.
+/// The maximum number of receipts in one call.
 pub(crate) const RECEIPTS_MAX: usize = 10_000;
-/// The longest reason of a nack, in bytes.
+/// The maximum length of a nack's reason, in bytes.
 const REASON_BYTES_MAX: usize = 1024;
 
 /// A receipt that the server rejected in an ack, nack or extension.
@@ -30,7 +30,7 @@ pub struct Nack {
     pub delay: Option<Duration>,
     /// Dead-letter the message now instead of retrying it.
     pub dead_letter: bool,
-    /// Stored with a dead-lettered message. Truncated to 1 KiB.
+    /// Why the message failed. It is truncated to 1 KiB, and stored with a dead-lettered message.
     pub reason: String,
     /// Work on the message never started: it is ready again immediately, and the attempt does not count.
     /// Cannot be combined with the other options.

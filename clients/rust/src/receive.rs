@@ -35,7 +35,7 @@ impl Client {
             consumer_name: self.consumer_name().to_owned(),
         };
         let rpc = self.rpc.with_deadline(self.rpc.deadline + wait);
-        let span = spans::receive(queue);
+        let span = spans::start_receive(queue);
         let response = span.instrument(call!(rpc, queue_service, receive, request)).await;
         let deliveries = response.map(|response| self.wrap_deliveries(queue, response.deliveries));
         if let Ok(deliveries) = &deliveries {
@@ -61,7 +61,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
     pub async fn ack<S: AsRef<str>>(&self, queue: &str, receipts: &[S]) -> Result<Vec<FailedReceipt>, Error> {
-        let span = spans::settle_all("ack", queue, receipts.len());
+        let span = spans::start_settle_batch("ack", queue, receipts.len());
         let failed = span.instrument(self.rpc.ack(queue, receipts)).await;
         span.end(&failed);
         failed
@@ -79,7 +79,7 @@ impl Client {
         receipts: &[S],
         options: &Nack,
     ) -> Result<Vec<FailedReceipt>, Error> {
-        let span = spans::settle_all("nack", queue, receipts.len());
+        let span = spans::start_settle_batch("nack", queue, receipts.len());
         let failed = span.instrument(self.rpc.nack(queue, receipts, options)).await;
         span.end(&failed);
         failed

@@ -17,18 +17,19 @@ pub(crate) enum RetryPolicy {
     Idempotent,
     /// The server deduplicates the call for this long after its first attempt.
     Deduplicated(Duration),
-    /// Only if the server certainly did not process the call.
+    /// The call may be retried only if the server certainly did not process it.
     IfUnprocessed,
 }
 
 impl RetryPolicy {
-    /// The server deduplicates a Publish for 10 minutes. One minute is left as a margin for transit.
+    /// The policy for Publish, which the server deduplicates for 10 minutes. One minute is left as a margin
+    /// for transit.
     pub(crate) const PUBLISH: Self = Self::Deduplicated(Duration::from_secs(9 * 60));
-    /// The server deduplicates a transaction with an id for an hour.
+    /// The policy for a transaction with an id, which the server deduplicates for an hour.
     pub(crate) const TRANSACTION: Self = Self::Deduplicated(Duration::from_secs(55 * 60));
 
     /// The policy that the proto files declare for `method`.
-    pub(crate) fn of(method: &str) -> Self {
+    pub(crate) fn for_method(method: &str) -> Self {
         if IDEMPOTENT_METHODS.contains(&method) { Self::Idempotent } else { Self::IfUnprocessed }
     }
 
@@ -55,7 +56,7 @@ impl RetryPolicy {
     }
 }
 
-/// A call is not retried if less than this much time is left before its deadline.
+/// The minimum time that must be left before a call's deadline for the call to be retried.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Exponential backoff with full jitter, as `docs/protocol.md` specifies.
@@ -82,7 +83,7 @@ impl Backoff {
 
     /// Like `delay`, but shortened so that the retry can still run within `remaining`. Returns `None` if too
     /// little time remains.
-    pub(crate) fn within(&mut self, remaining: Duration, error: &Error) -> Option<Duration> {
+    pub(crate) fn delay_within(&mut self, remaining: Duration, error: &Error) -> Option<Duration> {
         let retry_after = error.retry_after().unwrap_or_default();
         let spare_time =
             remaining.checked_sub(retry_after).filter(|spare_time| *spare_time > ATTEMPT_TIME_MIN)?;
@@ -143,12 +144,12 @@ mod tests {
             ..CallError::local("busy")
         });
         for _ in 0..100 {
-            let delay = Backoff::new().within(retry_after + Duration::from_millis(60), &busy);
+            let delay = Backoff::new().delay_within(retry_after + Duration::from_millis(60), &busy);
             assert!(delay.is_some_and(
                 |delay| delay >= retry_after && delay <= retry_after + Duration::from_millis(30)
             ));
         }
-        assert_eq!(Backoff::new().within(retry_after, &busy), None);
+        assert_eq!(Backoff::new().delay_within(retry_after, &busy), None);
     }
 
     #[test]
@@ -174,10 +175,10 @@ mod tests {
 
     #[test]
     fn the_proto_files_determine_the_policy() {
-        assert_eq!(RetryPolicy::of("ack"), RetryPolicy::Idempotent);
-        assert_eq!(RetryPolicy::of("list_queues"), RetryPolicy::Idempotent);
-        assert_eq!(RetryPolicy::of("create_token"), RetryPolicy::IfUnprocessed);
-        assert_eq!(RetryPolicy::of("receive"), RetryPolicy::IfUnprocessed);
+        assert_eq!(RetryPolicy::for_method("ack"), RetryPolicy::Idempotent);
+        assert_eq!(RetryPolicy::for_method("list_queues"), RetryPolicy::Idempotent);
+        assert_eq!(RetryPolicy::for_method("create_token"), RetryPolicy::IfUnprocessed);
+        assert_eq!(RetryPolicy::for_method("receive"), RetryPolicy::IfUnprocessed);
     }
 
     /// A later retry could store the messages twice.

@@ -21,10 +21,14 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Makes a unary call on an [`Rpc`], retrying as the method's `idempotency_level` allows.
 macro_rules! call {
     ($rpc:expr, $service:ident, $method:ident, $request:expr) => {
-        $rpc.call_with_retries($crate::retry::RetryPolicy::of(stringify!($method)), $request, |request| {
-            let mut stub = $rpc.$service();
-            async move { stub.$method(request).await }
-        })
+        $rpc.call_with_retries(
+            $crate::retry::RetryPolicy::for_method(stringify!($method)),
+            $request,
+            |request| {
+                let mut stub = $rpc.$service();
+                async move { stub.$method(request).await }
+            },
+        )
     };
 }
 pub(crate) use call;
@@ -97,13 +101,13 @@ impl Rpc {
             if !error.is_unprocessed() {
                 uncertain_since.get_or_insert(started);
             }
-            let delay = backoff.within(deadline_at.saturating_duration_since(Instant::now()), &error);
+            let delay = backoff.delay_within(deadline_at.saturating_duration_since(Instant::now()), &error);
             let is_within_deduplication_window =
                 |delay| uncertain_since.is_none_or(|first| policy.allows_after(first.elapsed() + delay));
             let Some(delay) =
                 delay.filter(|delay| policy.allows(&error) && is_within_deduplication_window(*delay))
             else {
-                return Err(if uncertain_since.is_some() { error.maybe_processed() } else { error });
+                return Err(if uncertain_since.is_some() { error.mark_maybe_processed() } else { error });
             };
             tracing::debug!(%error, ?delay, "retrying a call");
             self.sleep(delay).await;

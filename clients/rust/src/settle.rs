@@ -25,8 +25,8 @@ use crate::rpc::Rpc;
 use crate::spans::{MessageTrace, Span};
 use crate::{Error, FailedReceipt, Nack, spans};
 
-/// What is needed to settle one delivery. It is shared, so a worker can settle after the handler has consumed
-/// the `Delivery`, and a pending settlement keeps the lease extended.
+/// The receipt, lease and trace that are needed to settle one delivery. The handle is shared, so a worker can
+/// settle after the handler has consumed the `Delivery`, and a pending settlement keeps the lease extended.
 #[derive(Debug)]
 pub(crate) struct AckHandle {
     pub(crate) receipt: Arc<str>,
@@ -97,7 +97,8 @@ pub(crate) struct Settler {
     queue: Arc<str>,
     commands: mpsc::UnboundedSender<Command>,
     pending: TaskTracker,
-    /// Each subscription has its own gate, although subscriptions to one queue share the task.
+    /// Holds back deliveries while an at-risk settlement is pending. Each subscription has its own gate,
+    /// although subscriptions to one queue share the task.
     pub(crate) gate: Arc<DeliveryGate>,
 }
 
@@ -117,15 +118,15 @@ impl Disposition {
 }
 
 enum Command {
-    Settle { disposition: Disposition, entry: Entry },
+    Settle { disposition: Disposition, entry: QueuedSettlement },
     Flush(oneshot::Sender<()>),
 }
 
-struct Entry {
+struct QueuedSettlement {
     /// Keeps the lease extended until the response arrives.
     handle: Arc<AckHandle>,
     span: Span,
-    /// Closing the client waits until this is dropped.
+    /// Registers the settlement as pending. `Client::close` waits until this token is dropped.
     _pending: TaskTrackerToken,
     _gate_guard: Option<GateGuard>,
     result_sender: Option<oneshot::Sender<Result<(), Error>>>,
@@ -194,10 +195,15 @@ impl Settler {
         handle: Arc<AckHandle>,
         result_sender: Option<oneshot::Sender<Result<(), Error>>>,
     ) {
-        let span = spans::settle(disposition.name(), &self.queue, &handle.trace);
+        let span = spans::start_settle(disposition.name(), &self.queue, &handle.trace);
         let gate_guard = handle.is_at_risk.then(|| self.gate.close());
-        let entry =
-            Entry { handle, span, _pending: self.pending.token(), _gate_guard: gate_guard, result_sender };
+        let entry = QueuedSettlement {
+            handle,
+            span,
+            _pending: self.pending.token(),
+            _gate_guard: gate_guard,
+            result_sender,
+        };
         // Fails only if the runtime is shutting down, which the `Settlement` then reports.
         let _ = self.commands.send(Command::Settle { disposition, entry });
     }
@@ -220,7 +226,7 @@ impl Future for Settlement {
 async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedReceiver<Command>) {
     let mut commands = Vec::new();
     while inbox.recv_many(&mut commands, RECEIPTS_MAX).await > 0 {
-        let mut groups: Vec<(Disposition, Vec<Entry>)> = Vec::new();
+        let mut groups: Vec<(Disposition, Vec<QueuedSettlement>)> = Vec::new();
         let mut flushes = Vec::new();
         for command in commands.drain(..) {
             match command {
@@ -244,7 +250,7 @@ async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedRe
 }
 
 /// Sends one batch, and reports each receipt's result to its `Settlement`.
-async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<Entry>) {
+async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<QueuedSettlement>) {
     let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_ref()).collect();
     let call = async {
         match disposition {
@@ -256,7 +262,7 @@ async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: V
     let Some(first) = entries.first() else { return };
     let result = first.span.instrument(call).await;
     if let Err(error) = &result {
-        tracing::warn!(queue, %error, count = receipts.len(), "settlements failed");
+        tracing::warn!(queue, %error, count = receipts.len(), "cannot ack or nack messages");
     }
     let failed: HashMap<String, _> = result
         .as_ref()

@@ -23,7 +23,7 @@ use crate::{
     message::proto_duration,
     producer::random_id,
     proto,
-    reader::{Item, Opened, Reader, should_reopen},
+    reader::{OpenResult, Reader, ReaderEvent, should_reopen},
     spans,
 };
 
@@ -34,7 +34,7 @@ const IN_FLIGHT_MAX: u32 = 10_000;
 
 /// The options of a subscription; created by [`Client::subscribe`].
 #[derive(Clone)]
-#[must_use = "nothing is subscribed before `start`"]
+#[must_use = "the subscription does not begin until `start` is called"]
 pub struct SubscribeBuilder {
     client: Client,
     request: proto::SubscribeRequest,
@@ -51,8 +51,9 @@ pub struct SubscribeBuilder {
 /// Dropping it cancels the call, and the server requeues every unsettled message. Use [`Subscription::close`]
 /// to keep the deliveries that you have already received.
 pub struct Subscription {
-    deliveries: mpsc::Receiver<Item>,
-    /// Without `concurrency`, the server may prefetch several messages with the same ordering key.
+    deliveries: mpsc::Receiver<ReaderEvent>,
+    /// Whether several messages with the same ordering key may be prefetched. That is the case unless
+    /// `concurrency` is set.
     prefetches_within_key: bool,
     source: Arc<SourceQueue>,
     reader: AbortOnDropHandle<()>,
@@ -76,13 +77,14 @@ impl Client {
 }
 
 impl SubscribeBuilder {
-    /// The most unsettled messages at a time (the prefetch count): 1 to 10,000, 100 by default.
+    /// The maximum number of unsettled messages (the prefetch count): 1 to 10,000, 100 by default.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.request.max_in_flight = messages;
         self
     }
 
-    /// The most bytes of unsettled messages; 16 MiB by default. A single larger message is still delivered.
+    /// The maximum total size of unsettled messages, in bytes; 16 MiB by default. A single larger message is
+    /// still delivered.
     pub fn max_in_flight_bytes(mut self, bytes: u64) -> Self {
         self.request.max_in_flight_bytes = bytes;
         self
@@ -140,12 +142,12 @@ impl SubscribeBuilder {
     }
 
     /// Returns a function that starts the subscription, and the stream's reader to pass to it.
-    fn prepare(self) -> (impl FnOnce(Reader, Option<Opened>) -> Subscription, Reader) {
+    fn prepare(self) -> (impl FnOnce(Reader, Option<OpenResult>) -> Subscription, Reader) {
         let max_in_flight = match self.request.max_in_flight {
             0 => IN_FLIGHT_DEFAULT,
             messages => messages.min(IN_FLIGHT_MAX),
         };
-        let (items, deliveries) = mpsc::channel(usize::try_from(max_in_flight).unwrap_or(1));
+        let (events, deliveries) = mpsc::channel(usize::try_from(max_in_flight).unwrap_or(1));
         let source = Arc::new(SourceQueue::new(self.client.clone(), &self.request.queue));
         let (closing, requeued) = (CancellationToken::new(), CancellationToken::new());
         let prefetches_within_key = self.request.concurrency == 0;
@@ -155,7 +157,7 @@ impl SubscribeBuilder {
             source: Arc::clone(&source),
             leases: LeaseTracker::new(self.lease_duration),
             auto_extend: self.auto_extend,
-            items,
+            events,
             closing: closing.clone(),
             requeued: requeued.clone(),
         };
@@ -201,8 +203,10 @@ impl Subscription {
         let mut at_most_once = Vec::new();
         while let Ok(item) = self.deliveries.try_recv() {
             match item {
-                Item::Delivery(delivery) if delivery.receipt().is_empty() => at_most_once.push(delivery),
-                Item::Delivery(_) | Item::End(_) => {}
+                ReaderEvent::Delivery(delivery) if delivery.receipt().is_empty() => {
+                    at_most_once.push(delivery)
+                }
+                ReaderEvent::Delivery(_) | ReaderEvent::End(_) => {}
             }
         }
         // Signal the reader only now that the prefetched deliveries are dropped. It asks the server to keep
@@ -239,9 +243,9 @@ impl Subscription {
         loop {
             return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
                 None => None,
-                Some(Item::End(error)) => Some(Err(error)),
-                Some(Item::Delivery(delivery)) if self.should_skip(&delivery) => continue,
-                Some(Item::Delivery(delivery)) => Some(Ok(delivery)),
+                Some(ReaderEvent::End(error)) => Some(Err(error)),
+                Some(ReaderEvent::Delivery(delivery)) if self.should_skip(&delivery) => continue,
+                Some(ReaderEvent::Delivery(delivery)) => Some(Ok(delivery)),
             });
         }
     }

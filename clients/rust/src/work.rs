@@ -101,14 +101,14 @@ impl Client {
 }
 
 impl Work {
-    /// The most handlers that run at once; 8 by default. 0 is treated as 1.
+    /// The maximum number of handlers that run at once; 8 by default. 0 is treated as 1.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.concurrency = messages.max(1);
         self
     }
 
-    /// The most unsettled messages, running and prefetched together. The default is 1.25 times the
-    /// concurrency.
+    /// The maximum number of unsettled messages, running and prefetched together. The default is 1.25 times
+    /// the concurrency.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.max_in_flight = Some(messages);
         self
@@ -212,7 +212,7 @@ fn run_handler(
     let (sequence, attempt, last_attempt) =
         (delivery.sequence(), delivery.attempt(), delivery.last_attempt());
     let shutdown = shutdown.clone();
-    let span = spans::process(source.queue(), &handle.trace);
+    let span = spans::start_process(source.queue(), &handle.trace);
     // The handler may panic before it even returns a future.
     let handler_future = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
     async move {
@@ -222,30 +222,35 @@ fn run_handler(
         let handler_result = tokio::select! {
             biased;
             () = handle.lost.cancelled() => None,
-            () = shutdown.cancelled() => Some(Ok(Err("the worker ended before its handler did".into()))),
+            () = shutdown.cancelled() => Some(Ok(Err("the worker shut down before it finished".into()))),
             handler_result = span.instrument(handler_future) => Some(handler_result),
         };
         let queue = source.queue();
         let outcome = match handler_result {
             None => {
-                span.fail("lease_lost", &"the message was lost");
-                return warn(queue, sequence, attempt, "the message was lost, and its handler is cancelled");
+                span.fail("lease_lost", &"the lease was lost");
+                return log_warning(
+                    queue,
+                    sequence,
+                    attempt,
+                    "the lease was lost, so the handler was cancelled",
+                );
             }
             Some(outcome) => outcome.unwrap_or_else(|panic| Err(describe_panic(&*panic).into())),
         };
         let disposition = match outcome {
             Ok(()) => Disposition::Ack,
             Err(error) => {
-                let nack = failure::nack(error.as_ref());
+                let nack = failure::nack_for_error(error.as_ref());
                 span.fail("handler", &nack.reason);
                 let was_stopped = shutdown.is_cancelled() && !nack.dead_letter;
                 let is_last = nack.dead_letter || (last_attempt && !was_stopped);
                 let consequence = match (handle.is_settled(), is_last) {
-                    (true, _) => "after it settled the message",
-                    (false, true) => "the message is given up",
-                    (false, false) => "the message will come again",
+                    (true, _) => "but it had already settled the message",
+                    (false, true) => "so the message will not be retried",
+                    (false, false) => "so the message will be redelivered",
                 };
-                warn(
+                log_warning(
                     queue,
                     sequence,
                     attempt,
@@ -273,7 +278,7 @@ fn describe_panic(panic: &(dyn Any + Send)) -> String {
 
 /// Logs a warning, or prints it to stderr if no `tracing` subscriber is installed.
 #[expect(clippy::print_stderr, reason = "a failure must not get lost")]
-fn warn(queue: &str, sequence: u64, attempt: u32, message: &str) {
+fn log_warning(queue: &str, sequence: u64, attempt: u32, message: &str) {
     if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
         eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {message}");
     } else {

@@ -12,13 +12,13 @@ use tonic_prost::ProstDecoder;
 
 /// The initial size of the encode buffer: enough for a small message, such as an ack or its response.
 const INITIAL_CAPACITY: usize = 64;
-/// A stream batches encoded messages up to this size before yielding, as tonic's default codec does.
+/// How many bytes of encoded messages a stream collects before it yields them. tonic's default is the same.
 const YIELD_THRESHOLD: usize = 32 << 10;
 
 /// Encodes `T` and decodes `U`.
 pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
 
-/// Reserves the message's encoded length before it writes.
+/// An encoder that reserves the message's encoded length before it writes.
 pub struct SizedEncoder<T>(PhantomData<T>);
 
 impl<T, U> Default for SizedCodec<T, U> {

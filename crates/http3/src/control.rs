@@ -32,7 +32,8 @@ const MAX_FIELD_SECTION_SIZE: u64 = 6;
 pub struct FieldLimit(Arc<OnceLock<u64>>);
 
 impl FieldLimit {
-    /// The largest field section that the peer accepts; `u64::MAX` until its SETTINGS name a limit.
+    /// The largest field section that the peer accepts; `u64::MAX` until its SETTINGS frame specifies a
+    /// limit.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.get().copied().unwrap_or(u64::MAX)
@@ -110,8 +111,8 @@ impl quic::OpenStreams<Bytes> for ControlStreams {
 pub struct GuardedRecvStream {
     inner: h3_quinn::RecvStream,
     id: StreamId,
-    /// While this is set, the quinn stream is inside h3-quinn's read future, and h3-quinn's other methods
-    /// cannot access it.
+    /// Whether the last read returned `Pending`. If so, the quinn stream is inside h3-quinn's read future,
+    /// and h3-quinn's other methods cannot access it.
     is_read_pending: bool,
     connection: quinn::Connection,
     guard: ControlGuard,
@@ -208,7 +209,8 @@ impl ControlGuard {
         Ok(())
     }
 
-    /// Malformed settings are ignored here, because h3 closes the connection for them.
+    /// Records the [`FieldLimit`] from a complete SETTINGS frame. Malformed settings are ignored here,
+    /// because h3 closes the connection for them.
     fn parse_settings(&mut self) {
         let (mut settings, mut varint) =
             (Bytes::from(std::mem::take(&mut self.settings)), PartialVarint::default());

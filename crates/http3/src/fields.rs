@@ -120,7 +120,10 @@ mod tests {
     fn a_response_has_known_bytes_and_a_limit() {
         let encoded = |limit| encode_response(StatusCode::OK, &HeaderMap::new(), limit);
         assert_eq!(encoded(42).unwrap(), b"\0\0\x37\0:status\x03200");
-        assert_eq!(encoded(41).unwrap_err().to_string(), "the headers take 42 bytes, the limit is 41");
+        assert_eq!(
+            encoded(41).unwrap_err().to_string(),
+            "the headers are too large: 42 bytes, but the limit is 41"
+        );
     }
 
     #[test]

@@ -24,7 +24,7 @@ const FIELD_OVERHEAD: u64 = 32;
 
 /// The field section exceeds the peer's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the headers take {bytes} bytes, the limit is {limit}")]
+#[error("the headers are too large: {bytes} bytes, but the limit is {limit}")]
 pub struct TooLarge {
     bytes: u64,
     limit: u64,

@@ -118,7 +118,7 @@ pub struct FrameReader<S: ChunkSource = quinn::RecvStream> {
     frame_type: Option<u64>,
     varint_decoder: PartialVarint,
     ended: bool,
-    /// `poll_reset` found an unread chunk, so it has no waker registered with quinn.
+    /// Whether `poll_reset` found an unread chunk, and therefore has no waker registered with quinn.
     reset_check_blocked: bool,
 }
 
@@ -175,7 +175,7 @@ impl<S: ChunkSource> FrameReader<S> {
 
     /// Reads the first HEADERS frame. `limit` bounds the size of that frame, and also the total size of any
     /// unknown frames that precede it.
-    pub async fn first_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
+    pub async fn read_header_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
         let mut skipped_bytes = 0;
         loop {
             match poll_fn(|cx| self.poll_header(cx)).await? {

@@ -16,12 +16,13 @@ use quinn::{AsyncTimer, TokioRuntime, UdpPoller};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig};
 use socket2::SockRef;
 
-/// The UDP payload of a 9,000-byte jumbo frame over IPv6.
+/// The largest QUIC packet: the UDP payload of a 9,000-byte jumbo frame over IPv6.
 const PACKET_BYTES_MAX: u16 = 8_952;
-/// The most bytes in one `sendmsg`. The kernel rejects more, and quinn ignores that error.
+/// The maximum number of bytes in one `sendmsg`. The kernel rejects a larger write, and quinn ignores that
+/// error.
 const SEND_BYTES_MAX: usize = 65_507;
-/// The kernel coalesces at most 64 KiB per read (GRO). With quinn's default of 64 segments, each of its 32
-/// receive buffers would be sized for 64 jumbo packets.
+/// The number of packets that each of quinn's 32 receive buffers is sized for. The default of 64 would waste
+/// memory with jumbo packets, because the kernel coalesces at most 64 KiB per read (GRO).
 const RECEIVE_SEGMENTS_MAX: usize = 8;
 
 /// Path MTU discovery that probes up to jumbo frames.
@@ -74,8 +75,8 @@ impl Runtime for GatheringRuntime {
 struct Socket(Arc<dyn AsyncUdpSocket>);
 
 impl AsyncUdpSocket for Socket {
-    /// If the socket would block after the first chunk, quinn resends everything. The peer drops the
-    /// duplicates.
+    /// Sends `transmit` in chunks of at most `SEND_BYTES_MAX`. If the socket would block after the first
+    /// chunk, quinn resends everything. The peer drops the duplicates.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let packet_bytes = transmit.segment_size.unwrap_or(SEND_BYTES_MAX);
         for contents in transmit.contents.chunks(SEND_BYTES_MAX / packet_bytes * packet_bytes) {

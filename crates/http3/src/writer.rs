@@ -9,7 +9,8 @@ use quinn::WriteError;
 use crate::close::quic_code;
 use crate::varint;
 
-/// Payloads up to this size are copied after their frame header; larger ones are queued without a copy.
+/// The largest payload that is copied into the buffer after its frame header. Larger payloads are queued
+/// without a copy.
 const COPY_BYTES_MAX: usize = 1024;
 /// Extra capacity for the message and trailers of a small call, so that it needs only one allocation.
 const SMALL_CALL_BYTES: usize = 128;
@@ -20,23 +21,29 @@ pub struct FrameWriter {
     queue: Vec<Bytes>,
     /// The last buffer of the queue, to which small frames are appended.
     tail: BytesMut,
-    queued: usize,
-    started: bool,
+    queued_bytes: usize,
+    has_written: bool,
 }
 
 impl FrameWriter {
     pub fn new(stream: quinn::SendStream) -> Self {
-        Self { stream: Some(stream), queue: Vec::new(), tail: BytesMut::new(), queued: 0, started: false }
+        Self {
+            stream: Some(stream),
+            queue: Vec::new(),
+            tail: BytesMut::new(),
+            queued_bytes: 0,
+            has_written: false,
+        }
     }
 
     /// Whether any byte has been written to quinn.
-    pub const fn started(&self) -> bool {
-        self.started
+    pub const fn has_written(&self) -> bool {
+        self.has_written
     }
 
     /// Payload bytes queued since the last flush.
-    pub const fn queued(&self) -> usize {
-        self.queued
+    pub const fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 
     /// Queues a HEADERS frame.
@@ -47,7 +54,7 @@ impl FrameWriter {
         varint::put(1, &mut self.tail);
         varint::put(u64::try_from(section.len()).unwrap_or(0), &mut self.tail);
         self.tail.extend_from_slice(section);
-        self.queued += section.len();
+        self.queued_bytes += section.len();
     }
 
     /// Queues a DATA frame.
@@ -55,7 +62,7 @@ impl FrameWriter {
         if data.is_empty() {
             return;
         }
-        self.queued += data.len();
+        self.queued_bytes += data.len();
         self.tail.reserve(if data.len() <= COPY_BYTES_MAX { data.len() + 16 } else { 16 });
         varint::put(0, &mut self.tail);
         // A length in memory is below 2^62.
@@ -72,7 +79,7 @@ impl FrameWriter {
     pub fn clear(&mut self) {
         self.queue.clear();
         self.tail.clear();
-        self.queued = 0;
+        self.queued_bytes = 0;
     }
 
     /// Writes the queued frames, waiting for flow control. Not cancel safe: after a cancel, reset the stream.
@@ -83,11 +90,11 @@ impl FrameWriter {
         let Some(stream) = &mut self.stream else { return Err(WriteError::ClosedStream) };
         let mut chunks_written = 0;
         while chunks_written < self.queue.len() {
-            self.started = true;
+            self.has_written = true;
             chunks_written += stream.write_chunks(&mut self.queue[chunks_written..]).await?.chunks;
         }
         self.queue.clear();
-        self.queued = 0;
+        self.queued_bytes = 0;
         Ok(())
     }
 
@@ -95,7 +102,7 @@ impl FrameWriter {
     pub async fn finish(&mut self) -> Result<quinn::SendStream, WriteError> {
         self.flush().await?;
         let mut stream = self.stream.take().ok_or(WriteError::ClosedStream)?;
-        self.started = true;
+        self.has_written = true;
         // Fails only after a reset, and `reset` would have taken the stream.
         let _ = stream.finish();
         Ok(stream)

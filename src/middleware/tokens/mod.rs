@@ -361,7 +361,7 @@ pub enum TokenFileError {
 
 impl TokenFileError {
     /// Tells the operator how to recover.
-    pub const ADVICE: &str = "change this file only with `bbq token`: put a copy of it back, or \
+    pub const ADVICE: &str = "change this file only with `bbq token`: restore it from a backup, or \
         move it and client.toml away, which invalidates all tokens; the next start creates an admin token";
 }
 

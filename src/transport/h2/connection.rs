@@ -32,8 +32,8 @@ use tower_service::Service;
 
 use super::H2Settings;
 use crate::transport::drain::Drain;
-use crate::transport::early_cancels::EarlyCancels;
-use crate::transport::observer::{ConnectionCount, StreamCount, TransportObserver};
+use crate::transport::early_cancels::EarlyCancelLimiter;
+use crate::transport::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use crate::transport::peer::PeerInfo;
 use crate::transport::slots::ConnectionSlot;
 use crate::transport::{BoxError, grpc};
@@ -87,7 +87,7 @@ impl<S> ListenerContext<S> {
     > {
         let service = service_fn(async |_: Request<Body>| {
             let status =
-                Status::failed_precondition("this port needs TLS: the address must begin with https://");
+                Status::failed_precondition("this port requires TLS; use a URL that begins with https://");
             Ok(status.into_http())
         });
         let Self { settings, drain, observer, .. } = self;
@@ -107,19 +107,25 @@ where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self { service, settings, alt_svc, drain, observer } = self;
-        let _count = ConnectionCount::open(&observer, peer.transport);
+        let _connection_guard = OpenConnectionGuard::open(&observer, peer.transport);
         let (executor, expires_at) = (CallExecutor::default(), peer.expires_at);
-        let cancels = CancelLimiter::new(&settings);
+        let cancel_limiter = CancelLimiter::new(&settings);
         let slot = Arc::new(slot);
-        let call_service =
-            CallService::new(service, peer, Arc::clone(&slot), alt_svc, observer, Arc::clone(&cancels));
+        let call_service = CallService::new(
+            service,
+            peer,
+            Arc::clone(&slot),
+            alt_svc,
+            observer,
+            Arc::clone(&cancel_limiter),
+        );
         {
             let builder = connection_builder(&settings, executor.clone());
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
             let result = tokio::select! {
                 biased;
                 () = drain.begun_or(expires_at) => None,
-                () = cancels.exceeded() => Some(Ok(())),
+                () = cancel_limiter.exceeded() => Some(Ok(())),
                 () = slot.evicted() => Some(Ok(())),
                 result = gather_writes(&mut connection) => Some(result),
             };
@@ -139,6 +145,8 @@ where
     }
 }
 
+/// Configures hyper's HTTP/2 server from `settings`.
+///
 /// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
 /// for the headers of a request that is not yet authenticated.
 fn connection_builder(settings: &H2Settings, executor: CallExecutor) -> http2::Builder<CallExecutor> {
@@ -202,12 +210,12 @@ pub(super) struct CallService<S> {
     slot: Arc<ConnectionSlot>,
     alt_svc: Option<HeaderValue>,
     observer: Arc<dyn TransportObserver>,
-    cancels: Arc<CancelLimiter>,
+    cancel_limiter: Arc<CancelLimiter>,
 }
 
 /// Tracks the early cancels of one connection.
 pub(super) struct CancelLimiter {
-    bucket: EarlyCancels,
+    bucket: EarlyCancelLimiter,
     exceeded: CancellationToken,
 }
 
@@ -215,13 +223,13 @@ pub(super) struct CancelLimiter {
 struct PendingResponse {
     opened_at: Instant,
     /// `None` once the response has begun.
-    cancels: Option<Arc<CancelLimiter>>,
+    cancel_limiter: Option<Arc<CancelLimiter>>,
 }
 
 impl CancelLimiter {
     pub(super) fn new(settings: &H2Settings) -> Arc<Self> {
         let (burst, per_second) = (settings.early_cancels_burst, settings.early_cancels_per_second);
-        let bucket = EarlyCancels::new(burst, per_second, Instant::now());
+        let bucket = EarlyCancelLimiter::new(burst, per_second, Instant::now());
         Arc::new(Self { bucket, exceeded: CancellationToken::new() })
     }
 
@@ -234,16 +242,16 @@ impl CancelLimiter {
 
 impl PendingResponse {
     fn disarm(mut self) {
-        self.cancels = None;
+        self.cancel_limiter = None;
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if let Some(cancels) = &self.cancels
-            && cancels.bucket.record(self.opened_at, Instant::now()).is_err()
+        if let Some(cancel_limiter) = &self.cancel_limiter
+            && cancel_limiter.bucket.record(self.opened_at, Instant::now()).is_err()
         {
-            cancels.exceeded.cancel();
+            cancel_limiter.exceeded.cancel();
         }
     }
 }
@@ -255,9 +263,9 @@ impl<S> CallService<S> {
         slot: Arc<ConnectionSlot>,
         alt_svc: Option<HeaderValue>,
         observer: Arc<dyn TransportObserver>,
-        cancels: Arc<CancelLimiter>,
+        cancel_limiter: Arc<CancelLimiter>,
     ) -> Self {
-        Self { service, peer, slot, alt_svc, observer, cancels }
+        Self { service, peer, slot, alt_svc, observer, cancel_limiter }
     }
 }
 
@@ -272,13 +280,16 @@ where
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let stream_count = StreamCount::open(&self.observer, self.peer.transport);
-        let mut request = request.map(|body| Body::new(body.map_err(|error| upload_error(&error))));
+        let stream_guard = OpenStreamGuard::open(&self.observer, self.peer.transport);
+        let mut request = request.map(|body| Body::new(body.map_err(|error| request_body_error(&error))));
         self.peer.insert_into(request.extensions_mut());
         self.slot.insert_into(request.extensions_mut());
         let service = self.service.clone();
         let alt_svc = self.alt_svc.clone();
-        let pending = PendingResponse { opened_at: Instant::now(), cancels: Some(Arc::clone(&self.cancels)) };
+        let pending = PendingResponse {
+            opened_at: Instant::now(),
+            cancel_limiter: Some(Arc::clone(&self.cancel_limiter)),
+        };
         Box::pin(async move {
             let result = AssertUnwindSafe(grpc::call(service, request)).catch_unwind().await;
             let mut response =
@@ -287,12 +298,13 @@ where
                 response.headers_mut().insert(ALT_SVC, alt_svc);
             }
             pending.disarm();
-            Ok(response.map(|body| crate::body::keeping(body, stream_count)))
+            Ok(response.map(|body| crate::body::keeping(body, stream_guard)))
         })
     }
 }
 
-/// Always ABORTED, because tonic would treat CANCELLED as a clean end of the request body.
-fn upload_error(error: &hyper::Error) -> Status {
+/// Converts an error in reading the request body to a status. The code is always ABORTED, because tonic would
+/// treat CANCELLED as a clean end of the request body.
+fn request_body_error(error: &hyper::Error) -> Status {
     Status::aborted(format!("the request body is incomplete: {error}"))
 }

@@ -46,12 +46,13 @@ use crate::transport::tls::ServerIdentity;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// The most open connections per listener. The clients of one token name may hold at most as many
-    /// connections as remain free. Each connection costs memory and a file descriptor. The server lowers this
-    /// limit at startup if it has too few descriptors.
+    /// The maximum number of open connections per listener. The clients that share a token name may not hold
+    /// more connections than are still free. Each connection costs memory and a file descriptor. The server
+    /// lowers this limit at startup if it has too few descriptors.
     pub connections_max: usize,
-    /// The most concurrent handshakes (TLS and the HTTP/2 preface), capped at half of `connections_max`. A
-    /// new handshake evicts the oldest. Raising it lets a flood use more memory and connection slots.
+    /// The maximum number of concurrent handshakes (TLS and the HTTP/2 preface), capped at half of
+    /// `connections_max`. A new handshake evicts the oldest. Raising it lets a flood use more memory and
+    /// connection slots.
     pub handshakes_max: usize,
     /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
     /// longer.
@@ -60,18 +61,18 @@ pub struct H2Settings {
     pub keep_alive_ms: u64,
     /// How long to wait for a ping's reply. Raising it delays the release of a dead consumer's messages.
     pub keep_alive_timeout_ms: u64,
-    /// The receive window of a stream. Raising it costs as much memory for every stream.
+    /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
-    /// The receive window of a connection. Raising it costs as much memory for every connection.
+    /// The receive window of a connection. Each connection may use this much memory.
     pub connection_window_bytes: u32,
-    /// The most concurrent calls per connection. Raising it costs a task and its buffers for each.
+    /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
     pub streams_max: u32,
-    /// How many calls a client may cancel in a burst, each within a second of opening it, before it is
-    /// disconnected. Raising it lets a client waste more of the server's work.
+    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
+    /// disconnected. Raising the limit lets a client waste more of the server's work.
     pub early_cancels_burst: u32,
     /// The rate at which `early_cancels_burst` refills.
     pub early_cancels_per_second: u32,
-    /// The send buffer of a stream. Raising it costs as much memory for every stream.
+    /// The send buffer of a stream. Each stream may use this much memory.
     pub send_buffer_bytes: usize,
     /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
     pub drain_ms: u64,
@@ -159,7 +160,7 @@ where
                     }
                     Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let serve_frames = frame_handler.0(nodes::frames(tls.into()));
+                            let serve_frames = frame_handler.0(nodes::into_framed(tls.into()));
                             // The drain does not track this task, because the calls that the drain waits
                             // for need Raft traffic in order to finish.
                             tokio::spawn(async move {

@@ -25,13 +25,14 @@ use super::context::ConnectionContext;
 use super::{H3Settings, HEADER_BYTES_MAX, request};
 use crate::transport::BoxError;
 use crate::transport::drain::Drain;
-use crate::transport::observer::ConnectionCount;
+use crate::transport::observer::OpenConnectionGuard;
 use crate::transport::peer::Transport;
 
 /// How many more streams the first GOAWAY allows, to cover requests already in transit.
 const GRACE_STREAMS: u64 = 1 << 20;
 
-/// The wait after each GOAWAY is one round trip plus this much, which is QUIC's default `max_ack_delay`.
+/// The time that is added to one round trip for the wait after each GOAWAY. It is QUIC's default
+/// `max_ack_delay`.
 const GRACE_MIN: Duration = Duration::from_millis(25);
 /// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
 const GRACE_MAX: Duration = Duration::from_secs(1);
@@ -46,7 +47,7 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let _count = ConnectionCount::open(&context.observer, Transport::H3);
+    let _connection_guard = OpenConnectionGuard::open(&context.observer, Transport::H3);
     let context = Arc::new(context);
     let adapter = ControlStreams::new(&context.connection, &context.field_limit);
     // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
@@ -110,14 +111,14 @@ where
             while let Ok((send, recv)) = context.connection.accept_bi().await {
                 let id = u64::from(send.id());
                 // Wrap the streams now, so that they are reset even if their task never runs.
-                let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
+                let (mut writer, mut frame_reader) = (FrameWriter::new(send), FrameReader::new(recv));
                 if goaway_id.is_some_and(|goaway_id| id >= goaway_id.into_inner()) {
                     writer.reset(Code::H3_REQUEST_REJECTED);
-                    frames.stop(Code::H3_REQUEST_REJECTED);
+                    frame_reader.stop(Code::H3_REQUEST_REJECTED);
                     continue;
                 }
                 *next_stream_id = id + 4;
-                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frames));
+                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frame_reader));
             }
         };
         let mut calls_finished = pin!(calls.wait());

@@ -12,8 +12,8 @@ use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
 
 use super::H3Settings;
-use crate::transport::early_cancels::EarlyCancels;
-use crate::transport::observer::{StreamCount, TransportObserver};
+use crate::transport::early_cancels::EarlyCancelLimiter;
+use crate::transport::observer::{OpenStreamGuard, TransportObserver};
 use crate::transport::peer::{PeerInfo, Transport};
 use crate::transport::slots::ConnectionSlot;
 
@@ -26,8 +26,8 @@ pub(super) struct ConnectionContext {
     pub(super) slot: Arc<ConnectionSlot>,
     pub(super) field_limit: FieldLimit,
     pub(super) header_timeout: Duration,
-    pub(super) early_cancels: EarlyCancels,
-    pub(super) unacknowledged: Unacknowledged,
+    pub(super) early_cancels: EarlyCancelLimiter,
+    pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
 }
 
@@ -45,12 +45,12 @@ impl ConnectionContext {
             slot: Arc::new(slot),
             field_limit: FieldLimit::default(),
             header_timeout: Duration::from_millis(settings.header_timeout_ms),
-            early_cancels: EarlyCancels::new(
+            early_cancels: EarlyCancelLimiter::new(
                 settings.early_cancels_burst,
                 settings.early_cancels_per_second,
                 Instant::now(),
             ),
-            unacknowledged: Unacknowledged::new(UNACKNOWLEDGED_MAX),
+            unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer,
         }
     }
@@ -62,18 +62,18 @@ impl ConnectionContext {
         }
     }
 
-    pub(super) fn count_stream(&self) -> StreamCount {
-        StreamCount::open(&self.observer, Transport::H3)
+    pub(super) fn count_stream(&self) -> OpenStreamGuard {
+        OpenStreamGuard::open(&self.observer, Transport::H3)
     }
 }
 
 /// The most recently finished response streams, which the client may not have acknowledged yet.
-pub(super) struct Unacknowledged {
+pub(super) struct UnacknowledgedStreams {
     capacity: usize,
     streams: Mutex<VecDeque<quinn::SendStream>>,
 }
 
-impl Unacknowledged {
+impl UnacknowledgedStreams {
     /// Tracks at most `capacity` streams. Older ones are assumed to be acknowledged, or abandoned by the
     /// client.
     pub(super) const fn new(capacity: usize) -> Self {

@@ -45,18 +45,20 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H3Settings {
-    /// The most open connections. The clients of one token name may hold at most as many connections as
-    /// remain free. Raising it costs memory: each connection may fill its windows.
+    /// The maximum number of open connections. The clients that share a token name may not hold more
+    /// connections than are still free. Raising the limit costs memory, because each connection may fill its
+    /// flow control windows.
     pub connections_max: usize,
-    /// The most pending handshakes before addresses must be validated by Retry. Raising it saves clients a
-    /// round trip under load, but lets a flood from spoofed addresses start more handshakes.
+    /// The number of pending handshakes at which new clients must validate their address with a Retry packet.
+    /// Raising it saves clients a round trip under load, but lets a flood from spoofed addresses start more
+    /// handshakes.
     pub half_open_max: usize,
     /// How long a handshake may take. Raising it lets stalled handshakes hold their slot longer.
     pub handshake_timeout_ms: u64,
     /// How long a request's headers may take to arrive. Raising it lets idle streams stay open longer.
     pub header_timeout_ms: u64,
-    /// How many calls a client may cancel in a burst, each within a second of opening it, before it is
-    /// disconnected. Raising it lets a client waste more of the server's work.
+    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
+    /// disconnected. Raising the limit lets a client waste more of the server's work.
     pub early_cancels_burst: u32,
     /// The rate at which `early_cancels_burst` refills.
     pub early_cancels_per_second: u32,
@@ -128,12 +130,13 @@ where
             let _ = incoming.retry();
             continue;
         }
-        // After the Retry check, so that a flood from spoofed addresses cannot take the slots.
+        // The slot is acquired after the Retry check, so that a flood from spoofed addresses cannot take the
+        // slots.
         let Some(slot) = server.slots.acquire(Some(incoming.remote_address())).await else {
             incoming.refuse();
             continue;
         };
-        let handshake = HalfOpen::new(Arc::clone(&server));
+        let handshake = HalfOpenGuard::new(Arc::clone(&server));
         let connection = handshake_and_serve(incoming, handshake, slot, service.clone());
         server.drain.spawn(connections.track_future(connection));
     }
@@ -154,16 +157,16 @@ async fn refuse_all(endpoint: &quinn::Endpoint) {
 }
 
 /// Counts a pending handshake until it is dropped.
-struct HalfOpen(Arc<H3Server>);
+struct HalfOpenGuard(Arc<H3Server>);
 
-impl HalfOpen {
+impl HalfOpenGuard {
     fn new(server: Arc<H3Server>) -> Self {
         server.half_open.fetch_add(1, Ordering::Relaxed);
         Self(server)
     }
 }
 
-impl Drop for HalfOpen {
+impl Drop for HalfOpenGuard {
     fn drop(&mut self) {
         self.0.half_open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -171,7 +174,7 @@ impl Drop for HalfOpen {
 
 async fn handshake_and_serve<S>(
     incoming: quinn::Incoming,
-    handshake: HalfOpen,
+    handshake: HalfOpenGuard,
     slot: ConnectionSlot,
     service: S,
 ) where

@@ -50,18 +50,18 @@ pub(super) async fn run<S>(
     context: Arc<ConnectionContext>,
     service: S,
     mut writer: FrameWriter,
-    mut frames: FrameReader,
+    mut frame_reader: FrameReader,
 ) where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
     let opened_at = Instant::now();
-    let mut request = match read_request(&mut frames, &writer, context.header_timeout).await {
+    let mut request = match read_request(&mut frame_reader, &writer, context.header_timeout).await {
         Ok(request) => request,
         Err(failure) => {
             writer.reset(failure.code());
-            frames.stop(failure.code());
+            frame_reader.stop(failure.code());
             failure.close_if_fatal(&context.connection);
             if matches!(failure, ReadError::Reset(_)) {
                 context.record_cancel(opened_at);
@@ -69,16 +69,16 @@ pub(super) async fn run<S>(
             return;
         }
     };
-    let upload = Upload::new(frames, request.headers());
+    let upload = Upload::new(frame_reader, request.headers());
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
-    let stream_count = context.count_stream();
+    let stream_guard = context.count_stream();
     let request = request.map(|()| upload.body());
     // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
     // exit.
     let response = Box::pin(grpc::call(service, request));
     let result = respond_unless_cancelled(response, &context.field_limit, &mut writer, &upload).await;
-    drop(stream_count);
+    drop(stream_guard);
     match result {
         Ok(stream) => {
             context.unacknowledged.push(stream);
@@ -89,7 +89,7 @@ pub(super) async fn run<S>(
             upload.close(code);
         }
         Err(Abort::Cancelled) => {
-            if !writer.started() {
+            if !writer.has_written() {
                 context.record_cancel(opened_at);
             }
             writer.reset(Code::H3_REQUEST_CANCELLED);
@@ -102,13 +102,13 @@ pub(super) async fn run<S>(
 }
 
 async fn read_request(
-    frames: &mut FrameReader,
+    frame_reader: &mut FrameReader,
     writer: &FrameWriter,
     header_timeout: Duration,
 ) -> Result<Request<()>, ReadError> {
     let section = tokio::select! {
         biased;
-        section = frames.first_section(HEADER_BYTES_MAX) => section?,
+        section = frame_reader.read_header_section(HEADER_BYTES_MAX) => section?,
         // The timer is created only if the headers have not arrived yet, which is rare.
         stop_result = async { Box::pin(timeout(header_timeout, writer.stopped())).await } => {
             return Err(if stop_result.is_ok() { CANCELLED } else { ReadError::HeaderTimeout });
@@ -138,7 +138,7 @@ async fn respond_unless_cancelled(
         Err(ReadError::Reset(_) | ReadError::ConnectionLost) => Err(Abort::Cancelled),
         Err(failure) => Err(Abort::Reset(failure.code())),
         Ok(Ok(result)) => result,
-        Ok(Err(_panic)) if writer.started() => Err(Abort::Reset(Code::H3_INTERNAL_ERROR)),
+        Ok(Err(_panic)) if writer.has_written() => Err(Abort::Reset(Code::H3_INTERNAL_ERROR)),
         Ok(Err(_panic)) => {
             let write = write_status(Status::internal("the handler panicked"), field_limit, writer);
             timeout(PANIC_STATUS_TIMEOUT, write).await.unwrap_or(Err(Abort::Reset(Code::H3_INTERNAL_ERROR)))
@@ -162,7 +162,7 @@ async fn write_response(
     loop {
         let polled = poll_fn(|cx| match body.as_mut().poll_frame(cx) {
             // Send the queued data before waiting for more.
-            Poll::Pending if writer.queued() > 0 => Poll::Ready(None),
+            Poll::Pending if writer.queued_bytes() > 0 => Poll::Ready(None),
             polled => polled.map(Some),
         });
         match polled.await {
@@ -171,13 +171,15 @@ async fn write_response(
             Some(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
                     writer.push_data(data);
-                    if writer.queued() >= FLUSH_THRESHOLD {
+                    if writer.queued_bytes() >= FLUSH_THRESHOLD {
                         writer.flush().await.map_err(|_| Abort::Cancelled)?;
                     }
                 }
                 Err(frame) => trailers = frame.into_trailers().ok().or(trailers),
             },
-            Some(Some(Err(_))) if writer.started() => return Err(Abort::Reset(Code::H3_REQUEST_CANCELLED)),
+            Some(Some(Err(_))) if writer.has_written() => {
+                return Err(Abort::Reset(Code::H3_REQUEST_CANCELLED));
+            }
             Some(Some(Err(status))) => return write_status(status, field_limit, writer).await,
         }
     }

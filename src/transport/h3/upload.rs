@@ -26,9 +26,10 @@ use tonic::Status;
 /// The largest request trailers that are skipped rather than rejected.
 const TRAILERS_MAX: u64 = 16 * 1024;
 
-/// After the response, at most this much of the request body is read and discarded before STOP_SENDING.
+/// The maximum number of request body bytes that are read and discarded after the response, before the server
+/// sends STOP_SENDING.
 const LINGER_BYTES: usize = 64 * 1024;
-/// How long that discarding may take.
+/// How long the server keeps discarding the request body after the response.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The receiving side of a call, shared by the request task and the handler's body.
@@ -40,12 +41,12 @@ pub(super) struct Upload {
 }
 
 struct UploadState {
-    frames: FrameReader,
+    frame_reader: FrameReader,
     phase: UploadPhase,
     /// The bytes still expected according to `content-length`, if the request has one.
     expected_bytes: Option<u64>,
     trailers_seen: bool,
-    /// The call has ended, so further reads by the handler fail.
+    /// Whether the call has ended. If so, further reads by the handler fail.
     closed: bool,
 }
 
@@ -79,14 +80,14 @@ enum UploadPhase {
 }
 
 impl Upload {
-    /// `frames` must be positioned after the request's HEADERS frame.
-    pub(super) fn new(frames: FrameReader, headers: &HeaderMap) -> Arc<Self> {
+    /// `frame_reader` must be positioned after the request's HEADERS frame.
+    pub(super) fn new(frame_reader: FrameReader, headers: &HeaderMap) -> Arc<Self> {
         let expected_bytes = headers
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok())
             .and_then(|value| value.parse().ok());
         let state = UploadState {
-            frames,
+            frame_reader,
             phase: UploadPhase::BetweenFrames,
             expected_bytes,
             trailers_seen: false,
@@ -114,7 +115,7 @@ impl Upload {
             UploadPhase::Failed(failure) => return Poll::Ready(failure),
             UploadPhase::BetweenFrames | UploadPhase::Data(_) | UploadPhase::Skip(_) => {}
         }
-        match state.frames.poll_reset(&mut Context::from_waker(&self.waker)) {
+        match state.frame_reader.poll_reset(&mut Context::from_waker(&self.waker)) {
             Poll::Ready(Some(failure)) => {
                 state.phase = UploadPhase::Failed(failure);
                 self.wakers.body.wake();
@@ -128,7 +129,7 @@ impl Upload {
     pub(super) fn close(&self, code: Code) {
         let mut state = self.lock();
         state.closed = true;
-        state.frames.stop(code);
+        state.frame_reader.stop(code);
         if !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
             state.phase = UploadPhase::Failed(ReadError::Stopped);
         }
@@ -181,20 +182,20 @@ impl UploadState {
                 UploadPhase::Done => return Poll::Ready(Ok(None)),
                 UploadPhase::Failed(failure) => return Poll::Ready(Err(*failure)),
                 UploadPhase::Data(remaining) => {
-                    let data = ready!(self.frames.poll_payload(cx, remaining))?;
+                    let data = ready!(self.frame_reader.poll_payload(cx, remaining))?;
                     if *remaining == 0 {
                         self.phase = UploadPhase::BetweenFrames;
                     }
                     return Poll::Ready(Ok(Some(data)));
                 }
                 UploadPhase::Skip(remaining) => {
-                    ready!(self.frames.poll_payload(cx, remaining))?;
+                    ready!(self.frame_reader.poll_payload(cx, remaining))?;
                     if *remaining == 0 {
                         self.phase = UploadPhase::BetweenFrames;
                     }
                 }
                 UploadPhase::BetweenFrames => {
-                    let frame_header = ready!(self.frames.poll_header(cx))?;
+                    let frame_header = ready!(self.frame_reader.poll_header(cx))?;
                     self.phase = self.next_phase(frame_header)?;
                 }
             }
@@ -243,7 +244,7 @@ impl Body for RequestBody {
         let result = ready!(state.poll_data(&mut Context::from_waker(&upload.waker)));
         Poll::Ready(match result {
             Ok(Some(data)) => {
-                if state.frames.take_reset_recheck() {
+                if state.frame_reader.take_reset_recheck() {
                     upload.wakers.request_task.wake();
                 }
                 Some(Ok(Frame::data(data)))

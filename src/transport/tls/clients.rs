@@ -25,30 +25,31 @@ use crate::transport::peer::PeerInfo;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientAuth {
-    /// The server does not request one.
+    /// The server does not request a certificate.
     Off,
-    /// A client without one needs a token.
+    /// The server requests a certificate. A client that has none needs a token.
     #[default]
     Optional,
-    /// The handshake fails without one.
+    /// The handshake fails if the client has no certificate.
     Required,
 }
 
 /// The files and the mode for verifying client certificates.
 #[derive(Clone, Debug)]
-pub struct ClientFiles {
-    /// PEM: the trusted CA certificates.
+pub struct ClientAuthConfig {
+    /// The PEM file with the trusted CA certificates.
     pub ca: PathBuf,
-    /// PEM: their revocation lists.
+    /// The PEM file with the certificate revocation lists (CRLs) of those CAs.
     pub crl: Option<PathBuf>,
     pub auth: ClientAuth,
 }
 
 /// A client certificate verifier that can be reloaded.
 #[derive(Debug)]
-pub(super) struct ClientTrust {
-    files: ClientFiles,
-    /// The cluster's CA. It must not sign client certificates, because their holders could act as nodes.
+pub(super) struct ReloadingClientVerifier {
+    config: ClientAuthConfig,
+    /// The certificates of the cluster's CA. That CA must not be trusted for clients, because any client with
+    /// a certificate from it could act as a node.
     cluster_cas: Vec<CertificateDer<'static>>,
     current: watch::Sender<TrustStore>,
 }
@@ -60,60 +61,66 @@ struct TrustStore {
 }
 
 impl TrustStore {
-    fn read(files: &ClientFiles, cluster_cas: &[CertificateDer<'static>]) -> Result<Self, IdentityError> {
-        let authorities = pem::certificates(&files.ca)?;
-        if authorities.iter().any(|authority| cluster_cas.contains(authority)) {
-            let reason = "holds the server's own authority, whose certificates give all rights of a node; \
-                          sign client certificates with another one (tls.client_ca)";
-            return Err(IdentityError::unusable(&files.ca, &reason));
+    fn read(
+        config: &ClientAuthConfig,
+        cluster_cas: &[CertificateDer<'static>],
+    ) -> Result<Self, IdentityError> {
+        let ca_certificates = pem::read_certificates(&config.ca)?;
+        if ca_certificates.iter().any(|ca| cluster_cas.contains(ca)) {
+            let reason = "contains the server's own CA, so every client certificate would grant the \
+                          permissions of a cluster node; use a separate CA for tls.client_ca";
+            return Err(IdentityError::unusable(&config.ca, &reason));
         }
-        let mut lists = files.crl.as_deref().map(pem::revocation_lists).transpose()?.unwrap_or_default();
-        // The verifier uses the first list that it finds for a CA, so the newest must come first.
-        lists.sort_by_cached_key(|list| x509::crl_issued_at(list));
-        lists.reverse();
-        for name in authorities
+        let mut crls = config.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
+        // The verifier uses the first revocation list that it finds for a CA, so the newest must come first.
+        crls.sort_by_cached_key(|crl| x509::crl_issued_at(crl));
+        crls.reverse();
+        for name in ca_certificates
             .iter()
-            .filter(|_| files.crl.is_some())
-            .filter_map(|authority| x509::subject_without_crl(authority, &lists))
+            .filter(|_| config.crl.is_some())
+            .filter_map(|ca| x509::subject_without_crl(ca, &crls))
         {
             tracing::warn!(
-                authority = name,
-                "tls.client_crl has no list of this authority, so none of its certificates is revoked"
+                ca = name,
+                "tls.client_crl has no revocation list for this CA, so revocation is not checked for it"
             );
         }
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(pem::roots(&files.ca, &authorities)?, provider())
-                .with_crls(lists.clone())
-                // A CA need not have a revocation list.
-                .allow_unknown_revocation_status()
-                .build()
-                .map_err(|error| IdentityError::unusable(files.crl.as_ref().unwrap_or(&files.ca), &error))?;
-        Ok(Self { contents: (authorities, lists), verifier })
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            pem::build_root_store(&config.ca, &ca_certificates)?,
+            provider(),
+        )
+        .with_crls(crls.clone())
+        // A CA need not have a revocation list.
+        .allow_unknown_revocation_status()
+        .build()
+        .map_err(|error| IdentityError::unusable(config.crl.as_ref().unwrap_or(&config.ca), &error))?;
+        Ok(Self { contents: (ca_certificates, crls), verifier })
     }
 }
 
-impl ClientTrust {
+impl ReloadingClientVerifier {
     pub(super) fn load(
-        files: ClientFiles,
+        config: ClientAuthConfig,
         cluster_cas: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
-        let current = watch::Sender::new(TrustStore::read(&files, &cluster_cas)?);
-        Ok(Self { files, cluster_cas, current })
+        let current = watch::Sender::new(TrustStore::read(&config, &cluster_cas)?);
+        Ok(Self { config, cluster_cas, current })
     }
 
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
-        let reloaded = TrustStore::read(&self.files, &self.cluster_cas)?;
-        // Publish only real changes, because each costs a signature check per connection.
+        let reloaded = TrustStore::read(&self.config, &self.cluster_cas)?;
+        // Replace the trust store only if the files have changed, because each replacement costs a signature
+        // check per connection.
         if reloaded.contents != self.current.borrow().contents {
             self.current.send_replace(reloaded);
         }
         Ok(())
     }
 
-    /// Records the names and expiry of a verified chain in `peer`. Until the returned handle is dropped, it
-    /// verifies the chain again after every reload, and cancels `evict` if the verification fails. Returns
-    /// `None` for an empty chain.
-    pub(super) fn watch(
+    /// Records the names and expiry of a verified chain in `peer`. Until the returned handle is dropped, a
+    /// task verifies the chain again after every reload, and cancels `evict` if the verification fails.
+    /// Returns `None` for an empty chain.
+    pub(super) fn watch_certificate(
         &self,
         chain: &[CertificateDer<'static>],
         peer: &mut PeerInfo,
@@ -150,12 +157,13 @@ impl ClientTrust {
     }
 }
 
-impl ClientCertVerifier for ClientTrust {
+impl ClientCertVerifier for ReloadingClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.files.auth == ClientAuth::Required
+        self.config.auth == ClientAuth::Required
     }
 
-    /// Empty, because the CAs can change. Without hints, a client presents whichever certificate it has.
+    /// Returns no CA names as hints for the client, because the trusted CAs can change. Without hints, a
+    /// client presents whichever certificate it has.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -26,24 +26,25 @@ use rustls::sign::CertifiedKey;
 use super::{CertificateFiles, IdentityError, pem, x509};
 
 const CA_FILE: &str = "ca.pem";
-/// Needed only to issue and renew certificates.
+/// The CA's private key, which is needed only to issue and renew certificates.
 const CA_KEY_FILE: &str = "ca.key";
 const CERTIFICATE_FILE: &str = "server.pem";
 const KEY_FILE: &str = "server.key";
-/// Holds the whole set while the individual files are being written, so that a crash can be recovered from.
+/// The file that holds the whole set while the individual files are being written, so that a crash can be
+/// recovered from.
 const BUNDLE_FILE: &str = "tls.unfinished";
 
 /// Tells the operator how to recover if a generated file has changed.
-pub const GENERATED_ADVICE: &str = "the server generated that file: put a copy of it back, or move ca.pem, \
-    server.pem and server.key away, then the next start generates new ones, and clients need the new \
-    ca.pem; a certificate of your own goes into tls.certificate and tls.key";
+pub const GENERATED_ADVICE: &str = "the server generated that file: restore it from a backup, or move \
+    ca.pem, server.pem and server.key away so that the next start generates new ones (clients then need \
+    the new ca.pem); to use your own certificate, set tls.certificate and tls.key";
 
 /// How long a server certificate is valid.
 const VALIDITY_SECS: u64 = 365 * 24 * 3600;
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
-/// 2020-01-01. `notBefore` is fixed in the past, so that a certificate is valid even if the clock was ahead
-/// when it was issued.
+/// The `notBefore` of every server certificate: 2020-01-01, in seconds since the Unix epoch. It is fixed in
+/// the past, so that a certificate is valid even if the clock was ahead when it was issued.
 pub(super) const VALID_FROM: u64 = 1_577_836_800;
 
 /// Names that every generated certificate has.
@@ -98,7 +99,7 @@ impl GeneratedFiles {
     pub(super) fn read(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, IdentityError> {
         let damaged = |path: &Path, reason: String| IdentityError::Damaged { path: path.to_owned(), reason };
         let read_certificates =
-            |path: &Path| pem::certificates(path).map_err(|error| damaged(path, error.to_string()));
+            |path: &Path| pem::read_certificates(path).map_err(|error| damaged(path, error.to_string()));
         let (ca, certificate) = (read_certificates(&self.ca)?, read_certificates(&self.certificate)?);
         for (path, chain, signer) in
             [(&self.ca, &ca, "by itself"), (&self.certificate, &certificate, "by ca.pem")]
@@ -107,7 +108,7 @@ impl GeneratedFiles {
                 damaged(path, format!("{}: has no valid signature {signer} ({error})", path.display()))
             })?;
         }
-        pem::certified_key(certificate, &self.certificate, &self.key, provider)
+        pem::load_certified_key(certificate, &self.certificate, &self.key, provider)
             .map_err(|error| damaged(&self.key, error.to_string()))
     }
 
@@ -115,7 +116,8 @@ impl GeneratedFiles {
         self.read(&super::provider()).map(drop)
     }
 
-    /// The first file that exists, and the first that does not.
+    /// The names of the first file that exists and of the first that does not. The CA's key is not
+    /// considered.
     fn first_present_and_absent(&self) -> (Option<&'static str>, Option<&'static str>) {
         let files = [(CA_FILE, &self.ca), (CERTIFICATE_FILE, &self.certificate), (KEY_FILE, &self.key)];
         let first =
@@ -352,7 +354,7 @@ fn generate(names: &[String]) -> Result<CertificateSet, rcgen::Error> {
     Ok(CertificateSet { ca: ca.pem(), ca_key: ca_key_pem, certificate, key })
 }
 
-/// Signs a server certificate for `names` and the local names. Returns PEM.
+/// Signs a server certificate for `names` and the local names. Returns the certificate as PEM.
 fn sign(
     names: &[String],
     key: &KeyPair,

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clients::ClientTrust;
-pub use clients::{ClientAuth, ClientFiles};
+use clients::ReloadingClientVerifier;
+pub use clients::{ClientAuth, ClientAuthConfig};
 pub use generate::{
     CertificateSet, GENERATED_ADVICE, GeneratedFiles, generate_if_absent, install, issue, renew,
     verify_generated,
@@ -38,7 +38,7 @@ use super::slots::ConnectionSlot;
 /// A certificate, a key or their directory cannot be used. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("{path}: no such file; name another one, or let the server make its own certificate")]
+    #[error("{path}: no such file; correct the path, or let the server generate its own certificate")]
     Missing { path: PathBuf },
     /// The file exists but cannot be read or written.
     #[error("{path}: {source}")]
@@ -48,16 +48,16 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// The file is not PEM, or its base64 is damaged.
-    #[error("{path}: not a PEM file ({reason}); it must hold `-----BEGIN ...-----` sections")]
+    #[error("{path}: not a PEM file ({reason}); it must contain `-----BEGIN ...-----` sections")]
     NotPem {
         path: PathBuf,
         /// The parser's error message.
         reason: String,
     },
-    #[error("{path}: holds no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
+    #[error("{path}: contains no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
     NoCertificate { path: PathBuf },
     /// The file is PEM and holds no private key.
-    #[error("{path}: holds no private key; it must have a `-----BEGIN PRIVATE KEY-----` section")]
+    #[error("{path}: contains no private key; it must have a `-----BEGIN PRIVATE KEY-----` section")]
     NoKey { path: PathBuf },
     /// The certificate or key does not parse, or its kind is not supported.
     #[error("{path}: {reason}")]
@@ -66,7 +66,7 @@ pub enum IdentityError {
         /// The parser's error message.
         reason: String,
     },
-    #[error("{key}: is not the key of the first certificate in {certificate}")]
+    #[error("{key}: does not match the first certificate in {certificate}")]
     KeyMismatch {
         /// The certificate's file.
         certificate: PathBuf,
@@ -75,8 +75,8 @@ pub enum IdentityError {
     },
     /// Some of the generated certificate files are missing, and regenerating them would overwrite the rest.
     #[error(
-        "{directory}: has {present} but not {absent}; restore it, or move the others away to regenerate all \
-         of them"
+        "{directory}: has {present} but not {absent}; restore the missing file, or move the other \
+         certificate files away so that the server generates new ones"
     )]
     Incomplete { directory: PathBuf, present: &'static str, absent: &'static str },
     /// A generated file is corrupt or has been replaced.
@@ -99,11 +99,12 @@ impl IdentityError {
 /// The paths of a server certificate and its key.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
-    /// PEM: the server's certificate first, then its intermediates.
+    /// The PEM file with the server's certificate, followed by its intermediates.
     pub certificate: PathBuf,
-    /// PEM: the private key of the first certificate.
+    /// The PEM file with the private key of the first certificate.
     pub key: PathBuf,
-    /// PEM: the CA, if the server generated this certificate. The signatures are then verified on every read.
+    /// The PEM file of the CA, if the server generated this certificate. The signatures are then verified on
+    /// every read.
     pub generated_ca: Option<PathBuf>,
 }
 
@@ -114,7 +115,7 @@ pub struct ServerIdentity {
     resolver: Arc<ReloadingResolver>,
     /// The certificate presented to other nodes, and the path of the cluster's CA.
     node: Option<(Arc<ReloadingResolver>, PathBuf)>,
-    clients: Option<Arc<ClientTrust>>,
+    clients: Option<Arc<ReloadingClientVerifier>>,
 }
 
 impl ServerIdentity {
@@ -128,19 +129,20 @@ impl ServerIdentity {
         Ok(Self { resolver, node, clients: None })
     }
 
-    /// Presents the certificate in `files` to clients. Other nodes still get the one from [`Self::load`].
+    /// Presents the certificate in `files` to clients. Other nodes still get the certificate from
+    /// [`Self::load`].
     pub fn with_public_certificate(self, files: &CertificateFiles) -> Result<Self, IdentityError> {
         Ok(Self { resolver: Self::load(files)?.resolver, ..self })
     }
 
-    /// Verifies client certificates against `files`, unless `files.auth` is [`ClientAuth::Off`].
-    pub fn with_client_auth(self, files: ClientFiles) -> Result<Self, IdentityError> {
-        if files.auth == ClientAuth::Off {
+    /// Verifies client certificates as `config` specifies, unless `config.auth` is [`ClientAuth::Off`].
+    pub fn with_client_auth(self, config: ClientAuthConfig) -> Result<Self, IdentityError> {
+        if config.auth == ClientAuth::Off {
             return Ok(self);
         }
-        let cluster_cas = self.node.as_ref().map(|(_, ca)| pem::certificates(ca)).transpose()?;
+        let cluster_cas = self.node.as_ref().map(|(_, ca)| pem::read_certificates(ca)).transpose()?;
         Ok(Self {
-            clients: Some(Arc::new(ClientTrust::load(files, cluster_cas.unwrap_or_default())?)),
+            clients: Some(Arc::new(ReloadingClientVerifier::load(config, cluster_cas.unwrap_or_default())?)),
             ..self
         })
     }
@@ -148,7 +150,8 @@ impl ServerIdentity {
     /// Reads all files again. New connections get the new certificate.
     ///
     /// # Errors
-    /// The first error. A part that fails keeps its old state; the other parts are still reloaded.
+    /// The first error. A certificate or trust store that cannot be read stays as it was, and the others are
+    /// still reloaded.
     pub fn reload(&self) -> Result<(), IdentityError> {
         let node = self.node.as_ref().map_or(Ok(()), |(node, _)| node.reload());
         let clients = self.clients.as_ref().map_or(Ok(()), |clients| clients.reload());
@@ -163,7 +166,7 @@ impl ServerIdentity {
         peer: &mut PeerInfo,
         slot: &ConnectionSlot,
     ) -> Option<AbortOnDropHandle<()>> {
-        self.clients.as_ref()?.watch(chain, peer, slot.eviction_token())
+        self.clients.as_ref()?.watch_certificate(chain, peer, slot.eviction_token())
     }
 
     /// The resolver of the certificate that clients see.
@@ -178,18 +181,18 @@ impl ServerIdentity {
         x509::expires_at(self.resolver.current().cert.first()?)
     }
 
-    /// For QUIC: TLS 1.3 only, ALPN `h3`.
+    /// The TLS configuration for QUIC: TLS 1.3 only, ALPN `h3`.
     pub(super) fn quic_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         self.server_config(&[&TLS13], b"h3")
     }
 
-    /// For HTTP/2: TLS 1.2 and 1.3, ALPN `h2`.
+    /// The TLS configuration for HTTP/2: TLS 1.2 and 1.3, ALPN `h2`.
     pub(super) fn tcp_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         self.server_config(&[&TLS13, &TLS12], b"h2")
     }
 
-    /// For browsers: ALPN `http/1.1`. Requests a client certificate only if one is required, because the
-    /// browser prompts its user for it.
+    /// The TLS configuration for browsers: ALPN `http/1.1`. Requests a client certificate only if one is
+    /// required, because the browser prompts its user for it.
     pub(super) fn browser_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         let clients = self.clients.clone().filter(|clients| clients.client_auth_mandatory());
         Self { clients, ..self.clone() }.server_config(&[&TLS13, &TLS12], b"http/1.1")
@@ -201,7 +204,7 @@ impl ServerIdentity {
         &self,
     ) -> Result<Option<(rustls::ServerConfig, rustls::ClientConfig)>, IdentityError> {
         let Some((resolver, ca)) = &self.node else { return Ok(None) };
-        let roots = pem::roots(ca, &pem::certificates(ca)?)?;
+        let roots = pem::build_root_store(ca, &pem::read_certificates(ca)?)?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
         let verifier = verifier.map_err(|error| IdentityError::unusable(ca, &error))?;
         let unusable = |error: rustls::Error| IdentityError::unusable(ca, &error);

@@ -14,8 +14,8 @@ use rustls::sign::CertifiedKey;
 
 use super::IdentityError;
 
-/// All certificates of a file, at least one.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+/// Reads all certificates in a file. Fails if there are none.
+pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let text = read_pem_file(path)?;
     let parsed: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = parsed.map_err(|error| not_pem(path, &error))?;
@@ -26,7 +26,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Builds a trust store from certificates that were read from `path`.
-pub(super) fn roots(
+pub(super) fn build_root_store(
     path: &Path,
     certificates: &[CertificateDer<'_>],
 ) -> Result<Arc<RootCertStore>, IdentityError> {
@@ -37,22 +37,22 @@ pub(super) fn roots(
     Ok(Arc::new(roots))
 }
 
-/// All revocation lists of a file, at least one.
-pub(super) fn revocation_lists(
+/// Reads all revocation lists in a file. Fails if there are none.
+pub(super) fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, IdentityError> {
     let parsed: Result<Vec<_>, _> =
         CertificateRevocationListDer::pem_slice_iter(&read_pem_file(path)?).collect();
     let lists = parsed.map_err(|error| not_pem(path, &error))?;
     if lists.is_empty() {
-        let reason = "holds no revocation list; it must have a `-----BEGIN X509 CRL-----` section";
+        let reason = "contains no revocation list; it must have a `-----BEGIN X509 CRL-----` section";
         return Err(IdentityError::unusable(path, &reason));
     }
     Ok(lists)
 }
 
-/// The first private key of a file.
-pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
+/// Reads the first private key in a file.
+pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
     let text = read_pem_file(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
         pem::Error::NoItemsFound => IdentityError::NoKey { path: path.to_owned() },
@@ -78,7 +78,7 @@ fn not_pem(path: &Path, error: &pem::Error) -> IdentityError {
 }
 
 /// Loads the key at `key_path` and checks that it matches `chain`, which was read from `certificate_path`.
-pub(super) fn certified_key(
+pub(super) fn load_certified_key(
     chain: Vec<CertificateDer<'static>>,
     certificate_path: &Path,
     key_path: &Path,
@@ -86,7 +86,7 @@ pub(super) fn certified_key(
 ) -> Result<Arc<CertifiedKey>, IdentityError> {
     let signer = provider
         .key_provider
-        .load_private_key(private_key(key_path)?)
+        .load_private_key(read_private_key(key_path)?)
         .map_err(|error| IdentityError::unusable(key_path, &error))?;
     let certified = CertifiedKey::new(chain, signer);
     match certified.keys_match() {

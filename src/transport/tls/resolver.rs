@@ -67,8 +67,8 @@ fn read_certified_key(
 ) -> Result<Arc<CertifiedKey>, IdentityError> {
     match GeneratedFiles::from_server_files(files) {
         Some(set) => set.read(provider),
-        None => pem::certified_key(
-            pem::certificates(&files.certificate)?,
+        None => pem::load_certified_key(
+            pem::read_certificates(&files.certificate)?,
             &files.certificate,
             &files.key,
             provider,

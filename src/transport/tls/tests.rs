@@ -104,8 +104,8 @@ fn read_again(directory: &Path) -> Result<[Vec<u8>; 3], IdentityError> {
     let set = generate_if_absent(directory, &[])?;
     ServerIdentity::load(&set.server_files())?;
     let [ca, certificate] =
-        [&set.ca, &set.certificate].map(|path| pem::certificates(path).unwrap()[0].to_vec());
-    Ok([ca, certificate, pem::private_key(&set.key).unwrap().secret_der().to_vec()])
+        [&set.ca, &set.certificate].map(|path| pem::read_certificates(path).unwrap()[0].to_vec());
+    Ok([ca, certificate, pem::read_private_key(&set.key).unwrap().secret_der().to_vec()])
 }
 
 /// Any flipped bit either fails the start with the file's name, or has no effect on what is loaded.
@@ -179,14 +179,14 @@ fn errors_name_the_file_and_what_is_wrong() {
     assert!(load_error(&not_pem).contains("not.pem: not a PEM file"));
 
     let only_key = CertificateFiles { certificate: valid.key.clone(), ..valid.clone() };
-    assert!(load_error(&only_key).contains("server.key: holds no certificate"));
+    assert!(load_error(&only_key).contains("server.key: contains no certificate"));
 
     let no_key = CertificateFiles { key: valid.certificate.clone(), ..valid.clone() };
-    assert!(load_error(&no_key).contains("server.pem: holds no private key"));
+    assert!(load_error(&no_key).contains("server.pem: contains no private key"));
 
     let foreign_key = fs::read_to_string(&other.key).unwrap();
     let mismatch = CertificateFiles { key: write("other.key", &foreign_key), ..valid.clone() };
-    assert!(load_error(&mismatch).contains("other.key: is not the key of the first certificate"));
+    assert!(load_error(&mismatch).contains("other.key: does not match the first certificate"));
 
     let garbage = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     let damaged = CertificateFiles { certificate: write("damaged.pem", garbage), ..valid };
@@ -252,7 +252,7 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
 fn the_cluster_ca_is_rejected_as_a_client_ca() {
     let directory = tempfile::tempdir().unwrap();
     let set = generate_if_absent(directory.path(), &[]).unwrap();
-    let clients = ClientFiles { ca: set.ca.clone(), crl: None, auth: ClientAuth::Optional };
+    let clients = ClientAuthConfig { ca: set.ca.clone(), crl: None, auth: ClientAuth::Optional };
     let error = ServerIdentity::load(&set.server_files()).unwrap().with_client_auth(clients).unwrap_err();
-    assert!(error.to_string().contains("all rights of a node"), "{error}");
+    assert!(error.to_string().contains("permissions of a cluster node"), "{error}");
 }

@@ -37,18 +37,16 @@ pub(super) fn server_names(certificate: &[u8]) -> Vec<String> {
 }
 
 /// A revocation list's `thisUpdate`, in seconds since the Unix epoch.
-pub(super) fn crl_issued_at(list: &[u8]) -> Option<i64> {
-    Some(CertificateRevocationList::from_der(list).ok()?.1.last_update().timestamp())
+pub(super) fn crl_issued_at(crl: &[u8]) -> Option<i64> {
+    Some(CertificateRevocationList::from_der(crl).ok()?.1.last_update().timestamp())
 }
 
-/// The subject of `authority`, if it issued none of `lists`.
-pub(super) fn subject_without_crl(
-    authority: &[u8],
-    lists: &[CertificateRevocationListDer<'_>],
-) -> Option<String> {
-    let (_, authority) = X509Certificate::from_der(authority).ok()?;
-    let mut lists = lists.iter().filter_map(|list| CertificateRevocationList::from_der(list).ok());
-    (!lists.any(|(_, list)| list.issuer() == authority.subject())).then(|| authority.subject().to_string())
+/// The subject name of the CA certificate `ca`, if that CA issued none of the revocation lists in
+/// `crls`.
+pub(super) fn subject_without_crl(ca: &[u8], crls: &[CertificateRevocationListDer<'_>]) -> Option<String> {
+    let (_, ca) = X509Certificate::from_der(ca).ok()?;
+    let mut crls = crls.iter().filter_map(|crl| CertificateRevocationList::from_der(crl).ok());
+    (!crls.any(|(_, crl)| crl.issuer() == ca.subject())).then(|| ca.subject().to_string())
 }
 
 fn alternative_names(certificate: &[u8]) -> Option<Vec<GeneralName<'_>>> {

@@ -17,7 +17,9 @@ use std::time::Duration;
 use bbq::transport::h2::H2Settings;
 use bbq::transport::h3::H3Settings;
 use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::tls::{CertificateFiles, ClientAuth, ClientFiles, ServerIdentity, generate_if_absent};
+use bbq::transport::tls::{
+    CertificateFiles, ClientAuth, ClientAuthConfig, ServerIdentity, generate_if_absent,
+};
 use bbq::transport::{Drain, Transport, TransportObserver, bind_pair, h2, h3};
 pub use probe::{Event, Events, Probe};
 use rustls::pki_types::CertificateDer;
@@ -101,8 +103,9 @@ impl Server {
         let files = generated.server_files();
         let mut identity = ServerIdentity::load(&files).unwrap();
         if let Some(ca) = setup.client_ca {
-            identity =
-                identity.with_client_auth(ClientFiles { ca, crl: None, auth: ClientAuth::Optional }).unwrap();
+            identity = identity
+                .with_client_auth(ClientAuthConfig { ca, crl: None, auth: ClientAuth::Optional })
+                .unwrap();
         }
         let pair = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = pair.address().unwrap();

@@ -46,8 +46,8 @@ impl Certificates {
 fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
     let ca = profile.ca.as_ref().ok_or_else(|| {
         Error::Profile(format!(
-            "the profile for {} lacks `ca`, the certificate to trust: the server's ca.pem, or the authority \
-             of its tls.certificate",
+            "the profile for {} lacks `ca`; set it to the server's ca.pem, or to the certificate of the CA \
+             that signed the server's tls.certificate",
             profile.url
         ))
     })?;
@@ -60,7 +60,7 @@ fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
         roots.add(certificate).map_err(|error| pem_error("ca", &error))?;
     }
     if roots.is_empty() {
-        return Err(Error::Profile("`ca` of the profile holds no certificate".into()));
+        return Err(Error::Profile("the profile's `ca` contains no certificate".into()));
     }
     let config = build_tls_config(roots, identity)?;
     let with_alpn = |protocol: &[u8]| {
@@ -112,7 +112,7 @@ fn build_tls_config(
 }
 
 fn pem_error(key: &str, error: &dyn std::error::Error) -> Error {
-    Error::Profile(format!("`{key}` of the profile cannot be used: {error}"))
+    Error::Profile(format!("cannot use the profile's `{key}`: {error}"))
 }
 
 /// How long a token read from a file is cached.
@@ -135,7 +135,7 @@ impl TokenSource {
             }
             (Some(token), None) => match bearer_header(token) {
                 None => Err(Error::Profile(
-                    "`token` of the profile has characters that are not allowed in an HTTP header".into(),
+                    "the profile's `token` has characters that are not allowed in an HTTP header".into(),
                 )),
                 header => Ok(Self::Fixed(header)),
             },
@@ -164,7 +164,9 @@ fn read_token(file: &Path) -> Result<HeaderValue, Error> {
         |reason: String| Error::Profile(format!("cannot use the token file {}: {reason}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| token_file_error(error.to_string()))?;
     let token = Some(text.trim()).filter(|token| !token.is_empty());
-    token.and_then(bearer_header).ok_or_else(|| token_file_error("it must hold a token, on one line".into()))
+    token
+        .and_then(bearer_header)
+        .ok_or_else(|| token_file_error("it must contain a token on a single line".into()))
 }
 
 fn bearer_header(token: &str) -> Option<HeaderValue> {

@@ -25,13 +25,14 @@ use tonic::body::Body;
 use super::socket::Socket;
 use super::target::Target;
 use crate::Error;
-use crate::error::{CallError, SendError, client_certificate_rejected, root_cause};
+use crate::error::{CallError, SendError, describe_certificate_rejection, root_cause};
 
 /// The receive window of a stream, in bytes.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
-/// The server writes each frame separately, so large frames save system calls. The default is 16 KiB.
+/// The largest frame that the server may send. The server writes each frame separately, so large frames save
+/// system calls. The default is 16 KiB.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
@@ -42,8 +43,8 @@ const RESET_STREAMS_MAX: usize = 1024;
 
 /// An established HTTP/2 connection.
 pub(crate) struct Connection {
-    /// Calls queue on this lock while the stream limit is reached. A call that is dropped while it waits is
-    /// never sent.
+    /// Opens the stream of each call. Calls wait for this lock while the stream limit is reached. A call that
+    /// is dropped while it waits is never sent.
     sender: Arc<Mutex<SendRequest<Bytes>>>,
     origin: Uri,
     close_state: Arc<CloseState>,
@@ -53,7 +54,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct CloseState {
     is_closed: AtomicBool,
-    /// The real cause. When the connection is dropped, h2 reports only "broken pipe" to its streams.
+    /// Why the connection closed. It is recorded here because, when the connection is dropped, h2 reports
+    /// only "broken pipe" to its streams.
     cause: OnceLock<String>,
 }
 
@@ -96,16 +98,16 @@ impl Connection {
             let unsent = Request::from_parts(head, Body::new(Full::new(message)));
             // If the server rejected our certificate, a new connection would fail too.
             let is_certificate_rejected =
-                client_certificate_rejected(&self.close_state.describe(&error)).is_some();
+                describe_certificate_rejection(&self.close_state.describe(&error)).is_some();
             return Err(if is_certificate_rejected { send_error } else { SendError::Closing(unsent) });
         }
         head.uri = uri;
-        let (response, mut upload) = sender
+        let (response, mut send_stream) = sender
             .send_request(Request::from_parts(head, ()), false)
             .map_err(|error| self.fail_connection(&error))?;
         // If sending fails, the response future reports why.
-        _ = upload.send_data(message, true);
-        drop(upload);
+        _ = send_stream.send_data(message, true);
+        drop(send_stream);
         release_when_open(sender);
 
         let (head, mut recv_stream) =
@@ -117,15 +119,15 @@ impl Connection {
             // Once the response has begun, the call counts as processed, even after REFUSED_STREAM.
             frame => Poll::Ready(
                 frame
-                    .map_err(|error| close_state.call_error(&error).maybe_processed().into_status())
+                    .map_err(|error| close_state.call_error(&error).mark_maybe_processed().into_status())
                     .transpose(),
             ),
         });
         Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
     }
 
-    /// Marks the connection as closed and converts `error`. One failed call condemns the whole connection,
-    /// because a healthy server responds to every call, if only with a status.
+    /// Marks the connection as closed and converts `error`. One failed call is enough to give up on the
+    /// connection, because a healthy server responds to every call, if only with a status.
     fn fail_connection(&self, error: &h2::Error) -> SendError {
         self.close_state.is_closed.store(true, Ordering::Relaxed);
         SendError::Failed(self.close_state.call_error(error))
@@ -159,8 +161,8 @@ impl CloseState {
     }
 }
 
-/// Releases the lock once the stream is open. `SendRequest` keeps a reference to a queued stream until it is
-/// polled again, and until then dropping the call would not reset the stream.
+/// Releases the lock on `sender` once the stream is open. `SendRequest` keeps a reference to a queued stream
+/// until it is polled again, and until then dropping the call would not reset the stream.
 fn release_when_open(mut sender: OwnedMutexGuard<SendRequest<Bytes>>) {
     if sender.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending() {
         tokio::spawn(poll_fn(move |cx| sender.poll_ready(cx)));

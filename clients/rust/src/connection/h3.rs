@@ -34,7 +34,8 @@ use crate::error::{CallError, SendError, root_cause};
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
-/// The kernel's buffer size in each direction. With less, a client that is busy for a moment loses packets.
+/// The size of the socket's send and receive buffers. With smaller buffers, a client that is busy for a
+/// moment loses packets.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// The size limit for a response's headers, and for its trailers.
@@ -42,7 +43,7 @@ const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// An established HTTP/3 connection.
 pub(crate) struct Connection {
-    /// Tracks GOAWAY, and closes the connection when dropped.
+    /// The `h3` crate's handle. It tracks GOAWAY, and closes the connection when dropped.
     h3: SendRequest<ControlStreams, Bytes>,
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
@@ -129,13 +130,13 @@ impl Connection {
         let Ok((send, recv)) = self.connection.open_bi().await else {
             return Err(SendError::Closing(request));
         };
-        let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
+        let (mut writer, mut frame_reader) = (FrameWriter::new(send), FrameReader::new(recv));
         writer.push_headers(&header_section);
-        let mut upload = Some(write_request_body(writer, request.into_body()).boxed());
+        let mut body_writer = Some(write_request_body(writer, request.into_body()).boxed());
         let section = {
-            let mut section = pin!(frames.first_section(HEADER_BYTES_MAX));
+            let mut section = pin!(frame_reader.read_header_section(HEADER_BYTES_MAX));
             poll_fn(|cx| {
-                poll_upload(&mut upload, cx);
+                poll_body_writer(&mut body_writer, cx);
                 section.as_mut().poll(cx)
             })
             .await
@@ -143,9 +144,9 @@ impl Connection {
         let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
         let response = response.map_err(|failure| SendError::Failed(self.call_error(failure)))?;
         let (connection, mut body_frames) =
-            (Arc::clone(self), Box::pin(stream::try_unfold((frames, 0), next_frame)));
+            (Arc::clone(self), Box::pin(stream::try_unfold((frame_reader, 0), next_frame)));
         let body = stream::poll_fn(move |cx| {
-            poll_upload(&mut upload, cx);
+            poll_body_writer(&mut body_writer, cx);
             body_frames.poll_next_unpin(cx).map_err(|failure| connection.call_error(failure).into_status())
         });
         Ok(response.map(|()| Body::new(StreamBody::new(body))))
@@ -247,11 +248,11 @@ async fn write_request_body(mut writer: FrameWriter, mut body: Body) {
     }
 }
 
-fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
-    if let Some(future) = upload
+fn poll_body_writer(body_writer: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
+    if let Some(future) = body_writer
         && future.poll_unpin(cx).is_ready()
     {
-        *upload = None;
+        *body_writer = None;
     }
 }
 
@@ -259,24 +260,26 @@ fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>
 type BodyState = (FrameReader, u64);
 
 async fn next_frame(
-    (mut frames, mut remaining): BodyState,
+    (mut frame_reader, mut remaining): BodyState,
 ) -> Result<Option<(Frame<Bytes>, BodyState)>, ReadError> {
     let mut trailers = None;
     while remaining == 0 {
-        match poll_fn(|cx| frames.poll_header(cx)).await? {
+        match poll_fn(|cx| frame_reader.poll_header(cx)).await? {
             FrameHeader::Data(_) | FrameHeader::Headers(_) if trailers.is_some() => {
                 return Err(ReadError::UnexpectedFrame);
             }
             FrameHeader::Data(length) => remaining = length,
             FrameHeader::Headers(length) => {
-                let section = frames.read_payload(length, HEADER_BYTES_MAX).await?;
+                let section = frame_reader.read_payload(length, HEADER_BYTES_MAX).await?;
                 trailers = Some(fields::decode_trailers(section, HEADER_BYTES_MAX)?);
             }
-            FrameHeader::Unknown(length) => _ = frames.read_payload(length, HEADER_BYTES_MAX).await?,
+            FrameHeader::Unknown(length) => _ = frame_reader.read_payload(length, HEADER_BYTES_MAX).await?,
             // Trailers are yielded only at FIN. Dropping the stream before FIN would cancel the call.
-            FrameHeader::End => return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frames, 0)))),
+            FrameHeader::End => {
+                return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frame_reader, 0))));
+            }
         }
     }
-    let data = poll_fn(|cx| frames.poll_payload(cx, &mut remaining)).await?;
-    Ok(Some((Frame::data(data), (frames, remaining))))
+    let data = poll_fn(|cx| frame_reader.poll_payload(cx, &mut remaining)).await?;
+    Ok(Some((Frame::data(data), (frame_reader, remaining))))
 }

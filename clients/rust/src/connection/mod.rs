@@ -34,7 +34,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::error::{SendError, client_certificate_rejected, is_client_certificate_expired};
+use crate::error::{SendError, describe_certificate_rejection, is_client_certificate_expired};
 use crate::{Error, Profile, Transport};
 
 /// How long an attempt runs alone before the fallback (HTTP/2, or the next node) starts too, as in RFC 8305.
@@ -56,7 +56,7 @@ struct ChannelInner {
     token: TokenSource,
     nodes: Nodes,
     state: Mutex<ConnectionState>,
-    /// Cancelled by `close`. Fails calls in progress and all later ones.
+    /// Cancelled by `close`, which fails the calls in progress and all later calls.
     closed: CancellationToken,
 }
 
@@ -156,7 +156,7 @@ impl Channel {
 
     /// Closes the channel permanently. On HTTP/3, waits briefly for the close to reach the server.
     ///
-    /// Cancel safe: it is closed at the first poll.
+    /// Cancel safe: the channel is closed at the first poll.
     pub(crate) async fn close(&self) {
         self.inner.closed.cancel();
         let state = std::mem::replace(&mut *self.state(), ConnectionState::Disconnected);
@@ -193,7 +193,7 @@ impl Channel {
                 ConnectionState::Connected(_) | ConnectionState::Disconnected => {
                     if let ConnectionState::Connected((_, lost_node)) = &*state {
                         // The node may be down, so try the others first.
-                        self.inner.nodes.skip(lost_node);
+                        self.inner.nodes.try_last(lost_node);
                     }
                     let attempt = spawn_attempt(Arc::clone(&self.inner));
                     *state = ConnectionState::Connecting(attempt.clone());
@@ -229,7 +229,7 @@ impl Channel {
             let result = self.until_closed(std::pin::pin!(connection.send(request))).await;
             request = match result.ok_or_else(Error::closed_during_call)? {
                 Ok(response) => {
-                    if self.inner.nodes.observe(&node, response.headers()) {
+                    if self.inner.nodes.process_cluster_headers(&node, response.headers()) {
                         self.discard_connection(&node);
                     }
                     return Ok(response.map(|body| Body::new(UntilClosed::new(body, &self.inner.closed))));
@@ -275,7 +275,7 @@ fn spawn_attempt(inner: Arc<ChannelInner>) -> ConnectAttempt {
             tokio::select! {
                 finished = attempts.next() => match finished {
                     Some((target, Ok(connection))) => {
-                        inner.nodes.prefer(&target);
+                        inner.nodes.try_first(&target);
                         return Ok((connection, target));
                     }
                     // Report the first error, which is usually from the node last used. The exception is a
@@ -315,7 +315,7 @@ async fn connect_http2(target: &Target) -> Result<Connection, Error> {
 
 async fn connect_http3(target: &Target) -> Result<Connection, Error> {
     let Address::Tls { host, port, certificates } = &target.address else {
-        return Err(Error::Profile(format!("{} cannot speak HTTP/3", target.url)));
+        return Err(Error::Profile(format!("{} does not support HTTP/3", target.url)));
     };
     with_timeout(target, "UDP", h3::Connection::connect(target, host, *port, certificates.current().http3))
         .await
@@ -366,7 +366,7 @@ async fn with_timeout<T>(
     result.map_err(|error| match error {
         Error::Connect { url, reason } => {
             let reason_with_hint =
-                client_certificate_rejected(&reason).unwrap_or_else(|| with_hint(&reason, protocol));
+                describe_certificate_rejection(&reason).unwrap_or_else(|| with_hint(&reason, protocol));
             if is_certificate_error(&reason) && !is_client_certificate_expired(&reason) {
                 Error::Certificate { url, reason: reason_with_hint }
             } else {
@@ -393,8 +393,8 @@ fn with_hint(reason: &str, protocol: &str) -> String {
         format!("{reason}; renew the server's certificate, or check this machine's clock")
     } else if is_certificate_error(reason) {
         format!(
-            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate does \
-             not name this host"
+            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate \
+             is not valid for this host"
         )
     } else if lowercase.contains("invalidcontenttype") {
         "the server at that address does not speak TLS; is it the right port?".to_owned()

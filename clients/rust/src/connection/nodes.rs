@@ -42,14 +42,14 @@ impl Nodes {
         all
     }
 
-    /// Tries `target` first from now on.
-    pub(crate) fn prefer(&self, target: &Target) {
+    /// Makes `target` the first node that future connection attempts try.
+    pub(crate) fn try_first(&self, target: &Target) {
         let mut list = self.list();
         list.first = list.index_of(&target.url).unwrap_or(0);
     }
 
-    /// Tries the node after `lost` first from now on.
-    pub(crate) fn skip(&self, lost: &Target) {
+    /// Makes future connection attempts start at the node after `lost`.
+    pub(crate) fn try_last(&self, lost: &Target) {
         let mut list = self.list();
         let next = list.index_of(&lost.url).map_or(0, |index| index + 1);
         list.first = next % list.all().count();
@@ -57,14 +57,14 @@ impl Nodes {
 
     /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new
     /// connection.
-    pub(crate) fn observe(&self, node: &Target, headers: &HeaderMap) -> bool {
+    pub(crate) fn process_cluster_headers(&self, node: &Target, headers: &HeaderMap) -> bool {
         // A client that can fail over to other nodes uses a shorter idle timeout. The timeout of an open
         // connection cannot be changed, so discovering a cluster requires a new connection.
         let discovered_cluster = headers.get(NODES_HEADER).is_some_and(|advertised| self.learn(advertised));
         let is_leaderless =
             headers.get(LEADER_HEADER).is_some_and(HeaderValue::is_empty) && self.in_order().len() > 1;
         if is_leaderless {
-            self.skip(node);
+            self.try_last(node);
         }
         discovered_cluster || is_leaderless
     }
@@ -130,7 +130,7 @@ mod tests {
         let nodes = nodes("https://a,https://b:7");
         nodes.learn(&HeaderValue::from_static("a:6789,b:7,c:1,d:1"));
         assert_eq!(urls(&nodes), ["https://a", "https://b:7", "https://c:1", "https://d:1"]);
-        nodes.skip(&nodes.in_order()[2]);
+        nodes.try_last(&nodes.in_order()[2]);
         nodes.learn(&HeaderValue::from_static("[::1]:1, d:1,no address,"));
         assert_eq!(urls(&nodes), ["https://d:1", "https://a", "https://b:7", "https://[::1]:1"]);
         nodes.learn(&HeaderValue::from_static(""));

@@ -18,16 +18,18 @@ use tokio::time::Instant;
 
 use super::target::Address;
 
-/// The size of the write buffer. It matches the most that rustls accepts in one write.
+/// The size of the write buffer. It matches the largest write that rustls accepts.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
-/// The read buffer under TLS, because rustls reads only a few kilobytes at a time.
+/// The size of the read buffer between TCP and TLS. The buffer is needed because rustls reads only a few
+/// kilobytes at a time.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// h2 reads and writes through one clone. The task that polls h2 keeps another.
+/// A buffered socket that is shared by its clones. h2 reads and writes through one clone, and the task that
+/// polls h2 uses another clone to send the buffered bytes.
 #[derive(Clone)]
 pub(crate) struct Socket(Arc<Mutex<SocketState>>);
 

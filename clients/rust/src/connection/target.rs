@@ -41,12 +41,12 @@ pub(crate) enum Address {
         host: String,
         /// The port number for both UDP and TCP.
         port: u16,
-        /// Shared by all nodes.
+        /// The TLS certificates from the profile. Targets for discovered nodes share them.
         certificates: Arc<Certificates>,
     },
-    /// HTTP/2 without TLS.
+    /// HTTP/2 without TLS, over loopback TCP.
     Loopback { host: String, port: u16 },
-    /// HTTP/2 without TLS.
+    /// HTTP/2 without TLS, over a Unix socket.
     Unix { path: PathBuf },
 }
 
@@ -120,7 +120,7 @@ fn check_plaintext_transport(profile: &Profile, address: Address) -> Result<Addr
     match profile.transport {
         Transport::Auto | Transport::Http2 => Ok(address),
         Transport::Http3 => Err(Error::Profile(format!(
-            "{} cannot speak HTTP/3, which needs TLS: use an https URL, or transport = \"auto\"",
+            "{} does not support HTTP/3, which requires TLS; use an https URL, or transport = \"auto\"",
             profile.url
         ))),
     }

@@ -81,7 +81,7 @@ impl Span {
     }
 
     /// Ends the span of a single publish, and records the message's sequence number.
-    pub(crate) fn confirm(&self, result: Result<u64, &Error>) {
+    pub(crate) fn end_publish(&self, result: Result<u64, &Error>) {
         if let Ok(sequence) = result {
             self.0.span().set_attribute(message_id_attribute(sequence));
         }
@@ -90,7 +90,7 @@ impl Span {
 }
 
 /// Starts a `send` span, and injects its context into each message that does not already carry one.
-pub(crate) fn send(destination: &str, messages: &mut [proto::Message], is_batch: bool) -> Span {
+pub(crate) fn start_send(destination: &str, messages: &mut [proto::Message], is_batch: bool) -> Span {
     let existing_contexts: Vec<Option<SpanContext>> =
         messages.iter().map(|message| valid_span_context(&extract_context(&message.attributes))).collect();
     let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
@@ -107,12 +107,12 @@ pub(crate) fn send(destination: &str, messages: &mut [proto::Message], is_batch:
 }
 
 /// Starts the span of a long poll.
-pub(crate) fn receive(queue: &str) -> Span {
+pub(crate) fn start_receive(queue: &str) -> Span {
     start_span(SpanKind::Client, ["receive", "receive", queue], Vec::new(), [], &Context::current())
 }
 
 /// Starts the span of an ack or nack by receipts.
-pub(crate) fn settle_all(operation_name: &str, queue: &str, receipts: usize) -> Span {
+pub(crate) fn start_settle_batch(operation_name: &str, queue: &str, receipts: usize) -> Span {
     start_span(
         SpanKind::Client,
         ["settle", operation_name, queue],
@@ -128,17 +128,17 @@ pub(crate) fn record_receive(queue: &str, trace: &MessageTrace) {
 }
 
 /// Starts the span in which a worker's handler runs.
-pub(crate) fn process(queue: &str, trace: &MessageTrace) -> Span {
+pub(crate) fn start_process(queue: &str, trace: &MessageTrace) -> Span {
     start_for_message(SpanKind::Consumer, ["process", "process", queue], trace)
 }
 
 /// Starts the span of an ack or nack of one delivery.
-pub(crate) fn settle(operation_name: &str, queue: &str, trace: &MessageTrace) -> Span {
+pub(crate) fn start_settle(operation_name: &str, queue: &str, trace: &MessageTrace) -> Span {
     start_for_message(SpanKind::Client, ["settle", operation_name, queue], trace)
 }
 
 /// The trace context that `message` carries, without starting a span.
-pub(crate) fn of_message(message: &proto::Message) -> Span {
+pub(crate) fn context_of_message(message: &proto::Message) -> Span {
     Span(extract_context(&message.attributes))
 }
 

@@ -35,32 +35,32 @@ impl Span {
 
     pub(crate) fn end<T>(&self, _: &Result<T, Error>) {}
 
-    pub(crate) fn confirm(&self, _: Result<u64, &Error>) {}
+    pub(crate) fn end_publish(&self, _: Result<u64, &Error>) {}
 }
 
-pub(crate) fn send(_: &str, _: &mut [proto::Message], _: bool) -> Span {
+pub(crate) fn start_send(_: &str, _: &mut [proto::Message], _: bool) -> Span {
     Span
 }
 
-pub(crate) fn receive(_: &str) -> Span {
+pub(crate) fn start_receive(_: &str) -> Span {
     Span
 }
 
-pub(crate) fn settle_all(_: &str, _: &str, _: usize) -> Span {
+pub(crate) fn start_settle_batch(_: &str, _: &str, _: usize) -> Span {
     Span
 }
 
 pub(crate) fn record_receive(_: &str, _: &MessageTrace) {}
 
-pub(crate) fn process(_: &str, _: &MessageTrace) -> Span {
+pub(crate) fn start_process(_: &str, _: &MessageTrace) -> Span {
     Span
 }
 
-pub(crate) fn settle(_: &str, _: &str, _: &MessageTrace) -> Span {
+pub(crate) fn start_settle(_: &str, _: &str, _: &MessageTrace) -> Span {
     Span
 }
 
-pub(crate) fn of_message(_: &proto::Message) -> Span {
+pub(crate) fn context_of_message(_: &proto::Message) -> Span {
     Span
 }
 
