@@ -34,11 +34,12 @@ pub(crate) enum Stage {
 
 /// The minimum budget of a stage, however much earlier stages used, so that no stage starves.
 const STAGE_BUDGET_MIN: usize = WORK_MAX / 4;
-/// The most work that all chunked commands of one entry may do (see [`is_chunked`]). It exceeds the budgets
-/// because the last command of a stage can overshoot, for example an `Expire` of 4096 messages.
+/// The maximum amount of work that all chunked commands of one entry may do (see [`is_chunked`]). This limit
+/// is higher than the stage budgets, because the last command of a stage can overshoot, for example an
+/// `Expire` of 4096 messages.
 const CHUNKED_WORK_MAX: usize = 8 * WORK_MAX;
-/// The most messages that one chunk of a long operation (a requeue, a purge) handles. A chunk takes 1 to 2
-/// ms.
+/// The maximum number of messages that one chunk of a long operation (a requeue, a purge) handles. A chunk
+/// takes 1 to 2 ms.
 pub(crate) const CHUNK_MESSAGES: u32 = 512;
 
 /// The log entry under construction. All of its commands share one timestamp.
@@ -53,12 +54,14 @@ pub(crate) struct Batch {
     parts: BatchParts,
 }
 
-/// The contents of a [`Batch`], which the task acts on.
+/// The contents of a [`Batch`]: the log entry to append, and the side effects that the broker task must carry
+/// out.
 pub(crate) struct BatchParts {
     pub(crate) entry: EntryBuilder,
-    /// Sent once the entry is committed.
+    /// The responses and deliveries to send once the entry is committed.
     pub(crate) after_commit: Vec<Outgoing>,
-    /// Sent once the entry is written, before the fsync. These are the publish responses of BUFFERED queues.
+    /// The responses to send once the entry is written, before the fsync. These are the publish responses of
+    /// BUFFERED queues.
     pub(crate) after_write: Vec<Outgoing>,
     /// Disk reads, which start without waiting for the commit.
     pub(crate) reads: Vec<DiskRead>,
@@ -79,7 +82,7 @@ impl Batch {
     }
 
     /// Sends `outgoing` once the entry is committed.
-    pub(crate) fn send(&mut self, outgoing: Outgoing) {
+    pub(crate) fn send_after_commit(&mut self, outgoing: Outgoing) {
         self.parts.after_commit.push(outgoing);
     }
 
@@ -130,7 +133,7 @@ impl Batch {
 
     /// Whether chunked commands stayed within their limit. Client requests are not split into chunks; they
     /// are bounded by `limits.batch_items` and `broker.routed_messages` instead.
-    pub(crate) fn is_bounded(&self) -> bool {
+    pub(crate) fn is_chunked_work_within_limit(&self) -> bool {
         self.chunked_work < CHUNKED_WORK_MAX
     }
 
@@ -177,7 +180,10 @@ pub(crate) enum Outgoing {
 }
 
 /// Prepares a response. If the caller has gone by the time it is sent, the request's changes still stand.
-pub(crate) fn respond<T: Send + 'static>(reply: Reply<T>, result: Result<T, BrokerError>) -> Outgoing {
+pub(crate) fn prepare_response<T: Send + 'static>(
+    reply: Reply<T>,
+    result: Result<T, BrokerError>,
+) -> Outgoing {
     Outgoing::Response(Box::new(move || _ = reply.send(result)))
 }
 
@@ -196,16 +202,16 @@ impl Outgoing {
 /// Responses and deliveries that wait for their log entries.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// Waiting for the commit.
-    durable: Pending,
-    /// Waiting only for the write.
-    written: Pending,
+    /// The items that wait until their entry is committed.
+    awaiting_commit: PendingOutgoing,
+    /// The items that wait only until their entry is written to the journal.
+    awaiting_write: PendingOutgoing,
 }
 
 /// The log index and the read id that must both be reached before a response may be sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommitBarrier {
-    pub(crate) entry: u64,
+    pub(crate) log_index: u64,
     /// The ReadIndex round that must confirm this node's leadership, or 0 if none is needed. See
     /// `RaftDriver::read_index`.
     pub(crate) read_id: u64,
@@ -213,29 +219,33 @@ pub(crate) struct CommitBarrier {
 
 /// Pending responses and deliveries, in log order.
 #[derive(Default)]
-struct Pending {
+struct PendingOutgoing {
     waiting: VecDeque<(CommitBarrier, Vec<Outgoing>)>,
 }
 
 impl Outbox {
     /// Queues `durable` until `barrier` is committed, and `written` until it is written to the journal.
     pub(crate) fn add(&mut self, barrier: CommitBarrier, durable: Vec<Outgoing>, written: Vec<Outgoing>) {
-        self.durable.add(barrier, durable);
-        self.written.add(barrier, written);
+        self.awaiting_commit.add(barrier, durable);
+        self.awaiting_write.add(barrier, written);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.durable.waiting.is_empty() && self.written.waiting.is_empty()
+        self.awaiting_commit.waiting.is_empty() && self.awaiting_write.waiting.is_empty()
     }
 
     /// Removes everything that may be sent, given the commit position and the last written index.
-    pub(crate) fn take(&mut self, durable: CommitBarrier, written: u64) -> impl Iterator<Item = Outgoing> {
-        let written = CommitBarrier { entry: written.max(durable.entry), ..durable };
-        self.written.take(written).into_iter().chain(self.durable.take(durable))
+    pub(crate) fn take_sendable(
+        &mut self,
+        durable: CommitBarrier,
+        written: u64,
+    ) -> impl Iterator<Item = Outgoing> {
+        let written = CommitBarrier { log_index: written.max(durable.log_index), ..durable };
+        self.awaiting_write.take(written).into_iter().chain(self.awaiting_commit.take(durable))
     }
 }
 
-impl Pending {
+impl PendingOutgoing {
     fn add(&mut self, barrier: CommitBarrier, outgoing: Vec<Outgoing>) {
         if outgoing.is_empty() {
             return;
@@ -249,7 +259,7 @@ impl Pending {
     /// Removes everything whose barrier is at or before `reached`.
     fn take(&mut self, reached: CommitBarrier) -> Vec<Outgoing> {
         let ready = self.waiting.partition_point(|(barrier, _)| {
-            barrier.entry <= reached.entry && barrier.read_id <= reached.read_id
+            barrier.log_index <= reached.log_index && barrier.read_id <= reached.read_id
         });
         self.waiting.drain(..ready).flat_map(|(_, outgoing)| outgoing).collect()
     }

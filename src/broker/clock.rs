@@ -38,13 +38,16 @@ struct SharedClock {
     origin_us: AtomicU64,
 }
 
-/// To approach the wall clock, a reading may deviate by the elapsed time divided by this number.
+/// Limits the slew rate. To approach the wall clock, a reading may be adjusted by at most the elapsed time
+/// divided by this number.
 const SLEW_DIVISOR: u64 = 10;
-/// The clock advances by at least this much at a time; the slew of a smaller advance would round to zero.
+/// The smallest amount by which the clock advances. The slew of a smaller advance would round to zero.
 const RESOLUTION_US: u64 = 100;
-/// A larger difference from the wall clock is treated as a clock step rather than as drift.
+/// The largest difference from the wall clock that is treated as drift. A larger difference is treated as a
+/// clock step.
 const STEP_THRESHOLD_US: u128 = 60_000_000;
-/// 2020-01-01. A wall clock that shows an earlier date is assumed never to have been set.
+/// The earliest plausible wall-clock time, 2020-01-01. A wall clock that shows an earlier date is assumed
+/// never to have been set.
 const EARLIEST_PLAUSIBLE_MS: u64 = 1_577_836_800_000;
 
 /// A clock that starts at zero.
@@ -90,13 +93,13 @@ impl ClockView {
     }
 
     /// Publishes the reading `now_us`, taken at the monotonic instant `read_at`.
-    fn publish(&self, now_us: u64, read_at: Instant) {
+    fn store_reading(&self, now_us: u64, read_at: Instant) {
         let elapsed_us = micros(read_at.duration_since(self.0.origin));
         self.0.origin_us.store(now_us.wrapping_sub(elapsed_us), Ordering::Relaxed);
     }
 
     /// Converts wall-clock microseconds to engine microseconds.
-    fn engine_us(&self, wall_us: u64) -> u64 {
+    fn to_engine_us(&self, wall_us: u64) -> u64 {
         wall_us.saturating_add_signed(self.offset().0.saturating_mul(-1000))
     }
 
@@ -120,10 +123,10 @@ impl Clock {
         // If the wall clock was unset at the last entry, the difference spans decades and is not downtime.
         let is_new = last.now == Timestamp::default();
         let knows_downtime = is_new || last.clock_offset.wall(last.now) >= WallTime(EARLIEST_PLAUSIBLE_MS);
-        let now_us = if knows_downtime { view.engine_us(wall_us).max(last_us) } else { last_us };
+        let now_us = if knows_downtime { view.to_engine_us(wall_us).max(last_us) } else { last_us };
         view.absorb_step(now_us, wall_us);
         let read_at = Instant::now();
-        view.publish(now_us, read_at);
+        view.store_reading(now_us, read_at);
         Self { last_us: now_us, last_read_at: read_at, wall, view }
     }
 
@@ -135,7 +138,7 @@ impl Clock {
         let now_us = now.0.saturating_mul(1000);
         view.absorb_step(now_us, wall());
         let read_at = Instant::now();
-        view.publish(now_us, read_at);
+        view.store_reading(now_us, read_at);
         Self { last_us: now_us, last_read_at: read_at, wall, view }
     }
 
@@ -152,10 +155,10 @@ impl Clock {
             let (expected, wall_us) = (self.last_us.saturating_add(elapsed_us), (self.wall)());
             self.last_us = match self.view.absorb_step(expected, wall_us) {
                 true => expected,
-                false => slewed(self.last_us, elapsed_us, self.view.engine_us(wall_us)),
+                false => slewed_reading(self.last_us, elapsed_us, self.view.to_engine_us(wall_us)),
             };
             self.last_read_at = read_at;
-            self.view.publish(self.last_us, read_at);
+            self.view.store_reading(self.last_us, read_at);
         }
         Timestamp(self.last_us / 1000)
     }
@@ -172,7 +175,7 @@ fn micros(elapsed: std::time::Duration) -> u64 {
 }
 
 /// The reading `elapsed_us` after `last_us`, slewed towards `wall_us`.
-fn slewed(last_us: u64, elapsed_us: u64, wall_us: u64) -> u64 {
+fn slewed_reading(last_us: u64, elapsed_us: u64, wall_us: u64) -> u64 {
     let expected = last_us.saturating_add(elapsed_us);
     let max_slew = elapsed_us / SLEW_DIVISOR;
     wall_us.clamp(expected - max_slew, expected.saturating_add(max_slew))
@@ -215,9 +218,9 @@ mod tests {
     #[test]
     fn drift_is_slewed_by_at_most_ten_percent() {
         let last = 10 * HOUR_US;
-        assert_eq!(slewed(last, 1000, 11 * HOUR_US), last + 1100);
-        assert_eq!(slewed(last, 1000, 9 * HOUR_US), last + 900);
-        assert_eq!(slewed(last, 1000, last + 1003), last + 1003);
+        assert_eq!(slewed_reading(last, 1000, 11 * HOUR_US), last + 1100);
+        assert_eq!(slewed_reading(last, 1000, 9 * HOUR_US), last + 900);
+        assert_eq!(slewed_reading(last, 1000, last + 1003), last + 1003);
     }
 
     #[test]
@@ -258,7 +261,7 @@ mod tests {
     fn a_frequently_read_clock_still_converges_on_the_wall_clock() {
         let (mut last, wall) = (10 * HOUR_US, 11 * HOUR_US);
         for _ in 0..1000 {
-            last = slewed(last, RESOLUTION_US, wall);
+            last = slewed_reading(last, RESOLUTION_US, wall);
         }
         assert_eq!(last, 10 * HOUR_US + 1000 * RESOLUTION_US * 11 / 10);
     }

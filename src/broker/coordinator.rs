@@ -9,12 +9,12 @@ use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::explain;
 use super::admin::{peek, topics};
-use super::batch::{Batch, CHUNK_MESSAGES, Stage, respond};
+use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::dispatch::Dispatcher;
 use super::dispatch::streams::Streams;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::inbox::{InboxSender, Request};
+use super::inbox::{Request, SharedInbox};
 use super::maintenance::dead_letters::DeadLetters;
 use super::maintenance::expiry::Expiry;
 use super::maintenance::{Backups, Purges};
@@ -27,7 +27,7 @@ use crate::limits::CallerName;
 use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
 
-/// The most expired deduplication records that one entry prunes.
+/// The maximum number of expired deduplication records that one entry prunes.
 const PRUNE_MAX: u32 = 10_000;
 
 pub(crate) struct Coordinator {
@@ -72,7 +72,7 @@ impl Coordinator {
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
         let grace = Duration(self.state.settings().session_grace_ms);
         self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
-        self.state.index_queues();
+        self.state.build_derived_state();
     }
 
     /// Fails every consumer with `error`, and gives up the replica.
@@ -87,7 +87,7 @@ impl Coordinator {
         let logged_offset = self.state.engine().record().clock_offset;
         if logged_offset != offset {
             let by_ms = offset.0.saturating_sub(logged_offset.0);
-            tracing::info!(by_ms, "the wall clock was set; leases and TTLs are not affected");
+            tracing::info!(by_ms, "the wall clock was adjusted; leases and TTLs are not affected");
             self.state.apply(batch, Command::SetClock { offset });
         }
     }
@@ -113,14 +113,14 @@ impl Coordinator {
     }
 
     /// Whether the inbox has a request, or a publish that may be admitted.
-    pub(crate) fn has_admissible_calls(&self, inbox: &InboxSender) -> bool {
+    pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox) -> bool {
         inbox.has_next(|caller| self.publisher.admits(&self.state, caller))
     }
 
     /// Takes the next publish that may go into `batch`.
     pub(crate) fn next_publish(
         &mut self,
-        inbox: &InboxSender,
+        inbox: &SharedInbox,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
         self.publisher.admit_next(inbox, &self.state, batch)
@@ -137,9 +137,10 @@ impl Coordinator {
             // The consumer has gone, and its `Disconnected` event may already have been handled.
             Request::Subscribe { reply, .. } if reply.is_closed() => return,
             Request::Receive { reply, .. } if reply.is_closed() => return,
-            Request::Subscribe { queue, lease_owner, options, reply } => {
-                respond(reply, self.streams.open(state, batch, &queue, caller, lease_owner, &options))
-            }
+            Request::Subscribe { queue, lease_owner, options, reply } => prepare_response(
+                reply,
+                self.streams.open(state, batch, &queue, caller, lease_owner, &options),
+            ),
             Request::Receive { queue, lease_owner, options, reply } => {
                 match self.streams.start_receive(state, &queue, caller, lease_owner, &options, reply) {
                     Some(rejection) => rejection,
@@ -150,73 +151,78 @@ impl Coordinator {
                 return self.dispatcher.on_receive_timeout(state, lease_owner);
             }
             Request::Settle { queue, receipts, settlement, reply } => {
-                respond(reply, leases::settle(state, batch, &queue, &receipts, settlement))
+                prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
             Request::Create { queue, settings, mode, reply } => {
-                respond(reply, admin::create(state, batch, caller, queue, settings, mode))
+                prepare_response(reply, admin::create(state, batch, caller, queue, settings, mode))
             }
             Request::Update { queue, patch, mode, reply } => {
-                respond(reply, admin::update(state, batch, queue, &patch, mode))
+                prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
             }
-            Request::Delete { queue, reply } => respond(reply, admin::delete(state, batch, queue)),
+            Request::Delete { queue, reply } => prepare_response(reply, admin::delete(state, batch, queue)),
             Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
             Request::Show { queue, reply } => {
-                respond(reply, state.queue_by_name(&queue).map(|queue| state.view(queue)))
+                prepare_response(reply, state.queue_by_name(&queue).map(|queue| state.queue_view(queue)))
             }
             Request::List { page_request, prefix, reply } => {
-                respond(reply, Ok(admin::list(state, &page_request, &prefix)))
+                prepare_response(reply, Ok(admin::list(state, &page_request, &prefix)))
             }
             Request::MoveMessages { queue, messages, reply } => {
-                respond(reply, admin::move_messages(state, batch, &queue, messages))
+                prepare_response(reply, admin::move_messages(state, batch, &queue, messages))
             }
             Request::DeleteMessages { queue, messages, reply } => {
-                respond(reply, admin::delete_messages(state, batch, &queue, messages))
+                prepare_response(reply, admin::delete_messages(state, batch, &queue, messages))
             }
             Request::PromoteMessages { queue, sequences, reply } => {
-                respond(reply, admin::promote_messages(state, batch, &queue, sequences))
+                prepare_response(reply, admin::promote_messages(state, batch, &queue, sequences))
             }
-            Request::Explain { queue, message, reply } => respond(reply, explain(state, &queue, message)),
-            Request::Leases { queue, page_request, reply } => {
-                respond(reply, state.queue_by_name(&queue).map(|queue| peek::leases(queue, &page_request)))
+            Request::Explain { queue, message, reply } => {
+                prepare_response(reply, explain(state, &queue, message))
             }
+            Request::Leases { queue, page_request, reply } => prepare_response(
+                reply,
+                state.queue_by_name(&queue).map(|queue| peek::list_leases(queue, &page_request)),
+            ),
             Request::Peek { queue, page_request, filter, bytes, reply } => {
-                peek::run(state, &queue, reply, |store, queue| {
-                    peek::peek(store, queue, &page_request, filter, bytes)
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_page(store, queue, &page_request, filter, bytes)
                 })
             }
             Request::Find { queue, sequences, bytes, reply } => {
-                peek::run(state, &queue, reply, |store, queue| peek::find(store, queue, &sequences, bytes))
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_find(store, queue, &sequences, bytes)
+                })
             }
-            Request::Oldest { queue, reply } => peek::run(state, &queue, reply, peek::oldest),
+            Request::Oldest { queue, reply } => peek::plan_for_queue(state, &queue, reply, peek::plan_oldest),
             Request::CreateTopic { topic, reply } => {
-                respond(reply, topics::create(state, batch, caller, topic))
+                prepare_response(reply, topics::create(state, batch, caller, topic))
             }
             Request::DeleteTopic { topic, reply } => {
-                respond(reply, topics::delete(state, batch, caller, &topic))
+                prepare_response(reply, topics::delete(state, batch, caller, &topic))
             }
             Request::Bind { topic, binding, reply } => {
-                respond(reply, topics::bind(state, batch, caller, &topic, binding))
+                prepare_response(reply, topics::bind(state, batch, caller, &topic, binding))
             }
             Request::Unbind { topic, binding, reply } => {
-                respond(reply, topics::unbind(state, batch, caller, &topic, binding))
+                prepare_response(reply, topics::unbind(state, batch, caller, &topic, binding))
             }
             Request::ListTopics { page_request, reply } => {
-                respond(reply, Ok(topics::list(state, &page_request)))
+                prepare_response(reply, Ok(topics::list(state, &page_request)))
             }
             Request::StartBackup { reply } if self.streams.is_draining() => {
-                respond(reply, Err(BrokerError::Draining))
+                prepare_response(reply, Err(BrokerError::Draining))
             }
             Request::StartBackup { reply } => {
                 let created_at = state.engine().record().clock_offset.wall(batch.now);
                 let bytes = state.usage().total_depth().bytes;
-                respond(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
+                prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
             }
             Request::StartWatch { reply } if self.streams.is_draining() => {
-                respond(reply, Err(BrokerError::Draining))
+                prepare_response(reply, Err(BrokerError::Draining))
             }
-            Request::StartWatch { reply } => respond(reply, Ok(batch.now)),
+            Request::StartWatch { reply } => prepare_response(reply, Ok(batch.now)),
         };
-        batch.send(response);
+        batch.send_after_commit(response);
     }
 
     /// Handles an event. Returns whether it asks the broker to stop.
@@ -227,11 +233,11 @@ impl Coordinator {
             BrokerEvent::Detached(lease_owner) => self.streams.on_detach(state, batch, lease_owner),
             BrokerEvent::Sent(lease_owner) => {
                 if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
-                    state.schedule_mut().dispatch(queue);
+                    state.schedule_mut().schedule_dispatch(queue);
                 }
             }
-            BrokerEvent::ReadAhead(read) => dispatch::on_read(state, read)?,
-            BrokerEvent::HeadRead(read) => self.expiry.on_head_read(state, batch, &read)?,
+            BrokerEvent::ReadAhead(read) => dispatch::on_read_ahead_finished(state, read)?,
+            BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, &read)?,
             BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
             BrokerEvent::SizesRead(read) => self.publisher.on_sizes_read(state, batch, read)?,
             BrokerEvent::Trimmed(queue) => self.publisher.retry_waiting(state, batch, queue),
@@ -250,7 +256,7 @@ impl Coordinator {
         {
             is_first_chunk = false;
             let state = &mut self.state;
-            if self.streams.run_chunk(state, batch) || self.purges.run_chunk(state, batch) {
+            if self.streams.release_next_chunk(state, batch) || self.purges.run_chunk(state, batch) {
                 continue;
             }
             if state.engine().has_old_streams() {
@@ -281,7 +287,7 @@ impl Coordinator {
         let state = &self.state;
         state.usage().is_refreshing_totals()
             || dispatch::has_work(state)
-            || state.schedule().dead_letter_len() > 0 && state.check_disk_space().is_ok()
+            || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
     }
 
     /// Starts the periodic work that shares the checkpoint timer.

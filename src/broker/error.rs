@@ -18,7 +18,7 @@ fn store_advice(cause: &str) -> &'static str {
     if cause.contains("is damaged") {
         ""
     } else {
-        "; nothing that was confirmed is lost: remove the cause and start again"
+        "; no confirmed data is lost: fix the cause and restart the server"
     }
 }
 
@@ -37,9 +37,9 @@ pub enum Stopped {
 
 /// Why a call to the broker failed.
 ///
-/// A *fair share* lets a caller use at most as much of a limit as remains free. In the errors about fair
-/// shares, `own` is the caller's usage, `held` is the usage of all callers together, and `limit` is the
-/// configured maximum.
+/// Under the *fair share* rule, a caller may not hold more of a resource than is still free. In the errors
+/// about fair shares, `own` is the caller's usage, `held` is the usage of all callers together, and `limit`
+/// is the configured maximum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     #[error(
@@ -61,7 +61,7 @@ pub enum BrokerError {
     /// An update would remove the dead-letter queue `waits_for` while `dead` messages still need it.
     #[error(
         "queue {queue} has dead messages ({dead}) waiting for its dead-letter queue {waits_for}; create it \
-         (`bbq queue create {waits_for}`), set another one, or purge queue {queue}"
+         (`bbq queue create {waits_for}`), set a different dead_letter_queue, or purge queue {queue}"
     )]
     DeadLettersPending { queue: QueueName, dead: u64, waits_for: QueueName },
     #[error("dead_letter_queue: {}; dead-letter queues must not form a cycle", format_cycle(.0))]
@@ -77,7 +77,7 @@ pub enum BrokerError {
     Settings(SettingsError),
     /// Temporary backpressure: the store has too much to write, or leadership is moving away from a full
     /// disk.
-    #[error("the store is behind; try again in a moment")]
+    #[error("the store is behind on its writes; try again in a moment")]
     StoreBehind,
     /// `free` and `needed` are in bytes.
     #[error(
@@ -135,7 +135,7 @@ pub enum BrokerError {
          total (broker.deduplication_ids_max); publish without an id, wait until some expire, shorten the \
          queue's window, or raise the limit"
     )]
-    TooManyIds { queue: QueueName, own: u64, held: usize, limit: usize },
+    TooManyDeduplicationIds { queue: QueueName, own: u64, held: usize, limit: usize },
     #[error(
         "fair share of queues reached: {own} are yours, {held} of {limit} in total (broker.queues_max); \
          delete unused queues, or raise the limit"
@@ -143,7 +143,7 @@ pub enum BrokerError {
     TooManyQueues { own: u64, held: usize, limit: usize },
     #[error(
         "fair share of topics and bindings reached: {own} belong to the topic's owner, {held} of {limit} in \
-         total (broker.bindings_max); delete unused ones, or raise the limit"
+         total (broker.bindings_max); delete unused topics or bindings, or raise the limit"
     )]
     TooManyTopics { own: u64, held: usize, limit: usize },
     #[error(
@@ -159,8 +159,8 @@ pub enum BrokerError {
     )]
     NoBinding { topic: TopicName, queue: QueueName, pattern: RoutingPattern, attributes: Attributes },
     #[error(
-        "topic {topic} has reached its limit of {limit} bindings or {} MiB of bindings; delete some, or use \
-         another topic",
+        "topic {topic} has reached its limit of {limit} bindings or {} MiB of bindings; delete unused \
+         bindings, or use another topic",
         BINDINGS_BYTES_MAX >> 20
     )]
     TooManyBindings { topic: TopicName, limit: usize },
@@ -173,20 +173,20 @@ pub enum BrokerError {
     QueueBound { queue: QueueName, topic: TopicName, pattern: RoutingPattern, attributes: Attributes },
     #[error(
         "the queues of topic {topic} would get more than {limit} messages in total \
-         (broker.routed_messages); publish fewer in one call"
+         (broker.routed_messages); publish fewer messages per call"
     )]
-    RoutedMessages { topic: TopicName, limit: u64 },
+    TooManyRoutedMessages { topic: TopicName, limit: u64 },
     /// Matching the messages against the topic's bindings would take too long.
     #[error(
-        "topic {0} has too many bindings that nearly match these messages; publish fewer in one call, or \
-         use binding patterns with distinct prefixes and fewer wildcards"
+        "topic {0} has too many bindings that nearly match these messages; publish fewer messages per \
+         call, or use binding patterns with distinct prefixes and fewer wildcards"
     )]
     TooManyComparisons(TopicName),
     #[error(
         "the call would store {bytes} bytes across its queues, and the limit is {limit} \
-         (broker.routed_bytes); publish less in one call"
+         (broker.routed_bytes); publish less data per call"
     )]
-    RoutedBytes { bytes: u64, limit: u64 },
+    TooManyRoutedBytes { bytes: u64, limit: u64 },
     /// A transaction's receipt is no longer valid. `ack` and `receipt` are its indexes in the request.
     #[error(
         "acks[{ack}].receipts[{receipt}] of queue {queue} cannot be acked ({}); the transaction was not \
@@ -194,7 +194,7 @@ pub enum BrokerError {
         describe_receipt_failure(*.why)
     )]
     Stale { queue: QueueName, ack: usize, receipt: usize, why: ReceiptFailure },
-    #[error("transaction_id {0:?} was already used for a different transaction; give each a unique id")]
+    #[error("transaction_id {0:?} was already used for a different transaction; use a new, unique id")]
     TransactionIdReused(String),
     /// The result is too large to be stored for retries. It has one entry for each range of messages that
     /// went to one queue, and one for each duplicate.
@@ -202,7 +202,7 @@ pub enum BrokerError {
         "the transaction's result has {entries} entries, and at most {limit} can be stored for retries; \
          make the transaction smaller, or leave transaction_id unset"
     )]
-    LargeTransaction { entries: usize, limit: usize },
+    TransactionTooLarge { entries: usize, limit: usize },
     #[error(
         "another stream took over this session and its messages; give each consumer its own random `session`"
     )]
@@ -234,25 +234,25 @@ pub enum BrokerError {
     Draining,
     /// This node lost leadership. The call may or may not have been applied.
     #[error(
-        "the cluster's leader is changing; retry the call: with a deduplication, producer or transaction id \
-         it is applied only once"
+        "the cluster's leader is changing; retry the call. A call with a deduplication, producer or \
+         transaction id is applied only once"
     )]
     LeaderChanged,
-    #[error("the store failed and the server is stopping; fix the cause given in its log, and restart it")]
+    #[error("the store failed and the server is stopping; fix the cause shown in the log, then restart")]
     StoreFailed,
     #[error("another backup is running; wait until it is done")]
     BackupRunning,
-    #[error("the backup failed; the server's log says why")]
-    Backup,
-    #[error("reading from the store failed; the server's log says why")]
-    Read,
+    #[error("the backup failed; see the server's log for the cause")]
+    BackupFailed,
+    #[error("reading from the store failed; see the server's log for the cause")]
+    ReadFailed,
 }
 
 fn describe_receipt_failure(why: ReceiptFailure) -> &'static str {
     match why {
-        ReceiptFailure::Superseded => "a later attempt holds, or held, the message",
+        ReceiptFailure::Superseded => "a later attempt has superseded it",
         ReceiptFailure::Expired => "its lease ended",
-        ReceiptFailure::Gone => "the message is gone",
+        ReceiptFailure::Gone => "the message has been acked or removed",
         ReceiptFailure::Invalid => "it is not a receipt of this queue",
     }
 }
@@ -279,7 +279,7 @@ fn format_binding_flags(pattern: &RoutingPattern, attributes: &Attributes) -> St
     pattern.into_iter().chain(attributes).collect()
 }
 
-/// The most queue names of a cycle that an error shows.
+/// The maximum number of queue names of a cycle that an error shows.
 const CYCLE_NAMES_MAX: usize = 8;
 
 fn format_cycle(names: &[QueueName]) -> String {

@@ -22,7 +22,7 @@ pub(crate) enum BrokerEvent {
     /// A read for a queue's read-ahead buffer completed.
     ReadAhead(ReadResult),
     /// A read for an expiry check completed.
-    HeadRead(ReadResult),
+    ExpiryRead(ReadResult),
     /// A read of dead messages completed.
     DeadLettersRead(ReadResult),
     /// A read of message sizes completed.
@@ -71,7 +71,7 @@ pub(crate) enum ReadKind {
 
 impl ReadRequest {
     /// The sub-queue, first sequence number and kind of the read.
-    pub(crate) fn start(&self) -> (SubQueue, Sequence, ReadKind) {
+    pub(crate) fn position_and_kind(&self) -> (SubQueue, Sequence, ReadKind) {
         match self {
             Self::Tracked { sub_queue, sequences } => {
                 (*sub_queue, sequences.first().copied().unwrap_or_default(), ReadKind::Tracked)
@@ -89,11 +89,11 @@ pub(crate) struct SizesRead {
 }
 
 /// Runs disk reads on blocking threads.
-pub(super) struct Reads {
+pub(super) struct BackgroundReader {
     events: UnboundedSender<BrokerEvent>,
 }
 
-impl Reads {
+impl BackgroundReader {
     pub(super) fn new(events: UnboundedSender<BrokerEvent>) -> Self {
         Self { events }
     }
@@ -106,7 +106,7 @@ impl Reads {
         for read in reads {
             match read {
                 DiskRead::Messages { queue, request, event } => {
-                    let (sub_queue, first, kind) = request.start();
+                    let (sub_queue, first, kind) = request.position_and_kind();
                     let read = move |reader: &Reader| read_messages(reader, queue, request);
                     self.spawn(store, read, move |messages| {
                         event(ReadResult { queue, sub_queue, first, kind, messages })

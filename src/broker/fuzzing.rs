@@ -15,7 +15,7 @@ use bbq_types::{
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
-use super::inbox::{Handle, HandleState, InboxSender, Request};
+use super::inbox::{Handle, HandleState, Request, SharedInbox};
 use super::maintenance::dead_letters::dead_letter_source;
 use super::stats::{QueueMetrics, StatsPublisher};
 use super::types::{ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange};
@@ -37,7 +37,7 @@ pub struct ConfiguredBounds {
 
 /// The receiving end of the stub broker's inbox.
 pub struct Listener {
-    inbox: Arc<InboxSender>,
+    inbox: Arc<SharedInbox>,
     bounds: ConfiguredBounds,
     /// The number of requests received.
     pub request_count: usize,
@@ -47,7 +47,7 @@ pub struct Listener {
 
 /// Creates a handle whose requests go to the returned listener.
 pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
-    let inbox = InboxSender::new(1, 64 << 20);
+    let inbox = SharedInbox::new(1, 64 << 20);
     let handle = Handle::new(HandleState {
         queue_metrics: QueueMetrics::channel(ClockView::default()).1,
         watch: StatsPublisher::new(Arc::default()).1,
@@ -55,7 +55,7 @@ pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
         // Events are discarded, as if the broker had stopped.
         events: mpsc::unbounded_channel().0,
         next_lease_owner: AtomicU64::new(0),
-        stopped: Arc::new(OnceLock::new()),
+        stop_reason: Arc::new(OnceLock::new()),
         clock: ClockView::default(),
     });
     (handle, Listener { inbox, bounds, request_count: 0, names: Vec::new() })
@@ -71,7 +71,7 @@ impl Listener {
             } else if let Some((_, request)) = inbox.next_request() {
                 self.check_request(request);
             } else {
-                inbox.arrived().await;
+                inbox.wait_for_arrival().await;
             }
         }
     }

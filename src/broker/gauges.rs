@@ -12,7 +12,7 @@ use super::settings::BrokerSettings;
 use super::state::State;
 use crate::raft::PeerDiskSpace;
 
-/// A broker step that takes this long is logged as a warning.
+/// The duration from which a broker step counts as slow and is logged as a warning.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Sets the gauges for the totals across all queues.
@@ -29,8 +29,8 @@ pub(crate) fn set_totals(state: &State) {
     ]);
     let used = [
         engine.queue_count(),
-        engine.topic_entries(),
-        engine.deduplication_ids(),
+        engine.topic_and_binding_count(),
+        engine.deduplication_id_count(),
         engine.scheduled_count(),
         usize::try_from(engine.blocked_count()).unwrap_or(usize::MAX),
         engine.tracked_count(),
@@ -39,7 +39,7 @@ pub(crate) fn set_totals(state: &State) {
 }
 
 /// Resets the leader-only gauges after losing leadership.
-pub(crate) fn clear() {
+pub(crate) fn clear_leader_gauges() {
     set_queue_gauges(Depth::default(), 0, 0);
     set_gauges([("bbq_publishes_refused", 0)]);
     set_limit_ratios([0; 6], &BrokerSettings::default());

@@ -1,8 +1,8 @@
 //! The entry point to the broker task: the [`Handle`] that callers use, and the bounded inbox behind it.
 //!
 //! Invariants:
-//! - A *caller* is the name of an access token. Callers are served round-robin, and each may fill at most as
-//!   much of the inbox as remains free (its *fair share*), so that one caller cannot delay the others.
+//! - A *caller* is the name of an access token. Callers are served round-robin, and no caller may occupy more
+//!   of the inbox than is still free (the *fair share* rule), so that one caller cannot delay the others.
 //! - A caller's requests are handled in order, and so are its publishes to one queue or topic.
 //! - A method returns only once its changes are committed. Dropping its future never undoes them.
 
@@ -47,11 +47,11 @@ pub struct Handle {
 pub(super) struct HandleState {
     pub(super) queue_metrics: QueueMetrics,
     pub(super) watch: Watch,
-    pub(super) inbox: Arc<InboxSender>,
+    pub(super) inbox: Arc<SharedInbox>,
     pub(super) events: mpsc::UnboundedSender<BrokerEvent>,
     pub(super) next_lease_owner: AtomicU64,
     /// Why the broker stopped, once it has.
-    pub(super) stopped: Arc<OnceLock<BrokerError>>,
+    pub(super) stop_reason: Arc<OnceLock<BrokerError>>,
     pub(super) clock: ClockView,
 }
 
@@ -78,7 +78,8 @@ macro_rules! requests {
                 options: ConsumerOptions,
                 reply: Reply<DeliveryBatch>,
             },
-            /// Completes a pending `Receive`. As an event, it could overtake that `Receive`.
+            /// Completes a pending `Receive`. This is a request rather than an event, because an event could
+            /// overtake that `Receive`.
             ReceiveTimeout(LeaseOwnerId),
         }
 
@@ -204,10 +205,10 @@ impl Handle {
             }
         }
         let bytes = messages.iter().map(|content: &Content| u64::from(content.size())).sum();
-        let permit = self.shared.inbox.reserve(&self.caller, bytes).await.map_err(|_| self.stopped())?;
+        let permit = self.shared.inbox.reserve(&self.caller, bytes).await.map_err(|_| self.stop_error())?;
         let (reply, response) = oneshot::channel();
         let call = PublishCall { id, acks, targets, messages, reply, permit };
-        self.shared.inbox.publish(&self.caller, call).map_err(|_| self.stopped())?;
+        self.shared.inbox.enqueue_publish(&self.caller, call).map_err(|_| self.stop_error())?;
         self.wait(response).await
     }
 
@@ -250,7 +251,7 @@ impl Handle {
             () = timeout => None,
         };
         let batch = if let Some(result) = before_timeout {
-            result.unwrap_or_else(|_| Err(self.stopped()))?
+            result.unwrap_or_else(|_| Err(self.stop_error()))?
         } else {
             self.send(Request::ReceiveTimeout(lease_owner)).await?;
             self.wait(response).await?
@@ -291,9 +292,9 @@ impl Handle {
     /// If another backup is running, or the state cannot be read.
     pub async fn backup(&self) -> Result<Backup, BrokerError> {
         let backup_receiver = self.start_backup().await?;
-        backup_receiver.await.map_err(|_| self.stopped())?.map_err(|error| {
+        backup_receiver.await.map_err(|_| self.stop_error())?.map_err(|error| {
             tracing::error!(%error, "the backup could not start");
-            BrokerError::Backup
+            BrokerError::BackupFailed
         })
     }
 
@@ -319,15 +320,15 @@ impl Handle {
     }
 
     async fn send(&self, request: Request) -> Result<(), BrokerError> {
-        self.shared.inbox.request(&self.caller, request).await.map_err(|_| self.stopped())
+        self.shared.inbox.enqueue_request(&self.caller, request).await.map_err(|_| self.stop_error())
     }
 
     async fn wait<T>(&self, response: oneshot::Receiver<Result<T, BrokerError>>) -> Result<T, BrokerError> {
-        response.await.unwrap_or_else(|_| Err(self.stopped()))
+        response.await.unwrap_or_else(|_| Err(self.stop_error()))
     }
 
-    fn stopped(&self) -> BrokerError {
-        self.shared.stopped.get().cloned().unwrap_or(BrokerError::Draining)
+    fn stop_error(&self) -> BrokerError {
+        self.shared.stop_reason.get().cloned().unwrap_or(BrokerError::Draining)
     }
 
     fn lease_guard(&self) -> LeaseGuard {
@@ -337,7 +338,7 @@ impl Handle {
 }
 
 /// The queues of publishes and requests, with the permits that bound them. Shared with the broker task.
-pub(crate) struct InboxSender {
+pub(crate) struct SharedInbox {
     /// One permit per byte of waiting publishes.
     publish_permits: FairSemaphore<CallerName>,
     /// The minimum charge for a publish, which also bounds the number of small ones.
@@ -350,14 +351,14 @@ pub(crate) struct InboxSender {
 
 /// The broker task's end of the inbox. Dropping it closes the inbox.
 pub(crate) struct Inbox {
-    pub(crate) calls: Arc<InboxSender>,
+    pub(crate) calls: Arc<SharedInbox>,
     pub(crate) events: mpsc::UnboundedReceiver<BrokerEvent>,
 }
 
-/// The most times that the task yields to collect more calls before it starts an entry.
+/// The maximum number of times that the task yields to collect more calls before it starts an entry.
 const COALESCE_YIELDS_MAX: u32 = 4;
 
-impl InboxSender {
+impl SharedInbox {
     /// Creates an inbox that holds up to `calls` requests, and up to `calls` publishes of `bytes` in total.
     pub(crate) fn new(calls: usize, bytes: u32) -> Arc<Self> {
         let calls = u64::try_from(calls).unwrap_or(u64::MAX).max(1);
@@ -376,12 +377,12 @@ impl InboxSender {
     }
 
     /// Enqueues a publish, which carries its permit.
-    fn publish(&self, caller: &CallerName, call: PublishCall) -> Result<(), Closed> {
+    fn enqueue_publish(&self, caller: &CallerName, call: PublishCall) -> Result<(), Closed> {
         self.publishes.send(caller, call.destination(), call)
     }
 
     /// Enqueues a request once it fits into the caller's share of the inbox.
-    async fn request(&self, caller: &CallerName, request: Request) -> Result<(), Closed> {
+    async fn enqueue_request(&self, caller: &CallerName, request: Request) -> Result<(), Closed> {
         let permit = self.request_permits.acquire(caller, 1).await?;
         // Use a single destination, because some requests depend on the order in which they were sent.
         self.requests.send(caller, 0, (permit, request))
@@ -405,12 +406,12 @@ impl InboxSender {
     }
 
     /// Waits for an arrival; returns immediately if there was one since the last wait. Cancel safe.
-    pub(crate) async fn arrived(&self) {
+    pub(crate) async fn wait_for_arrival(&self) {
         tokio::select! {
             // A fixed polling order keeps simulations deterministic.
             biased;
-            () = self.publishes.arrived() => {}
-            () = self.requests.arrived() => {}
+            () = self.publishes.wait_for_arrival() => {}
+            () = self.requests.wait_for_arrival() => {}
         }
     }
 
@@ -442,7 +443,7 @@ impl Inbox {
 
 impl Drop for Inbox {
     fn drop(&mut self) {
-        let InboxSender { publish_permits, request_permits, publishes, requests, .. } = &*self.calls;
+        let SharedInbox { publish_permits, request_permits, publishes, requests, .. } = &*self.calls;
         publish_permits.close();
         request_permits.close();
         publishes.close();
@@ -553,7 +554,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Waits for an arrival; returns immediately if there was one since the last wait. Cancel safe.
-    async fn arrived(&self) {
+    async fn wait_for_arrival(&self) {
         self.arrived.notified().await;
     }
 

@@ -82,7 +82,7 @@ fn requeue_unstarted(state: &mut State, batch: &mut Batch) {
         let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
         let Some(lease) = delivery_state.lease() else { continue };
         let lease_owner = lease.lease_owner.id();
-        if state.consumers().declared_concurrency(lease_owner) {
+        if state.consumers().has_declared_concurrency(lease_owner) {
             let lease_ref = LeaseRef { sequence, attempt: delivery_state.attempt, epoch: lease.epoch };
             timed_out.entry((id, lease_owner)).or_default().push(lease_ref);
         }

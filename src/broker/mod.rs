@@ -49,17 +49,18 @@ pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
-    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent, Unsent,
+    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent,
+    UnsentCounters,
 };
 pub use dispatch::ring::ConsumerRing;
-pub use dispatch::{DispatchPass, MessageSource, PassInput, plan_pass};
+pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;
 pub(crate) use maintenance::dead_letters::{attribute_value as attribute, dead_letter_source};
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use settings::BrokerSettings;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
-pub use task::{Broker, read_ages, start, start_with_clock};
+pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
     PageRequest, Part, PartResult, Patch, PeekedMessage, QueueView, Receipts, Routed, RunMode,

@@ -1,129 +1,139 @@
 //! The queues that have work to do, so that the broker task never has to scan all queues.
 //!
-//! Queues are served round-robin. A queue that has reached a memory limit is *throttled*: it is parked until
-//! capacity may have been freed. Scheduling a queue that turns out to have no work is harmless.
+//! Queues are served round-robin. A queue that has reached a memory limit is *parked*: it is set aside, and
+//! is rechecked when capacity may have been freed. The two limits are on *tracked* messages, whose delivery
+//! state is kept in memory, and on *blocked* messages, which wait behind an earlier message with the same
+//! ordering key. Scheduling a queue that turns out to have no work is harmless.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bbq_types::{QueueId, Timestamp};
 
-/// The minimum interval between two warnings about throttled queues.
+/// The minimum interval between two warnings about parked queues.
 const WARNING_INTERVAL_MS: u64 = 60_000;
-/// The most throttled queues that one step rechecks, which takes under 0.1 ms.
+/// The maximum number of parked queues that are rechecked in one iteration of the broker's event loop.
+/// Rechecking that many takes under 0.1 ms.
 const RECHECKS_MAX: usize = 512;
 
 /// The queues that wait for the dispatcher or for dead-lettering.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     /// Queues to dispatch as soon as possible.
-    ready: RoundRobin,
-    /// Queues with a suspended or reserved consumer (see `dispatch::ring`), to dispatch at the next tick.
-    after_tick: BTreeSet<QueueId>,
+    to_dispatch: RoundRobinSet,
+    /// Queues to dispatch at the next checkpoint tick, because one of their consumers is temporarily excluded
+    /// from delivery. Such a consumer is either *suspended*, because one of its leases timed out, or
+    /// *reserved*: it is left to become idle so that it can take a message that must be processed alone. See
+    /// `dispatch::ring`.
+    awaiting_tick: BTreeSet<QueueId>,
     /// Queues that cannot lease until a checkpoint has flushed the memtable.
-    after_checkpoint: BTreeSet<QueueId>,
+    awaiting_checkpoint: BTreeSet<QueueId>,
     /// Queues that have used up their share of `broker.tracked_messages_max`.
-    tracked_limit: Throttled,
+    parked_at_tracked_limit: ParkedQueues,
     /// Queues that have used up their share of `broker.blocked_messages_max`.
-    blocked_limit: Throttled,
+    parked_at_blocked_limit: ParkedQueues,
     /// Queues with dead messages to move.
-    dead_letters: RoundRobin,
+    to_dead_letter: RoundRobinSet,
 }
 
 impl Schedule {
     /// Schedules a queue for the dispatcher, which also checks it for expired messages.
-    pub(crate) fn dispatch(&mut self, queue: QueueId) {
-        self.ready.insert(queue);
+    pub(crate) fn schedule_dispatch(&mut self, queue: QueueId) {
+        self.to_dispatch.insert(queue);
     }
 
-    pub(crate) fn dispatch_after_tick(&mut self, queue: QueueId) {
-        self.after_tick.insert(queue);
+    pub(crate) fn schedule_dispatch_after_tick(&mut self, queue: QueueId) {
+        self.awaiting_tick.insert(queue);
     }
 
-    pub(crate) fn dispatch_after_checkpoint(&mut self, queue: QueueId) {
-        self.after_checkpoint.insert(queue);
+    pub(crate) fn schedule_dispatch_after_checkpoint(&mut self, queue: QueueId) {
+        self.awaiting_checkpoint.insert(queue);
     }
 
     pub(crate) fn on_tick(&mut self) {
-        self.ready.queues.extend(std::mem::take(&mut self.after_tick));
+        self.to_dispatch.queues.extend(std::mem::take(&mut self.awaiting_tick));
     }
 
     pub(crate) fn on_checkpoint_done(&mut self) {
-        self.ready.queues.extend(std::mem::take(&mut self.after_checkpoint));
+        self.to_dispatch.queues.extend(std::mem::take(&mut self.awaiting_checkpoint));
     }
 
     /// Removes the next queue to dispatch.
-    pub(crate) fn next_ready(&mut self) -> Option<QueueId> {
-        self.ready.next()
+    pub(crate) fn pop_queue_to_dispatch(&mut self) -> Option<QueueId> {
+        self.to_dispatch.pop_next()
     }
 
-    pub(crate) fn ready_len(&self) -> usize {
-        self.ready.queues.len()
+    pub(crate) fn pending_dispatch_count(&self) -> usize {
+        self.to_dispatch.queues.len()
     }
 
-    /// Whether any queue is ready, or is throttled and due for a recheck.
+    /// Whether any queue is scheduled for dispatch, or is parked and due for a recheck.
     pub(crate) fn has_dispatch_work(&self) -> bool {
-        self.ready_len() > 0
-            || self.tracked_limit.pending_rechecks > 0
-            || self.blocked_limit.pending_rechecks > 0
+        self.pending_dispatch_count() > 0
+            || self.parked_at_tracked_limit.pending_rechecks > 0
+            || self.parked_at_blocked_limit.pending_rechecks > 0
     }
 
-    /// Parks a queue until tracked messages are released. Returns whether to log a warning.
-    pub(crate) fn throttle_tracked(&mut self, queue: QueueId, now: Timestamp) -> bool {
-        self.tracked_limit.park(queue, now)
+    /// Parks a queue until the number of tracked messages falls. Returns whether to log a warning.
+    pub(crate) fn park_at_tracked_limit(&mut self, queue: QueueId, now: Timestamp) -> bool {
+        self.parked_at_tracked_limit.park(queue, now)
     }
 
-    /// Parks a queue until blocked messages are released. Returns whether to log a warning.
-    pub(crate) fn throttle_blocked(&mut self, queue: QueueId, now: Timestamp) -> bool {
-        self.blocked_limit.park(queue, now)
+    /// Parks a queue until the number of blocked messages falls. Returns whether to log a warning.
+    pub(crate) fn park_at_blocked_limit(&mut self, queue: QueueId, now: Timestamp) -> bool {
+        self.parked_at_blocked_limit.park(queue, now)
     }
 
     /// Records that `queue` may have stopped tracking a message, which frees capacity for all queues. Unparks
     /// `queue`, and returns whether it was parked.
-    pub(crate) fn on_untracked(&mut self, queue: QueueId) -> bool {
-        self.tracked_limit.recheck_all();
-        self.tracked_limit.unpark(queue)
+    pub(crate) fn on_tracked_capacity_freed(&mut self, queue: QueueId) -> bool {
+        self.parked_at_tracked_limit.mark_all_for_recheck();
+        self.parked_at_tracked_limit.unpark(queue)
     }
 
-    /// Notes that fewer messages are blocked now.
-    pub(crate) fn on_unblocked(&mut self) {
-        self.blocked_limit.recheck_all();
+    /// Records that fewer messages are blocked now, so that the queues parked at that limit are rechecked.
+    pub(crate) fn on_blocked_capacity_freed(&mut self) {
+        self.parked_at_blocked_limit.mark_all_for_recheck();
     }
 
-    /// Rechecks some throttled queues, and schedules those that have capacity again.
-    pub(crate) fn wake_throttled(
+    /// Rechecks some parked queues, and schedules those that have capacity again.
+    pub(crate) fn schedule_parked_with_capacity(
         &mut self,
-        may_track: impl Fn(QueueId) -> bool,
-        may_block: impl Fn(QueueId) -> bool,
+        has_tracked_capacity: impl Fn(QueueId) -> bool,
+        has_blocked_capacity: impl Fn(QueueId) -> bool,
     ) {
-        self.ready.queues.extend(self.tracked_limit.wake(may_track));
-        self.ready.queues.extend(self.blocked_limit.wake(may_block));
+        self.to_dispatch
+            .queues
+            .extend(self.parked_at_tracked_limit.unpark_with_capacity(has_tracked_capacity));
+        self.to_dispatch
+            .queues
+            .extend(self.parked_at_blocked_limit.unpark_with_capacity(has_blocked_capacity));
     }
 
     /// Schedules a queue to have its dead messages moved.
-    pub(crate) fn dead_letter(&mut self, queue: QueueId) {
-        self.dead_letters.insert(queue);
+    pub(crate) fn schedule_dead_lettering(&mut self, queue: QueueId) {
+        self.to_dead_letter.insert(queue);
     }
 
-    pub(crate) fn next_dead_letter(&mut self) -> Option<QueueId> {
-        self.dead_letters.next()
+    pub(crate) fn pop_queue_to_dead_letter(&mut self) -> Option<QueueId> {
+        self.to_dead_letter.pop_next()
     }
 
-    pub(crate) fn dead_letter_len(&self) -> usize {
-        self.dead_letters.queues.len()
+    pub(crate) fn pending_dead_lettering_count(&self) -> usize {
+        self.to_dead_letter.queues.len()
     }
 }
 
-/// The queues that are parked on one limit.
+/// The queues that are parked at one limit.
 #[derive(Debug, Default)]
-struct Throttled {
-    parked: RoundRobin,
+struct ParkedQueues {
+    parked: RoundRobinSet,
     /// How many parked queues have not been rechecked since capacity was last freed.
     pending_rechecks: usize,
     warned_at: Option<Timestamp>,
 }
 
-impl Throttled {
+impl ParkedQueues {
     /// Parks a queue. Returns whether to log a warning.
     fn park(&mut self, queue: QueueId, now: Timestamp) -> bool {
         self.parked.insert(queue);
@@ -138,40 +148,40 @@ impl Throttled {
         self.parked.queues.remove(&queue)
     }
 
-    fn recheck_all(&mut self) {
+    fn mark_all_for_recheck(&mut self) {
         self.pending_rechecks = self.parked.queues.len();
     }
 
     /// Rechecks the next queues, and unparks those that have capacity.
-    fn wake(&mut self, has_capacity: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
+    fn unpark_with_capacity(&mut self, has_capacity: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
         let count = self.pending_rechecks.min(RECHECKS_MAX);
         self.pending_rechecks -= count;
-        let queues = (0..count).map_while(|_| self.parked.next());
-        let (woken, still_parked): (Vec<_>, Vec<_>) = queues.partition(|&queue| has_capacity(queue));
+        let queues = (0..count).map_while(|_| self.parked.pop_next());
+        let (unparked, still_parked): (Vec<_>, Vec<_>) = queues.partition(|&queue| has_capacity(queue));
         self.parked.queues.extend(still_parked);
-        woken
+        unparked
     }
 }
 
 /// A set of queues that are served in cyclic id order, so that low ids cannot starve high ones.
 #[derive(Debug, Default)]
-pub(crate) struct RoundRobin {
+pub(crate) struct RoundRobinSet {
     queues: BTreeSet<QueueId>,
     /// The queue that was served last.
-    last: QueueId,
+    last_served: QueueId,
 }
 
-impl RoundRobin {
+impl RoundRobinSet {
     pub(crate) fn insert(&mut self, queue: QueueId) {
         self.queues.insert(queue);
     }
 
     /// Removes the first queue after the one served last, wrapping around.
-    pub(crate) fn next(&mut self) -> Option<QueueId> {
-        let after = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded)).next();
-        self.last = after.or_else(|| self.queues.first()).copied()?;
-        self.queues.remove(&self.last);
-        Some(self.last)
+    pub(crate) fn pop_next(&mut self) -> Option<QueueId> {
+        let after = self.queues.range((Bound::Excluded(self.last_served), Bound::Unbounded)).next();
+        self.last_served = after.or_else(|| self.queues.first()).copied()?;
+        self.queues.remove(&self.last_served);
+        Some(self.last_served)
     }
 }
 
@@ -180,17 +190,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn throttled_queues_wake_in_turn_and_warnings_are_rate_limited() {
-        let mut throttled = Throttled::default();
-        assert!(throttled.park(QueueId(1), Timestamp(0)));
-        assert!((2..=1000).all(|queue| !throttled.park(QueueId(queue), Timestamp(1))));
-        assert_eq!(throttled.wake(|_| true), [], "no capacity was freed");
-        throttled.recheck_all();
-        assert_eq!(throttled.wake(|queue| queue.0 <= 1), [QueueId(1)]);
-        assert_eq!((throttled.pending_rechecks, throttled.parked.queues.len()), (488, 999));
-        assert_eq!(throttled.wake(|queue| queue.0 < 514), [QueueId(513)]);
-        assert_eq!((throttled.pending_rechecks, throttled.parked.queues.len()), (0, 998));
-        assert!(throttled.park(QueueId(1), Timestamp(WARNING_INTERVAL_MS)));
-        assert!(throttled.unpark(QueueId(1)) && !throttled.unpark(QueueId(1)));
+    fn parked_queues_are_rechecked_in_turn_and_warnings_are_rate_limited() {
+        let mut queues = ParkedQueues::default();
+        assert!(queues.park(QueueId(1), Timestamp(0)));
+        assert!((2..=1000).all(|queue| !queues.park(QueueId(queue), Timestamp(1))));
+        assert_eq!(queues.unpark_with_capacity(|_| true), [], "no capacity was freed");
+        queues.mark_all_for_recheck();
+        assert_eq!(queues.unpark_with_capacity(|queue| queue.0 <= 1), [QueueId(1)]);
+        assert_eq!((queues.pending_rechecks, queues.parked.queues.len()), (488, 999));
+        assert_eq!(queues.unpark_with_capacity(|queue| queue.0 < 514), [QueueId(513)]);
+        assert_eq!((queues.pending_rechecks, queues.parked.queues.len()), (0, 998));
+        assert!(queues.park(QueueId(1), Timestamp(WARNING_INTERVAL_MS)));
+        assert!(queues.unpark(QueueId(1)) && !queues.unpark(QueueId(1)));
     }
 }

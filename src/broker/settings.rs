@@ -1,7 +1,7 @@
 //! The `[broker]` section of the configuration.
 //!
-//! Most limits are divided by *fair share*: a caller (a token name) may use at most as much as it leaves free
-//! for other callers, so a single caller can reach half of the limit.
+//! Most limits are divided by *fair share*: a caller (a token name) may not hold more than is still free, so
+//! a single caller can reach half of the limit.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,47 +13,50 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BrokerSettings {
-    /// Calls that may wait in the inbox, by fair share. A larger value absorbs longer bursts but adds memory
-    /// use and latency under overload. Default: 8192.
+    /// The maximum number of calls that may wait in the inbox, by fair share. A larger value absorbs longer
+    /// bursts but adds memory use and latency under overload. Default: 8192.
     pub inbox_calls: usize,
-    /// Bytes of publishes that may wait in the inbox, by fair share. Default: 128 MiB.
+    /// The maximum total size of the publishes that wait in the inbox, by fair share. Default: 128 MiB.
     pub inbox_bytes: u32,
     /// The size at which a log entry stops accepting commands. A larger value means fewer but slower writes.
     /// Default: 1 MiB.
     pub entry_bytes: usize,
-    /// The most message copies that one call may create through topics. Other calls wait while the copies are
-    /// stored. Default: 20,000.
+    /// The maximum number of message copies that one call may create through topics. Other calls wait while
+    /// the copies are stored. Default: 20,000.
     pub routed_messages: u64,
-    /// The most bytes that one call may store across several queues. A checkpoint writes each copy
-    /// separately. Default: 256 MiB.
+    /// The maximum number of bytes that one call may store across several queues. A checkpoint writes each
+    /// copy separately. Default: 256 MiB.
     pub routed_bytes: u64,
-    /// Log entries that may await their commit at the same time. A larger value hides disk latency but makes
-    /// entries smaller. Default: 3.
+    /// The maximum number of log entries that may await their commit at the same time. A larger value hides
+    /// disk latency but makes entries smaller. Default: 3.
     pub entries_in_flight: u64,
-    /// Bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
+    /// The number of bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
     pub read_ahead_bytes: usize,
-    /// Bytes of read-ahead across all queues; above it, messages are read one at a time. Default: 64 MiB.
+    /// The maximum total size of the read-ahead buffers of all queues. Above this size, messages are read one
+    /// at a time. Default: 64 MiB.
     pub read_ahead_total_bytes: usize,
-    /// The most queues, by fair share. Each takes about 3.5 KB of memory. Default: 200,000.
+    /// The maximum number of queues, by fair share. Each takes about 3.5 KB of memory. Default: 200,000.
     pub queues_max: usize,
-    /// The most topics and bindings combined, by fair share. Each takes about 1 KB. Default: 500,000.
+    /// The maximum number of topics and bindings combined, by fair share. Each takes about 1 KB. Default:
+    /// 500,000.
     pub bindings_max: usize,
-    /// The most deduplication ids across all queues, by fair share. Each takes about 350 bytes. Above its
-    /// share, a caller's publishes with an id are rejected. Default: 2,000,000.
+    /// The maximum number of deduplication ids across all queues, by fair share. Each takes about 350 bytes.
+    /// Above its share, a caller's publishes with an id are rejected. Default: 2,000,000.
     pub deduplication_ids_max: usize,
-    /// The most messages published with a delay across all queues, by fair share. Each takes about 330 bytes
-    /// plus its body. Above its share, a caller's delayed publishes are rejected. Default: 2,000,000.
+    /// The maximum number of messages published with a delay across all queues, by fair share. Each takes
+    /// about 330 bytes plus its body. Above its share, a caller's delayed publishes are rejected. Default:
+    /// 2,000,000.
     pub delayed_messages_max: usize,
-    /// The most messages blocked behind another with the same ordering key, across all queues. The fair share
-    /// is that of the consuming caller. Each message takes about 100 bytes. Above the share, a busy key
-    /// stalls its whole queue. Default: 4,000,000.
+    /// The maximum number of messages blocked behind an earlier message with the same ordering key, across
+    /// all queues. The fair share is that of the consuming caller. Each message takes about 100 bytes. Above
+    /// the share, a busy key stalls its whole queue. Default: 4,000,000.
     pub blocked_messages_max: u64,
-    /// The most tracked (leased, requeued, delayed or dead) messages across all queues. The fair share is
-    /// that of the consuming caller. Each message takes about 330 bytes. Above the share, a queue delivers
-    /// only messages that are already tracked. Default: 8,000,000.
+    /// The maximum number of tracked (leased, requeued, delayed or dead) messages across all queues. The fair
+    /// share is that of the consuming caller. Each message takes about 330 bytes. Above the share, a queue
+    /// delivers only messages that are already tracked. Default: 8,000,000.
     pub tracked_messages_max: usize,
-    /// Bytes of deliveries that no transport has taken yet, by fair share. Above its share, each of a
-    /// caller's consumers gets one message at a time. Default: 1 GiB.
+    /// The maximum total size of the deliveries that no transport has taken yet, by fair share. Above its
+    /// share, each of a caller's consumers gets one message at a time. Default: 1 GiB.
     pub unsent_bytes_max: u64,
     /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
     /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.

@@ -44,11 +44,11 @@ impl State {
 
     /// Adds a command to the batch's entry, applies it, and updates all derived state.
     pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
-        self.apply_as(batch, &CallerName::default(), command)
+        self.apply_for_publisher(batch, &CallerName::default(), command)
     }
 
     /// Like [`apply`](Self::apply), but attributes new deduplication ids and delayed messages to `publisher`.
-    pub(crate) fn apply_as(
+    pub(crate) fn apply_for_publisher(
         &mut self,
         batch: &mut Batch,
         publisher: &CallerName,
@@ -58,19 +58,22 @@ impl State {
         let is_ack = matches!(command, Command::Ack { .. });
         let blocked_before = self.engine().blocked_count();
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
-        self.consumers.on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.dispatch(queue));
-        self.usage.record(&self.replica.engine, &effects, publisher, |queue| self.consumers.caller_of(queue));
+        self.consumers
+            .on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.schedule_dispatch(queue));
+        self.usage.record_effects(&self.replica.engine, &effects, publisher, |queue| {
+            self.consumers.caller_of(queue)
+        });
         for change in &effects.changes {
             if is_ack
                 && let Change::Settled { queue, sequence, .. } = change
                 && self.consumers.on_ack(*queue, *sequence)
             {
-                self.schedule.dispatch(*queue);
+                self.schedule.schedule_dispatch(*queue);
             }
-            self.schedule_for(change);
+            self.schedule_work_for(change);
         }
         if self.engine().blocked_count() < blocked_before {
-            self.schedule.on_unblocked();
+            self.schedule.on_blocked_capacity_freed();
         }
         if effects.dropped > 0 {
             metrics::counter!("bbq_messages_dropped_total").increment(effects.dropped);
@@ -80,64 +83,67 @@ impl State {
     }
 
     /// Schedules the work that a change makes possible.
-    fn schedule_for(&mut self, change: &Change) {
+    fn schedule_work_for(&mut self, change: &Change) {
         match change {
             Change::Tracked { delivery_state, .. }
                 if delivery_state.lease().is_some()
                     || matches!(delivery_state.status, DeliveryStatus::Blocked) => {}
             Change::Tracked { queue, delivery_state, .. } if delivery_state.is_dead() => {
-                self.schedule.dead_letter(*queue);
-                self.on_message_finished(*queue);
+                self.schedule.schedule_dead_lettering(*queue);
+                self.on_message_removed_or_dead(*queue);
             }
-            Change::Tracked { queue, .. } => self.schedule.dispatch(*queue),
+            Change::Tracked { queue, .. } => self.schedule.schedule_dispatch(*queue),
             Change::Stored { queue, .. } => {
                 // A publish to a topic can reach thousands of queues that have nothing to dispatch.
                 let may_expire = || self.engine().queue(*queue).is_some_and(Queue::may_expire);
                 if self.consumers.count(*queue) > 0 || may_expire() {
-                    self.schedule.dispatch(*queue);
+                    self.schedule.schedule_dispatch(*queue);
                 }
             }
-            Change::Settled { queue, .. } | Change::Deleted { queue } => self.on_message_finished(*queue),
+            Change::Settled { queue, .. } | Change::Deleted { queue } => {
+                self.on_message_removed_or_dead(*queue)
+            }
             Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
         }
     }
 
-    /// A message was removed or died. In a throttled or ordered queue, that may allow the next delivery.
-    fn on_message_finished(&mut self, queue: QueueId) {
-        let was_throttled = self.schedule.on_untracked(queue);
-        if was_throttled || self.engine().queue(queue).is_some_and(Queue::is_ordered) {
-            self.schedule.dispatch(queue);
+    /// Handles a message that was removed or marked dead. In a parked or ordered queue, that may allow the
+    /// next delivery.
+    fn on_message_removed_or_dead(&mut self, queue: QueueId) {
+        let was_parked = self.schedule.on_tracked_capacity_freed(queue);
+        if was_parked || self.engine().queue(queue).is_some_and(Queue::is_ordered) {
+            self.schedule.schedule_dispatch(queue);
         }
     }
 
     /// Builds the derived state for the queues that exist at the start of an epoch.
-    pub(crate) fn index_queues(&mut self) {
+    pub(crate) fn build_derived_state(&mut self) {
         for queue in self.replica.engine.queues() {
             let id = queue.record().id;
             self.usage.add_existing_queue(&self.replica.engine, queue);
             if queue.dead().next().is_some() {
-                self.schedule.dead_letter(id);
+                self.schedule.schedule_dead_lettering(id);
             }
             if queue.may_expire() {
-                self.schedule.dispatch(id);
+                self.schedule.schedule_dispatch(id);
             }
         }
     }
 
     /// Reschedules a queue that serves one consumer at a time, after a consumer got messages or left.
-    pub(crate) fn reschedule_if_exclusive(&mut self, id: QueueId) {
+    pub(crate) fn reschedule_if_single_consumer(&mut self, id: QueueId) {
         let is_exclusive = |queue: &Queue| queue.is_fifo() || queue.settings().single_active_consumer;
         if self.engine().queue(id).is_some_and(is_exclusive) {
-            self.schedule.dispatch(id);
+            self.schedule.schedule_dispatch(id);
         }
     }
 
     /// After a queue was created or updated, retries moving its own dead messages, and those of the queues
     /// that use it as their dead-letter queue.
-    pub(crate) fn retry_dead_letters(&mut self, name: &QueueName) {
+    pub(crate) fn reschedule_dead_lettering(&mut self, name: &QueueName) {
         let engine = &self.replica.engine;
         for queue in engine.dead_letter_sources(name).chain(engine.queue_by_name(name)) {
-            self.schedule.dead_letter(queue.record().id);
+            self.schedule.schedule_dead_lettering(queue.record().id);
         }
     }
 
@@ -147,25 +153,26 @@ impl State {
     }
 
     /// Parks a queue that has used up its share of tracked messages.
-    pub(crate) fn throttle_tracked(&mut self, id: QueueId, now: Timestamp) {
+    pub(crate) fn park_at_tracked_limit(&mut self, id: QueueId, now: Timestamp) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
-        if self.schedule.throttle_tracked(id, now) {
+        if self.schedule.park_at_tracked_limit(id, now) {
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.tracked_count(),
-                token = self.usage.tracked_by(id).map_or("", |name| &**name),
+                token = self.usage.caller_charged_for_tracked(id).map_or("", |name| &**name),
                 of_all_queues = self.engine().tracked_count(),
                 limit = self.settings.tracked_messages_max,
                 "delivery of new messages is paused: this token name has used up its share of leased, \
-                 requeued, delayed and dead messages; settle some, or raise broker.tracked_messages_max"
+                 requeued, delayed and dead messages; settle leased messages, or raise \
+                 broker.tracked_messages_max"
             );
         }
     }
 
     /// Parks a queue that has used up its share of blocked messages.
-    pub(crate) fn throttle_blocked(&mut self, id: QueueId, now: Timestamp) {
+    pub(crate) fn park_at_blocked_limit(&mut self, id: QueueId, now: Timestamp) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
-        if self.schedule.throttle_blocked(id, now) {
+        if self.schedule.park_at_blocked_limit(id, now) {
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.blocked_count(),
@@ -177,11 +184,11 @@ impl State {
         }
     }
 
-    /// Schedules the throttled queues that have capacity again.
-    pub(crate) fn wake_throttled(&mut self) {
+    /// Schedules the parked queues that have capacity again.
+    pub(crate) fn schedule_parked_with_capacity(&mut self) {
         let Self { replica, consumers, schedule, usage, .. } = self;
         let capacity = |id| usage.capacity(&replica.engine, id, consumers.caller_of(id));
-        schedule.wake_throttled(|id| capacity(id).tracked > 0, |id| capacity(id).blocked > 0);
+        schedule.schedule_parked_with_capacity(|id| capacity(id).tracked > 0, |id| capacity(id).blocked > 0);
     }
 
     /// Fails if this node or its cluster has too little disk space for more data.
@@ -214,7 +221,7 @@ impl State {
             && matches!(self.replica.store.lookup(SubQueueId::new(*id, *sub_queue), *first), Lookup::Cold)
         {
             return Err(Stopped::Store(
-                format!("message {first} of queue {} is in no state file", id.0).into(),
+                format!("message {first} of queue {} is missing from the state files", id.0).into(),
             ));
         }
         Ok(())
@@ -228,7 +235,7 @@ impl State {
         self.queue_by_name(name).map(|queue| queue.record().id)
     }
 
-    pub(crate) fn view(&self, queue: &Queue) -> QueueView {
+    pub(crate) fn queue_view(&self, queue: &Queue) -> QueueView {
         let consumers = self.consumers.count(queue.record().id);
         QueueView { record: queue.record().clone(), depth: queue.depth(), consumers }
     }
@@ -296,7 +303,8 @@ impl State {
         self.usage.activity_mut(queue)
     }
 
-    /// For the Raft driver and the store's own operations. Commands must go through [`apply`](Self::apply).
+    /// Gives mutable access to the replica, for the Raft driver and the store's own operations. Commands must
+    /// go through [`apply`](Self::apply).
     pub(crate) fn replica_mut(&mut self) -> &mut Replica {
         &mut self.replica
     }

@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::admin::peek::first_undelayed;
+use super::admin::peek::first_with_ended_delay;
 use super::clock::ClockView;
 use super::error::BrokerError;
 use super::state::State;
@@ -26,7 +26,7 @@ use super::usage::Activity;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The queues copied in one step, which takes under a millisecond.
+/// The number of queues that one step copies into the snapshot. Copying that many takes under a millisecond.
 const QUEUES_PER_STEP: usize = 2048;
 /// The pause between two steps.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
@@ -73,7 +73,7 @@ impl StatsRow {
 
 /// Computes [`StatsRow::oldest`] without reading from disk.
 fn oldest_publish_time(queue: &Queue, store: &Store) -> Option<Timestamp> {
-    if first_undelayed(queue).is_some() {
+    if first_with_ended_delay(queue).is_some() {
         // This message's age counts from the end of its delay, which only `Handle::oldest` computes.
         return None;
     }
@@ -105,17 +105,17 @@ pub struct Watch {
     /// Notified to request a new snapshot.
     requested: Arc<Notify>,
     ended: watch::Receiver<()>,
-    stopped: Arc<OnceLock<BrokerError>>,
+    stop_reason: Arc<OnceLock<BrokerError>>,
 }
 
 impl Stats {
     #[must_use]
-    pub fn named(&self, name: &QueueName) -> Option<&StatsRow> {
+    pub fn find_by_name(&self, name: &QueueName) -> Option<&StatsRow> {
         self.rows.binary_search_by(|row| row.name.cmp(name)).ok().and_then(|index| self.rows.get(index))
     }
 
     /// The queues whose names start with `prefix`, in name order.
-    pub fn prefixed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a StatsRow> {
+    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a StatsRow> {
         let first = self.rows.partition_point(|row| row.name.as_str() < prefix);
         self.rows.iter().skip(first).take_while(move |row| row.name.as_str().starts_with(prefix))
     }
@@ -139,7 +139,7 @@ impl Watch {
             }
             self.requested.notify_one();
             if self.snapshots.changed().await.is_err() {
-                return Err(self.stopped());
+                return Err(self.stop_error());
             }
         }
     }
@@ -152,13 +152,13 @@ impl Watch {
         tokio::select! {
             biased;
             // Nothing is ever sent on this channel; it only closes.
-            _ = self.ended.changed() => Err(self.stopped()),
+            _ = self.ended.changed() => Err(self.stop_error()),
             () = tokio::time::sleep_until(at) => Ok(()),
         }
     }
 
-    fn stopped(&self) -> BrokerError {
-        self.stopped.get().cloned().unwrap_or(BrokerError::Draining)
+    fn stop_error(&self) -> BrokerError {
+        self.stop_reason.get().cloned().unwrap_or(BrokerError::Draining)
     }
 }
 
@@ -177,11 +177,11 @@ pub(super) struct StatsPublisher {
 }
 
 impl StatsPublisher {
-    pub(super) fn new(stopped: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
+    pub(super) fn new(stop_reason: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
         let ((sender, snapshots), (end, ended)) = (watch::channel(Arc::default()), watch::channel(()));
         let (requested, now) = (Arc::new(Notify::new()), Instant::now());
         let watch =
-            Watch { opened: Timestamp(0), snapshots, requested: Arc::clone(&requested), ended, stopped };
+            Watch { opened: Timestamp(0), snapshots, requested: Arc::clone(&requested), ended, stop_reason };
         let (senders, snapshot) = (Some((sender, end)), Stats::default());
         (
             Self {
@@ -198,7 +198,7 @@ impl StatsPublisher {
     }
 
     /// Waits until the next step is due. Cancel safe: a watcher's request is remembered across calls.
-    pub(super) async fn due(&mut self) {
+    pub(super) async fn wait_until_due(&mut self) {
         if !self.is_requested {
             self.requested.notified().await;
             self.is_requested = true;
@@ -211,7 +211,7 @@ impl StatsPublisher {
     }
 
     /// Copies the next queues into the snapshot, and publishes it once it is complete.
-    pub(super) fn step(&mut self, now: Timestamp, state: &State) {
+    pub(super) fn extend_snapshot(&mut self, now: Timestamp, state: &State) {
         let from = self.next_queue.take();
         if from.is_none() {
             (self.snapshot_started_at, self.snapshot.at) = (Instant::now(), now);
@@ -263,7 +263,7 @@ pub(super) struct QueueRow {
 pub(super) struct HeadFingerprint {
     cursor_sum: u64,
     blocked: Option<Sequence>,
-    undelayed: Option<Sequence>,
+    first_ended_delay: Option<Sequence>,
 }
 
 /// The publish time of a queue's oldest message, cached after a disk read.
@@ -271,7 +271,8 @@ pub(super) struct HeadFingerprint {
 struct HeadTime {
     head: HeadFingerprint,
     published_at: Option<Timestamp>,
-    /// The round of `read_ages` in which the message was read. The least recently read queues go first.
+    /// The round of `refresh_oldest_message_times` in which the message was read. The least recently read
+    /// queues go first.
     round: u64,
 }
 
@@ -279,25 +280,25 @@ struct HeadTime {
 type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
 
 const METRICS: [Metric; 14] = [
-    ("ready", "gauge", "Messages ready for delivery", |row| sample(row.stats.depth.ready)),
-    ("delayed", "gauge", "Messages waiting for a delay to end", |row| sample(row.stats.depth.delayed)),
-    ("blocked", "gauge", "Messages blocked by their ordering key", |row| sample(row.stats.depth.blocked)),
-    ("dead", "gauge", "Messages awaiting dead-lettering", |row| sample(row.stats.depth.dead)),
-    ("leased", "gauge", "Messages leased to consumers", |row| sample(row.stats.depth.leased)),
-    ("bytes", "gauge", "Bytes of all messages", |row| sample(row.stats.depth.bytes)),
-    ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| sample(row.stats.consumers)),
+    ("ready", "gauge", "Messages ready for delivery", |row| to_sample(row.stats.depth.ready)),
+    ("delayed", "gauge", "Messages waiting for a delay to end", |row| to_sample(row.stats.depth.delayed)),
+    ("blocked", "gauge", "Messages blocked by their ordering key", |row| to_sample(row.stats.depth.blocked)),
+    ("dead", "gauge", "Messages awaiting dead-lettering", |row| to_sample(row.stats.depth.dead)),
+    ("leased", "gauge", "Messages leased to consumers", |row| to_sample(row.stats.depth.leased)),
+    ("bytes", "gauge", "Bytes of all messages", |row| to_sample(row.stats.depth.bytes)),
+    ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| to_sample(row.stats.consumers)),
     ("is_dead_letter_queue", "gauge", "1 if this is another queue's dead-letter queue", |row| {
-        sample(row.is_dead_letter_queue.into())
+        to_sample(row.is_dead_letter_queue.into())
     }),
     ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.limit_used_ratio),
-    ("published_total", "counter", "Messages published", |row| sample(row.stats.activity.published)),
-    ("delivered_total", "counter", "Deliveries", |row| sample(row.stats.activity.delivered)),
+    ("published_total", "counter", "Messages published", |row| to_sample(row.stats.activity.published)),
+    ("delivered_total", "counter", "Deliveries", |row| to_sample(row.stats.activity.delivered)),
     ("redelivered_total", "counter", "Deliveries after the first", |row| {
-        sample(row.stats.activity.redelivered)
+        to_sample(row.stats.activity.redelivered)
     }),
-    ("acked_total", "counter", "Messages that were acked", |row| sample(row.stats.activity.acked)),
+    ("acked_total", "counter", "Messages that were acked", |row| to_sample(row.stats.activity.acked)),
     ("dead_lettered_total", "counter", "Messages moved to the dead-letter queue", |row| {
-        sample(row.stats.activity.dead_lettered)
+        to_sample(row.stats.activity.dead_lettered)
     }),
 ];
 
@@ -306,7 +307,7 @@ const METRICS: [Metric; 14] = [
     clippy::unnecessary_wraps,
     reason = "metrics are floating point, and may be missing"
 )]
-fn sample(value: u64) -> Option<f64> {
+fn to_sample(value: u64) -> Option<f64> {
     Some(value as f64)
 }
 
@@ -345,7 +346,7 @@ impl QueueMetrics {
     }
 
     /// Fills in `oldest` for rows whose oldest message is on disk, using the times cached for the metrics.
-    pub fn fill(&self, rows: &mut [StatsRow]) {
+    pub fn fill_oldest_times(&self, rows: &mut [StatsRow]) {
         let head_times = self.head_times();
         for row in
             rows.iter_mut().filter(|row| row.oldest.is_none() && row.depth.ready + row.depth.blocked > 0)
@@ -425,16 +426,16 @@ pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
 
 fn head_fingerprint(queue: &Queue) -> Option<HeadFingerprint> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let undelayed = first_undelayed(queue).map(|(sequence, _)| sequence);
+    let first_ended_delay = first_with_ended_delay(queue).map(|(sequence, _)| sequence);
     let mut sub_queues = queue.record().sub_queues.non_empty().peekable();
-    if sub_queues.peek().is_none() && blocked.is_none() && undelayed.is_none() {
+    if sub_queues.peek().is_none() && blocked.is_none() && first_ended_delay.is_none() {
         return None;
     }
     // Cursors only grow, so their sum changes whenever one of them does.
     Some(HeadFingerprint {
         cursor_sum: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
         blocked,
-        undelayed,
+        first_ended_delay,
     })
 }
 
@@ -458,8 +459,8 @@ mod tests {
         let (mut publisher, mut watch) = StatsPublisher::new(Arc::default());
         publisher.next_step_at += SNAPSHOT_INTERVAL_MIN;
         assert!(watch.stats(Some(Timestamp(0))).now_or_never().is_none());
-        assert!(publisher.due().now_or_never().is_none(), "the step is not due yet");
-        tokio::time::timeout(2 * SNAPSHOT_INTERVAL_MIN, publisher.due())
+        assert!(publisher.wait_until_due().now_or_never().is_none(), "the step is not due yet");
+        tokio::time::timeout(2 * SNAPSHOT_INTERVAL_MIN, publisher.wait_until_due())
             .await
             .expect("the request is still pending");
     }

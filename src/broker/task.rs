@@ -18,28 +18,28 @@ use super::batch::{Batch, BatchParts, CommitBarrier, Outbox, Stage};
 use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
 use super::error::{BrokerError, Stopped};
-use super::events::{BrokerEvent, Reads};
+use super::events::{BackgroundReader, BrokerEvent};
 use super::gauges::DiskSpaceReporter;
-use super::inbox::{Handle, HandleState, Inbox, InboxSender};
+use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
 use super::settings::BrokerSettings;
 use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::{gauges, stats};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{DriverEvent, RaftDriver};
 
-/// A checkpoint that takes longer is considered hung. Large ones take seconds, or minutes on a contended
-/// disk.
+/// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on
+/// a contended disk.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The most time that one step spends taking requests from the inbox.
+/// The maximum time that one step spends taking requests from the inbox.
 const INBOX_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// The broker of one leadership term. [`run`](Self::run) it on a task of its own.
 pub struct Broker {
     coordinator: Coordinator,
-    disk: DiskSpaceReporter,
+    disk_space_reporter: DiskSpaceReporter,
     queue_metrics: QueueMetricsSender,
     stats: StatsPublisher,
-    reads: Reads,
+    reads: BackgroundReader,
     clock: Clock,
     driver: RaftDriver,
     /// The Raft term in which this broker was started.
@@ -47,7 +47,7 @@ pub struct Broker {
     inbox: Inbox,
     outbox: Outbox,
     /// Why the broker stopped; read by the handles.
-    stopped: Arc<OnceLock<BrokerError>>,
+    stop_reason: Arc<OnceLock<BrokerError>>,
     /// The broker was asked to stop, and is completing its pending work.
     is_stopping: bool,
 }
@@ -61,7 +61,7 @@ pub(super) enum BrokerEnd {
 }
 
 /// What woke the task.
-enum Wake {
+enum WakeReason {
     DriverEvent(DriverEvent),
     BrokerEvent(Option<BrokerEvent>),
     /// A publish or a request arrived.
@@ -81,34 +81,34 @@ impl Broker {
         clock: Clock,
         settings: BrokerSettings,
     ) -> (Handle, Self) {
-        let sender = InboxSender::new(settings.inbox_calls, settings.inbox_bytes);
+        let sender = SharedInbox::new(settings.inbox_calls, settings.inbox_bytes);
         let (event_sender, events) = mpsc::unbounded_channel();
         // The epoch in the high bits keeps lease owner ids unique across restarts and elections.
         let first_lease_owner = u64::from(replica.engine.record().epoch.0 + 1) << 32;
         let (metrics_sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
-        let stopped = Arc::new(OnceLock::new());
-        let (stats, watch) = StatsPublisher::new(Arc::clone(&stopped));
+        let stop_reason = Arc::new(OnceLock::new());
+        let (stats, watch) = StatsPublisher::new(Arc::clone(&stop_reason));
         let handle = Handle::new(HandleState {
             queue_metrics,
             watch,
             inbox: Arc::clone(&sender),
             events: event_sender.clone(),
             next_lease_owner: AtomicU64::new(first_lease_owner),
-            stopped: Arc::clone(&stopped),
+            stop_reason: Arc::clone(&stop_reason),
             clock: clock.view().clone(),
         });
         let broker = Self {
             coordinator: Coordinator::new(replica, settings),
-            disk: DiskSpaceReporter::default(),
+            disk_space_reporter: DiskSpaceReporter::default(),
             queue_metrics: metrics_sender,
             stats,
-            reads: Reads::new(event_sender),
+            reads: BackgroundReader::new(event_sender),
             clock,
             term: driver.leader_term(),
             driver,
             inbox: Inbox { calls: sender, events },
             outbox: Outbox::default(),
-            stopped,
+            stop_reason,
             is_stopping: false,
         };
         (handle, broker)
@@ -132,11 +132,11 @@ impl Broker {
             Err(_) => BrokerError::StoreFailed,
         };
         // Set this before the channels close, so that callers who find them closed can report the reason.
-        let _ = self.stopped.set(error.clone());
+        let _ = self.stop_reason.set(error.clone());
         let (is_deposed, is_checkpoint_hung) = (self.is_deposed(), self.is_checkpoint_hung());
         let (replica, driver) = (self.coordinator.shut_down(&error), self.driver);
         if result.is_ok() && is_deposed {
-            gauges::clear();
+            gauges::clear_leader_gauges();
             stats::clear_metrics(&self.queue_metrics);
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
@@ -163,15 +163,15 @@ impl Broker {
         let mut first_batch = Batch::new(self.clock.now());
         self.coordinator.sync_clock_offset(&mut first_batch, self.clock.view().offset());
         self.coordinator.start_epoch(&mut first_batch);
-        self.commit(first_batch)?;
+        self.append_batch(first_batch)?;
         let interval = Duration::from_millis(self.replica().store.options().checkpoint_interval_ms.max(1));
         let mut checkpoints = tokio::time::interval(interval);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.is_finished() && !self.is_deposed() {
             let wake = self.wait(&mut checkpoints).await;
-            if let Wake::BrokerEvent(_) | Wake::Call = wake {
+            if let WakeReason::BrokerEvent(_) | WakeReason::Call = wake {
                 self.inbox.coalesce().await;
-            } else if let Wake::PendingWork = wake {
+            } else if let WakeReason::PendingWork = wake {
                 // Let the tasks that just received responses run between two chunks of background work.
                 tokio::task::yield_now().await;
             }
@@ -202,7 +202,7 @@ impl Broker {
             || self.driver.next_log_id(replica).is_none()
     }
 
-    async fn wait(&mut self, checkpoints: &mut Interval) -> Wake {
+    async fn wait(&mut self, checkpoints: &mut Interval) -> WakeReason {
         let can_append = !self.is_backpressured();
         let has_calls = can_append && self.coordinator.has_admissible_calls(&self.inbox.calls);
         let now = self.clock.now();
@@ -212,32 +212,34 @@ impl Broker {
         let (inbox, driver) = (&mut self.inbox, &mut self.driver);
         tokio::select! {
             biased;
-            event = driver.next() => Wake::DriverEvent(event),
-            _ = checkpoints.tick() => Wake::Checkpoint,
-            () = self.stats.due() => Wake::Stats,
-            event = inbox.events.recv(), if can_append => Wake::BrokerEvent(event),
-            () = std::future::ready(()), if has_calls => Wake::Call,
-            () = std::future::ready(()), if has_pending_work => Wake::PendingWork,
-            () = inbox.calls.arrived(), if can_append => Wake::Call,
-            () = tokio::time::sleep(until_deadline), if can_append && deadline.is_some() => Wake::Deadline,
+            event = driver.next() => WakeReason::DriverEvent(event),
+            _ = checkpoints.tick() => WakeReason::Checkpoint,
+            () = self.stats.wait_until_due() => WakeReason::Stats,
+            event = inbox.events.recv(), if can_append => WakeReason::BrokerEvent(event),
+            () = std::future::ready(()), if has_calls => WakeReason::Call,
+            () = std::future::ready(()), if has_pending_work => WakeReason::PendingWork,
+            () = inbox.calls.wait_for_arrival(), if can_append => WakeReason::Call,
+            () = tokio::time::sleep(until_deadline), if can_append && deadline.is_some() => {
+                WakeReason::Deadline
+            }
         }
     }
 
     /// Runs one step: handles the wake-up, then fills and appends one entry if possible.
-    fn step(&mut self, wake: Wake) -> Result<(), Stopped> {
+    fn step(&mut self, wake: WakeReason) -> Result<(), Stopped> {
         let mut batch = Batch::new(self.clock.now());
         self.driver.set_leader_time(batch.now);
         match wake {
-            Wake::DriverEvent(event) => self.on_driver_event(event)?,
-            Wake::BrokerEvent(Some(event)) => {
+            WakeReason::DriverEvent(event) => self.on_driver_event(event)?,
+            WakeReason::BrokerEvent(Some(event)) => {
                 self.is_stopping |= self.coordinator.on_event(&mut batch, event)?;
             }
-            Wake::Checkpoint if self.is_checkpoint_hung() => {
+            WakeReason::Checkpoint if self.is_checkpoint_hung() => {
                 let reason = "a checkpoint has been running for 10 minutes, so the disk is hung or far \
                               too slow; the next start replays the journal";
                 return Err(Stopped::Store(reason.into()));
             }
-            Wake::Checkpoint => {
+            WakeReason::Checkpoint => {
                 self.coordinator.on_checkpoint_tick();
                 stats::publish_metrics(self.coordinator.state(), &self.queue_metrics);
                 // Start the checkpoint before applying anything: it must not include the entry being filled.
@@ -246,10 +248,10 @@ impl Broker {
                     self.coordinator.prune(&mut batch);
                 }
             }
-            Wake::Stats => self.stats.step(batch.now, self.coordinator.state()),
-            Wake::Call | Wake::Deadline | Wake::PendingWork => {}
+            WakeReason::Stats => self.stats.extend_snapshot(batch.now, self.coordinator.state()),
+            WakeReason::Call | WakeReason::Deadline | WakeReason::PendingWork => {}
             // Cannot happen while `self.reads` holds a sender.
-            Wake::BrokerEvent(None) => self.is_stopping = true,
+            WakeReason::BrokerEvent(None) => self.is_stopping = true,
         }
         while let Some(event) = self.driver.try_store_event() {
             self.on_store_event(Some(event))?;
@@ -259,16 +261,16 @@ impl Broker {
             return Ok(());
         }
         if !self.is_backpressured() {
-            self.fill(&mut batch)?;
+            self.fill_batch(&mut batch)?;
         }
         if self.coordinator.is_draining() {
             self.stats.end_watches();
         }
-        self.commit(batch)
+        self.append_batch(batch)
     }
 
     /// Fills the entry in stages: timers, the inbox, chunked work, then dead letters and deliveries.
-    fn fill(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
+    fn fill_batch(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         let should_yield = || has_waiters(&self.inbox, &self.outbox, &self.driver);
         self.coordinator.sync_clock_offset(batch, self.clock.view().offset());
         if !self.is_stopping {
@@ -310,8 +312,8 @@ impl Broker {
     }
 
     /// Appends the batch's entry, if it has commands, and moves its responses to the outbox.
-    fn commit(&mut self, batch: Batch) -> Result<(), Stopped> {
-        debug_assert!(batch.is_bounded(), "a step exceeded its work budget");
+    fn append_batch(&mut self, batch: Batch) -> Result<(), Stopped> {
+        debug_assert!(batch.is_chunked_work_within_limit(), "a step exceeded its work budget");
         debug_assert!(
             self.coordinator.state().is_usage_consistent(),
             "callers' usage exceeds the engine's totals"
@@ -340,11 +342,11 @@ impl Broker {
             self.driver.advance(self.coordinator.replica_mut())?;
         }
         self.outbox.add(
-            CommitBarrier { entry: self.replica().last_id().index, read_id },
+            CommitBarrier { log_index: self.replica().last_id().index, read_id },
             after_commit,
             after_write,
         );
-        self.release_committed();
+        self.send_committed();
         self.coordinator.replica_mut().store.check_disk_if_due();
         if self.replica().store.checkpoint_due() || self.is_stopping {
             self.coordinator.begin_checkpoint();
@@ -390,23 +392,23 @@ impl Broker {
             self.coordinator.on_checkpoint_done();
         }
         let state = self.coordinator.state();
-        self.disk.report(state.store(), state.peer_disk_space());
+        self.disk_space_reporter.report(state.store(), state.peer_disk_space());
         if let StoreEvent::Failed { error } = event {
             return Err(Stopped::Store(error.into()));
         }
-        self.release_committed();
+        self.send_committed();
         Ok(())
     }
 
     /// Sends the responses and deliveries whose entries are now committed or, for BUFFERED queues, written.
-    fn release_committed(&mut self) {
+    fn send_committed(&mut self) {
         let replica = self.coordinator.state().replica();
         let Replica { journal, store, .. } = replica;
         let reached = CommitBarrier {
-            entry: self.driver.commit_index(replica),
+            log_index: self.driver.commit_index(replica),
             read_id: self.driver.confirmed_read_id(),
         };
-        for outgoing in self.outbox.take(reached, journal.written_index()) {
+        for outgoing in self.outbox.take_sendable(reached, journal.written_index()) {
             outgoing.send(|| store.reader());
         }
     }
@@ -453,8 +455,9 @@ pub(super) fn recover(
             bytes = torn.bytes,
             last = torn.last_index,
             kept = %torn.saved_to.display(),
-            "truncated an incomplete tail of the journal and saved a copy; after a crash or power loss it \
-             holds nothing that was confirmed, but otherwise the disk is corrupt and a backup may have more"
+            "truncated an incomplete tail of the journal and saved a copy. After a crash or power loss, \
+             the tail holds no confirmed data. Otherwise the disk is corrupt, and a backup may have data \
+             that is now missing"
         );
     }
     if let Some(compacted) = store.compacted() {
@@ -464,12 +467,13 @@ pub(super) fn recover(
     Ok((replica, events))
 }
 
-/// The most queues whose oldest message is read per metrics snapshot. The others keep their cached time.
+/// The maximum number of queues whose oldest message is read per metrics snapshot. The other queues keep
+/// their cached time.
 const AGE_READS_MAX: usize = 200;
 
 /// Reads the publish time of each queue's oldest message from disk, for the age metric, until the broker
 /// stops.
-pub async fn read_ages(broker: Handle) {
+pub async fn refresh_oldest_message_times(broker: Handle) {
     let mut metrics = broker.queue_metrics();
     let mut round = 1;
     while metrics.changed().await {

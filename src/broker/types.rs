@@ -41,7 +41,8 @@ pub type FailedReceipt = (usize, ReceiptFailure);
 /// The options of a Subscribe stream or a Receive call.
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
-    /// The most messages and bytes that the consumer holds at once. With zero, it gets no new messages.
+    /// The maximum number of messages and bytes that the consumer may hold at once. With zero, it gets no new
+    /// messages.
     pub credit: Credit,
     /// `None` uses the queue's lease duration.
     pub lease_duration: Option<Duration>,
@@ -108,7 +109,7 @@ pub enum MessageState {
 pub struct PageRequest<K> {
     /// The first key to include.
     pub from: K,
-    /// The most items to return.
+    /// The maximum number of items to return.
     pub count: usize,
 }
 

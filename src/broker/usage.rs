@@ -1,9 +1,9 @@
 //! Resource accounting: fair shares per caller, quotas per namespace, and counters per queue.
 //!
-//! A caller is the name of an access token. Its *fair share* of a limit is as much as it leaves free for
-//! other callers. The counts exist only on the leader and are updated from each command's effects, so nothing
-//! scans all queues. Resources that existed before this node became leader are charged to the next caller
-//! that uses their queue.
+//! A caller is the name of an access token. Each caller is limited to a *fair share*: it may not hold more of
+//! a resource than is still free. The counts exist only on the leader and are updated from each command's
+//! effects, so nothing scans all queues. Resources that existed before this node became leader are charged to
+//! the next caller that uses their queue.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,10 +13,11 @@ use bbq_types::{Change, QueueId, QueueName, TopicName, remaining_queue_share, re
 use super::error::BrokerError;
 use super::settings::BrokerSettings;
 use crate::limits::{
-    CallerName, CallerUsage, NamespaceChange, NamespaceUsage, ResourceUsage, tracked_unscheduled,
+    CallerName, CallerUsage, NamespaceChange, NamespaceUsage, ResourceUsage,
+    tracked_count_excluding_scheduled,
 };
 
-/// The most queues that one step adds to the totals, which takes under a millisecond.
+/// The maximum number of queues that one step adds to the totals. Adding that many takes under a millisecond.
 const QUEUES_PER_STEP: usize = 4096;
 
 /// What callers, namespaces and queues currently use, and the limits on it.
@@ -24,8 +25,8 @@ pub(crate) struct Usage {
     settings: BrokerSettings,
     callers: CallerUsage,
     namespaces: NamespaceUsage,
-    totals: Totals,
-    /// Has entries only for queues with some activity.
+    totals: DepthTotals,
+    /// The message counters of each queue. Queues without any activity have no entry.
     activity: HashMap<QueueId, Activity>,
 }
 
@@ -56,7 +57,7 @@ impl Usage {
             namespaces: NamespaceUsage::new(settings.quotas.clone()),
             settings,
             callers: CallerUsage::default(),
-            totals: Totals::default(),
+            totals: DepthTotals::default(),
             activity: HashMap::new(),
         }
     }
@@ -64,7 +65,7 @@ impl Usage {
     /// Accounts for the effects of one command. Deduplication ids and delayed messages are charged to
     /// `publisher`. Tracked and blocked messages are charged to the caller that `consumer_of` returns for
     /// their queue.
-    pub(crate) fn record<'a>(
+    pub(crate) fn record_effects<'a>(
         &mut self,
         engine: &Engine,
         effects: &Effects,
@@ -82,9 +83,9 @@ impl Usage {
             if let Change::Stored { messages, .. } = change {
                 self.activity_mut(id).published += messages.len() as u64;
             } else if last_caller_refresh.replace(id) != Some(id) {
-                let (tracked, blocked) = engine
-                    .queue(id)
-                    .map_or((0, 0), |queue| (tracked_unscheduled(queue), queue.blocked_count()));
+                let (tracked, blocked) = engine.queue(id).map_or((0, 0), |queue| {
+                    (tracked_count_excluding_scheduled(queue), queue.blocked_count())
+                });
                 let caller = || consumer_of(id).cloned().unwrap_or_default();
                 self.callers.tracked.set(id, tracked, caller);
                 self.callers.blocked.set(id, blocked, caller);
@@ -128,7 +129,8 @@ impl Usage {
             remaining_queue_share(remaining_share(limit, total, own), in_queue)
         };
         let (limit, total) = (self.settings.tracked_messages_max as u64, engine.tracked_count() as u64);
-        let tracked = remaining(&self.callers.tracked, limit, total, tracked_unscheduled(queue));
+        let tracked =
+            remaining(&self.callers.tracked, limit, total, tracked_count_excluding_scheduled(queue));
         let (limit, total) = (self.settings.blocked_messages_max, engine.blocked_count());
         Capacity { tracked, blocked: remaining(&self.callers.blocked, limit, total, queue.blocked_count()) }
     }
@@ -142,18 +144,21 @@ impl Usage {
     ) -> Result<(), BrokerError> {
         let CallerUsage { deduplication_ids: ids, scheduled: delays, .. } = &self.callers;
         let limit = self.settings.deduplication_ids_max;
-        let mut id_share = Share { limit, total: engine.deduplication_ids(), own: ids.held_by(caller) };
+        let mut id_share =
+            ShareUsage { limit, total: engine.deduplication_id_count(), own: ids.held_by(caller) };
         let limit = self.settings.delayed_messages_max;
-        let mut delay_share = Share { limit, total: engine.scheduled_count(), own: delays.held_by(caller) };
+        let mut delay_share =
+            ShareUsage { limit, total: engine.scheduled_count(), own: delays.held_by(caller) };
         for (queue, Deduplicated { new_ids, delays: new_delays, .. }) in publishes {
             let (id, name) = (queue.record().id, || queue.record().name.clone());
-            let Share { limit, total: held, .. } = id_share;
+            let ShareUsage { limit, total: held, .. } = id_share;
             if !new_ids.is_empty()
-                && let Err(own) = id_share.try_add(queue.deduplication_ids(), ids.held_in(id), new_ids.len())
+                && let Err(own) =
+                    id_share.try_add(queue.deduplication_id_count(), ids.held_in(id), new_ids.len())
             {
-                return Err(BrokerError::TooManyIds { queue: name(), own, held, limit });
+                return Err(BrokerError::TooManyDeduplicationIds { queue: name(), own, held, limit });
             }
-            let Share { limit, total: held, .. } = delay_share;
+            let ShareUsage { limit, total: held, .. } = delay_share;
             if !new_delays.is_empty()
                 && let Err(own) =
                     delay_share.try_add(queue.scheduled_count(), delays.held_in(id), new_delays.len())
@@ -174,13 +179,13 @@ impl Usage {
 
     /// Checks that `caller` may create this topic or, if it exists, that its creator may have another
     /// binding.
-    pub(crate) fn check_topic_entry(
+    pub(crate) fn check_new_topic_or_binding(
         &self,
         engine: &Engine,
         topic: &TopicName,
         caller: &CallerName,
     ) -> Result<(), BrokerError> {
-        let (limit, held) = (self.settings.bindings_max, engine.topic_entries());
+        let (limit, held) = (self.settings.bindings_max, engine.topic_and_binding_count());
         let own = self.callers.topics.held_by(self.callers.topics.caller_of(topic).unwrap_or(caller));
         let fits = remaining_share(limit as u64, held as u64, own) > 0;
         fits.then_some(()).ok_or(BrokerError::TooManyTopics { own, held, limit })
@@ -188,7 +193,7 @@ impl Usage {
 
     /// Whether the queue's namespace has a quota.
     pub(crate) fn has_quota(&self, queue: QueueId) -> bool {
-        self.namespaces.covers(queue)
+        self.namespaces.has_quota(queue)
     }
 
     pub(crate) fn check_quota(&self, change: &NamespaceChange<'_>) -> Result<(), BrokerError> {
@@ -196,7 +201,7 @@ impl Usage {
     }
 
     /// The caller that a queue's tracked messages are charged to.
-    pub(crate) fn tracked_by(&self, queue: QueueId) -> Option<&CallerName> {
+    pub(crate) fn caller_charged_for_tracked(&self, queue: QueueId) -> Option<&CallerName> {
         self.callers.tracked.caller_of(&queue)
     }
 
@@ -234,13 +239,13 @@ impl Usage {
 
 /// One caller's use of a limited resource, updated while a publish is checked queue by queue.
 #[derive(Clone, Copy)]
-struct Share {
+struct ShareUsage {
     limit: usize,
     total: usize,
     own: u64,
 }
 
-impl Share {
+impl ShareUsage {
     /// Adds `amount` to a queue that already holds `in_queue` of the resource. Of that, `attributed` is
     /// charged to some caller; the rest predates this epoch and counts as the publisher's. If `amount` does
     /// not fit, returns the publisher's usage as the error.
@@ -260,7 +265,7 @@ impl Share {
 
 /// The sum of all queues' depths. A refresh visits only the queues that changed since the previous one.
 #[derive(Debug, Default)]
-struct Totals {
+struct DepthTotals {
     changed: BTreeSet<QueueId>,
     /// The queue that was marked last. It saves a set lookup when consecutive changes concern one queue.
     last_changed: Option<QueueId>,
@@ -270,7 +275,7 @@ struct Totals {
     is_refreshing: bool,
 }
 
-impl Totals {
+impl DepthTotals {
     fn mark_changed(&mut self, queue: QueueId) {
         if self.last_changed != Some(queue) {
             self.last_changed = Some(queue);

@@ -1,10 +1,11 @@
 //! Limits on resources that several callers share.
 //!
 //! Usage is charged to an *owner*, usually the caller's token name. Every limit except the quotas follows
-//! the rule of [`bbq_types::FairShare`]: an owner may hold at most as much of a resource as remains free.
+//! the rule of [`bbq_types::FairShare`]: an owner may not hold more of a resource than is still free. A
+//! single owner can therefore use at most half of a limit.
 //!
 //! - `semaphore` applies the rule to requests and bytes in flight.
-//! - `slots` applies it to connections and unauthenticated calls, which can be evicted.
+//! - `slots` applies the rule to connections and unauthenticated calls, which can be evicted.
 //! - `usage` counts what each caller keeps in the broker's memory.
 //! - `quotas` enforces the fixed limits that an operator sets for a namespace.
 
@@ -17,7 +18,7 @@ pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
-pub(crate) use usage::{CallerUsage, MemtableUsage, ResourceUsage, tracked_unscheduled};
+pub(crate) use usage::{CallerUsage, MemtableUsage, ResourceUsage, tracked_count_excluding_scheduled};
 
 /// The name of a caller's token. Tokens with the same name share their limits.
 pub(crate) type CallerName = std::sync::Arc<str>;

@@ -17,7 +17,7 @@ const UNIT_NAMES: [&str; 3] = ["queues", "messages", "bytes"];
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "namespace {namespace:?} would have {projected} {unit}, its quota is {limit} (quotas.namespaces); \
-     free some of them, or ask for a larger quota"
+     remove messages or queues, or ask for a larger quota"
 )]
 pub struct QuotaExceeded {
     /// Empty for the default namespace.
@@ -69,7 +69,7 @@ impl NamespaceUsage {
     }
 
     /// Whether a quota applies to `queue`.
-    pub(crate) fn covers(&self, queue: QueueId) -> bool {
+    pub(crate) fn has_quota(&self, queue: QueueId) -> bool {
         self.by_queue.contains_key(&queue)
     }
 

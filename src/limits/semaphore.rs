@@ -62,7 +62,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
     /// Returns a permit that holds nothing yet, for use with [`Permit::grow`].
     #[must_use]
     pub fn empty_permit(&self, owner: K) -> Permit<K> {
-        self.permit(owner, 0)
+        self.new_permit(owner, 0)
     }
 
     /// Acquires `amount` for `owner` without waiting.
@@ -80,7 +80,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
         let mut state = self.lock();
         (state.shares.held_by(owner) < cap).then(|| {
             state.shares.add(owner.clone(), 1);
-            self.permit(owner.clone(), 1)
+            self.new_permit(owner.clone(), 1)
         })
     }
 
@@ -93,8 +93,8 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
             }
             let amount = amount.min(state.shares.limit());
             let index = state.waiters.iter().position(|(other, _)| other == owner);
-            if index.is_none() && state.admit(owner, amount) {
-                return Ok(self.permit(owner.clone(), amount));
+            if index.is_none() && state.try_charge(owner, amount) {
+                return Ok(self.new_permit(owner.clone(), amount));
             }
             let (sender, receiver) = oneshot::channel();
             let waiter = Waiter { amount, sender };
@@ -114,7 +114,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
         state.waiters.clear();
     }
 
-    fn permit(&self, owner: K, amount: u64) -> Permit<K> {
+    fn new_permit(&self, owner: K, amount: u64) -> Permit<K> {
         Permit { semaphore: self.clone(), owner, amount }
     }
 
@@ -126,7 +126,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
 impl<K: Eq + Hash + Clone> State<K> {
     /// Charges `amount` to `owner` if it fits. An owner that holds nothing may take all that is free;
     /// otherwise a request for more than half the limit would wait forever.
-    fn admit(&mut self, owner: &K, amount: u64) -> bool {
+    fn try_charge(&mut self, owner: &K, amount: u64) -> bool {
         let free = self.shares.limit().saturating_sub(self.shares.held());
         if self.shares.held_by(owner) == 0 && amount <= free {
             self.shares.add(owner.clone(), amount);
@@ -140,7 +140,7 @@ impl<K: Eq + Hash + Clone> State<K> {
         for _ in 0..self.waiters.len() {
             let (owner, mut queue) = self.waiters.pop_front()?;
             while queue.pop_front_if(|waiter| waiter.sender.is_closed()).is_some() {}
-            let admitted = queue.pop_front_if(|waiter| self.admit(&owner, waiter.amount));
+            let admitted = queue.pop_front_if(|waiter| self.try_charge(&owner, waiter.amount));
             if !queue.is_empty() {
                 self.waiters.push_back((owner.clone(), queue));
             }
@@ -183,7 +183,7 @@ impl<K: Eq + Hash + Clone> Drop for Permit<K> {
             // Unlock before sending: if the waiter was cancelled just now, the new permit is dropped here,
             // and dropping it takes the lock.
             drop(state);
-            let _ = sender.send(self.semaphore.permit(owner, amount));
+            let _ = sender.send(self.semaphore.new_permit(owner, amount));
             state = self.semaphore.lock();
         }
     }

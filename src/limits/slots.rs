@@ -8,8 +8,8 @@
 //! - When all slots are taken, a newcomer evicts from the owner that has the most evictable slots. That
 //!   owner loses its oldest evictable slot.
 //! - A sixteenth of the slots is never pinned, so that newcomers can always get in.
-//! - An owner can pin its fair share of the slots. An owner with fewer than `minimum` pinned slots can also
-//!   evict a pinned slot of the owner that has the most pinned slots.
+//! - An owner can pin its fair share of the slots. If an owner has fewer than `minimum` pinned slots, it can
+//!   also take a pinned slot away from the owner with the largest number of them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -129,8 +129,8 @@ impl<K: Eq + Hash, T> Occupants<K, T> {
         Some(occupant)
     }
 
-    /// The owner with the most occupants. If `newcomer` ties for the most, it is chosen, so that it evicts
-    /// one of its own occupants.
+    /// The owner with the largest number of occupants. If `newcomer` is tied for first place, it is chosen,
+    /// so that it evicts one of its own occupants.
     fn largest_owner(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, T>)> {
         self.by_owner.iter().max_by_key(|(owner, occupants)| (occupants.len(), *owner == newcomer))
     }
@@ -147,7 +147,7 @@ impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
 
 impl<K: Eq + Hash + Clone, T> SlotTable<K, T> {
     /// Checks that `owner` may pin another slot. Returns the occupant that was evicted for it, if any.
-    fn reserve_pin(&mut self, owner: &K) -> Result<Option<T>, ShareExhausted> {
+    fn admit_pin(&mut self, owner: &K) -> Result<Option<T>, ShareExhausted> {
         let (owner_pins, pinned_max) = (self.pinned.count_of(owner), self.limit - self.limit / 16);
         if remaining_share(pinned_max, self.pinned.count, owner_pins) > 0
             || (owner_pins < self.minimum && self.pinned.count < pinned_max)
@@ -175,15 +175,15 @@ impl<K: Eq + Hash + Clone, T> Slot<K, T> {
         let mut table = self.slots.lock();
         // If the occupant is not in the table, it has been evicted and is about to close.
         let Some(occupant) = table.evictable.remove(previous_owner, self.id) else { return Ok(None) };
-        let reservation = table.reserve_pin(owner);
-        if reservation.is_err() {
+        let admission = table.admit_pin(owner);
+        if admission.is_err() {
             table.evictable.insert(previous_owner.clone(), self.id, occupant);
-            return reservation;
+            return admission;
         }
         table.pinned.insert(owner.clone(), self.id, occupant);
         drop(table);
         *state = SlotState::Pinned(owner.clone());
-        reservation
+        admission
     }
 
     /// Makes the slot evictable again.

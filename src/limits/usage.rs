@@ -60,7 +60,7 @@ impl CallerUsage {
 
     /// Accounts for the deduplication ids that `queue` has pruned.
     pub(crate) fn record_pruning(&mut self, engine: &Engine, queue: QueueId) {
-        let remaining = engine.queue(queue).map_or(0, Queue::deduplication_ids);
+        let remaining = engine.queue(queue).map_or(0, Queue::deduplication_id_count);
         self.deduplication_ids.keep_newest(queue, remaining as u64);
     }
 
@@ -69,14 +69,14 @@ impl CallerUsage {
         self.tracked.held() + engine.scheduled_count() as u64 <= engine.tracked_count() as u64
             && self.blocked.held() <= engine.blocked_count()
             && self.scheduled.held() <= engine.scheduled_count() as u64
-            && self.deduplication_ids.held() <= engine.deduplication_ids() as u64
+            && self.deduplication_ids.held() <= engine.deduplication_id_count() as u64
             && self.queues.held() <= engine.queue_count() as u64
-            && self.topics.held() <= engine.topic_entries() as u64
+            && self.topics.held() <= engine.topic_and_binding_count() as u64
     }
 }
 
 /// The number of a queue's tracked messages, excluding those published with a delay.
-pub(crate) fn tracked_unscheduled(queue: &Queue) -> u64 {
+pub(crate) fn tracked_count_excluding_scheduled(queue: &Queue) -> u64 {
     (queue.tracked_count() - queue.scheduled_count()) as u64
 }
 
@@ -142,7 +142,7 @@ impl<K: Eq + Hash> ResourceUsage<K> {
 #[derive(Debug, Default)]
 pub(crate) struct PublisherUsage {
     callers: FairShare<CallerName>,
-    /// Only queues with nonzero usage.
+    /// The publishers of each queue. Queues whose usage is zero have no entry.
     queues: HashMap<QueueId, QueuePublishers>,
 }
 
@@ -228,9 +228,9 @@ impl PublisherUsage {
 /// The bytes that each caller has published and that are still in the memtable.
 #[derive(Debug, Default)]
 pub(crate) struct MemtableUsage {
-    /// Published since the latest checkpoint began.
+    /// The bytes published since the latest checkpoint began.
     active: HashMap<CallerName, u64>,
-    /// Published before the running checkpoint began. Cleared when it ends.
+    /// The bytes published before the running checkpoint began. Cleared when that checkpoint ends.
     frozen: HashMap<CallerName, u64>,
 }
 

@@ -248,7 +248,7 @@ fn stack_builder(
 ) -> BuildStack {
     Box::new(move |handle, cluster| {
         *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
-        tokio::spawn(broker::read_ages(handle.clone()));
+        tokio::spawn(broker::refresh_oldest_message_times(handle.clone()));
         let table = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle, config.limits.clone(), table);
         // A new reporter starts in the SERVING state.

@@ -76,7 +76,7 @@ async fn read_chunks(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
         };
         let chunk = chunk.map_err(|error| {
             tracing::error!(%error, "cannot read the backup");
-            BrokerError::Backup
+            BrokerError::BackupFailed
         });
         let is_last = !matches!(chunk, Ok(Some(_)));
         match tokio::time::timeout(STALL_MAX, chunks.send(chunk)).await {

@@ -108,7 +108,7 @@ impl From<BrokerError> for Status {
                     .with("queue", queue)
                     .with("limit", limit)
             }
-            BrokerError::TooManyIds { queue, limit, .. } => {
+            BrokerError::TooManyDeduplicationIds { queue, limit, .. } => {
                 over_share(Reason::TooManyDeduplicationIds, "broker.deduplication_ids_max")
                     .with("queue", queue)
                     .with("limit", limit)
@@ -142,11 +142,11 @@ impl From<BrokerError> for Status {
             BrokerError::BackupRunning => with_reason(Reason::BackupRunning),
             BrokerError::Settings(error) => return InvalidField::from(error).into(),
             BrokerError::Stale { queue, why, .. } => return stale_receipt(queue.as_str(), "", why, &message),
-            BrokerError::LargeTransaction { .. } => {
+            BrokerError::TransactionTooLarge { .. } => {
                 return InvalidField::over_limit("publishes", message).into();
             }
-            BrokerError::RoutedMessages { .. }
-            | BrokerError::RoutedBytes { .. }
+            BrokerError::TooManyRoutedMessages { .. }
+            | BrokerError::TooManyRoutedBytes { .. }
             | BrokerError::TooManyComparisons(_) => {
                 return InvalidField::over_limit("messages", message).into();
             }
@@ -154,8 +154,8 @@ impl From<BrokerError> for Status {
             BrokerError::Draining => with_reason(Reason::Draining),
             BrokerError::LeaderChanged => with_reason(Reason::LeaderChanged),
             BrokerError::StoreFailed => with_reason(Reason::StoreFailed),
-            BrokerError::Backup => with_reason(Reason::BackupFailed),
-            BrokerError::Read => with_reason(Reason::StoreReadFailed),
+            BrokerError::BackupFailed => with_reason(Reason::BackupFailed),
+            BrokerError::ReadFailed => with_reason(Reason::StoreReadFailed),
         };
         error.into()
     }

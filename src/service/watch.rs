@@ -121,15 +121,15 @@ impl Watcher {
     fn rows(&self, stats: &Arc<Stats>) -> Result<(Vec<StatsRow>, bool), BrokerError> {
         match &self.scope {
             Scope::One(name) => {
-                let row = stats.named(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))?;
+                let row = stats.find_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))?;
                 Ok((vec![row.clone()], false))
             }
             Scope::Several(ranges) => {
                 let mut visible = ranges.iter().flat_map(|range| {
-                    stats.prefixed(range.prefix()).take_while(move |row| range.contains(row.name.as_str()))
+                    stats.with_prefix(range.prefix()).take_while(move |row| range.contains(row.name.as_str()))
                 });
                 let mut rows: Vec<_> = visible.by_ref().take(QUEUES_MAX).cloned().collect();
-                self.ages.fill(&mut rows);
+                self.ages.fill_oldest_times(&mut rows);
                 Ok((rows, visible.next().is_some()))
             }
         }

@@ -176,7 +176,7 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     }
     assert_eq!(within("the exit", server.process.wait()).await.code(), Some(1));
     assert!(server.log().contains("1.bodies is damaged at byte"), "{}", server.log());
-    assert!(!server.log().contains("nothing that was confirmed is lost"), "{}", server.log());
+    assert!(!server.log().contains("no confirmed data is lost"), "{}", server.log());
 }
 
 /// Damage to a file that startup reads fails the start with one line that names the file.

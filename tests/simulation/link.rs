@@ -94,7 +94,7 @@ impl Client {
 
     fn backup_failed(&self) -> Failure {
         self.shared.failed_backups.fetch_add(1, Ordering::Relaxed);
-        BrokerError::Backup.into()
+        BrokerError::BackupFailed.into()
     }
 }
 
@@ -181,7 +181,7 @@ impl Link for Client {
         let begun = self.call(self.handle.backup()).await;
         let may_run = self.backup_may_run.fetch_or(begun.is_err(), Ordering::Relaxed);
         let mut backup = match begun? {
-            Err(BrokerError::Backup) => return Err(self.backup_failed()),
+            Err(BrokerError::BackupFailed) => return Err(self.backup_failed()),
             Err(error @ BrokerError::BackupRunning) if !may_run => {
                 self.report_violation("a finished backup blocks the next one".to_owned());
                 return Err(error.into());

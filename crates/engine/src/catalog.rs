@@ -9,8 +9,8 @@ use bbq_types::{Change, QueueId, QueueName, QueueRecord, QueueSettings, Timestam
 use super::outcome::{Created, Effects, Outcome, Updated};
 use super::{Engine, Queue};
 
-/// A deleted queue with more tracked messages than this is slow to drop, so it is handed to the caller as
-/// [`crate::Garbage`].
+/// The number of tracked messages above which a deleted queue is slow to drop. Such a queue is handed to the
+/// caller as [`crate::Garbage`].
 const GARBAGE_TRACKED_MIN: usize = 10_000;
 
 impl Engine {
@@ -25,7 +25,7 @@ impl Engine {
         }
         let id = self.record.next_queue;
         self.record.next_queue = QueueId(id.0.checked_add(1).expect("fewer than 2^32 queues were created"));
-        self.names.insert(name.clone(), id);
+        self.ids_by_name.insert(name.clone(), id);
         self.update_dead_letter_index(id, None, settings.dead_letter_queue.clone());
         self.queues.insert(id, Queue::new(QueueRecord::new(id, name, settings, now)));
         self.dirty_queues.insert(id);
@@ -68,25 +68,25 @@ impl Engine {
 
     pub(super) fn delete_queue(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
-        if let Some((topic, binding)) = self.topics.binding_of(id) {
+        if let Some((topic, binding)) = self.topics.first_binding_to_queue(id) {
             return Outcome::QueueBound { topic, binding };
         }
         if let Some(source) = self.dead_letter_sources(&queue.record().name).next() {
             return Outcome::DeadLetterQueueOf(source.record().name.clone());
         }
         let Some(queue) = self.queues.remove(&id) else { return Outcome::NoQueue };
-        self.names.remove(&queue.record().name);
+        self.ids_by_name.remove(&queue.record().name);
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
         self.dirty_queues.remove(&id);
-        self.deduplication_ids -= queue.deduplication.len();
+        self.deduplication_id_count -= queue.deduplication.len();
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
-        self.blocked -= queue.blocked_count();
-        self.tracked -= queue.tracked_count();
-        self.scheduled -= queue.scheduled_count();
+        self.blocked_count -= queue.blocked_count();
+        self.tracked_count -= queue.tracked_count();
+        self.scheduled_count -= queue.scheduled_count();
         self.lease_owners.schedule_removal(id);
         effects.changes.push(Change::Deleted { queue: id });
         let messages = queue.depth().messages();
-        let timers = self.timers.take(id);
+        let timers = self.timers.take_queue(id);
         if queue.tracked_count() > GARBAGE_TRACKED_MIN {
             self.garbage.push(Box::new((queue, timers)));
         }

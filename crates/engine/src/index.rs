@@ -99,7 +99,7 @@ impl LeaseOwners {
     }
 
     /// The messages that an owner has leased from a queue, in sequence order.
-    pub(super) fn leased(
+    pub(super) fn leased_sequences(
         &self,
         epoch: Epoch,
         lease_owner: LeaseOwnerId,
@@ -111,7 +111,7 @@ impl LeaseOwners {
     }
 
     /// The owners that hold leases of `session` in `queue`, oldest first.
-    pub(super) fn of_session(
+    pub(super) fn owners_of_session(
         &self,
         queue: QueueId,
         session: SessionId,
@@ -123,7 +123,7 @@ impl LeaseOwners {
     }
 
     /// Any owner that holds session leases in `queue`.
-    pub(super) fn any_session(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
+    pub(super) fn any_session_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
         let before_sessions = (queue, OwnerKind::Receive, Epoch(u32::MAX), LeaseOwnerId(u64::MAX));
         let &(owner_queue, _, epoch, lease_owner) = self.by_queue.range(before_sessions..).next()?;
         (owner_queue == queue).then_some((epoch, lease_owner))
@@ -163,7 +163,10 @@ impl LeaseOwners {
     }
 
     /// The leased messages of each owner, leaving out the queues for which `exists` returns false.
-    pub(super) fn all(&self, exists: impl Fn(QueueId) -> bool) -> BTreeMap<OwnerKey, &BTreeSet<Sequence>> {
+    pub(super) fn leases_by_owner(
+        &self,
+        exists: impl Fn(QueueId) -> bool,
+    ) -> BTreeMap<OwnerKey, &BTreeSet<Sequence>> {
         let owners = self.streams.iter().chain(&self.sessions).chain(&self.receives);
         owners.filter(|((.., queue), _)| exists(*queue)).map(|(&key, leased)| (key, leased)).collect()
     }
@@ -172,7 +175,7 @@ impl LeaseOwners {
 /// The timers of one queue. Each queue has its own set, so that deleting a queue removes them in one step.
 type QueueTimers = BTreeSet<(Timestamp, Sequence)>;
 
-/// A queue's empty timer set is kept as long as there are at most this many sets. Otherwise a queue that
+/// The number of timer sets up to which empty sets are kept for reuse. Without reuse, a queue that
 /// leases one message at a time would allocate a new set for every lease.
 const RETAINED_SETS_MAX: usize = 1024;
 
@@ -195,7 +198,7 @@ impl PartialEq for Timers {
 }
 
 impl Timers {
-    pub(super) fn first(&self) -> Option<Timestamp> {
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
         self.earliest.first().map(|&(at, _)| at)
     }
 
@@ -245,7 +248,7 @@ impl Timers {
     }
 
     /// Removes and returns the timers of a deleted queue.
-    pub(super) fn take(&mut self, queue: QueueId) -> QueueTimers {
+    pub(super) fn take_queue(&mut self, queue: QueueId) -> QueueTimers {
         let timers = self.queues.remove(&queue).unwrap_or_default();
         if let Some(&(at, _)) = timers.first() {
             self.earliest.remove(&(at, queue));

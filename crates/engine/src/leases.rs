@@ -29,7 +29,7 @@ pub(super) enum LeaseStatus {
 }
 
 impl Engine {
-    pub(super) fn grant(
+    pub(super) fn grant_leases(
         &mut self,
         id: QueueId,
         all_terms: &[LeaseTerms],
@@ -60,16 +60,16 @@ impl Engine {
             granted.push(GrantedLease { sequence, attempt, counted: state.counted_attempts() });
             if queue.at_most_once() {
                 if queue.remove(sequence).is_some_and(|state| state.sub_queue.is_delayed()) {
-                    self.scheduled -= 1;
+                    self.scheduled_count -= 1;
                 }
                 effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
             } else {
-                queue.put(sequence, state.clone());
+                queue.set_delivery_state(sequence, state.clone());
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
             }
         }
-        self.blocked = self.blocked + queue.blocked_count() - blocked_before;
-        self.tracked = self.tracked + queue.tracked_count() - tracked_before;
+        self.blocked_count = self.blocked_count + queue.blocked_count() - blocked_before;
+        self.tracked_count = self.tracked_count + queue.tracked_count() - tracked_before;
         self.dirty_queues.insert(id);
         for change in &effects.changes[first_new_change..] {
             if let Change::Tracked { sequence, delivery_state: state, .. } = change {
@@ -175,7 +175,7 @@ impl Engine {
         effects: &mut Effects,
     ) -> u64 {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let leased = || self.lease_owners.leased(epoch, lease_owner, id);
+        let leased = || self.lease_owners.leased_sequences(epoch, lease_owner, id);
         if self.queues.get(&id).is_some_and(Queue::is_ordered) && leased().nth(limit).is_some() {
             // Not all leases fit in `limit`. Revoke the last ones, so that the messages that stay leased are
             // still the first ones in delivery order.
@@ -211,16 +211,22 @@ impl Engine {
 
     /// Removes a message that has been dealt with, for example by an ack.
     pub(super) fn settle(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
-        self.remove(id, sequence, LeaseEnd::Settled, effects);
+        self.remove_tracked(id, sequence, LeaseEnd::Settled, effects);
     }
 
     /// Removes a tracked message. If it is leased, `end` is reported as the reason the lease ended.
-    pub(super) fn remove(&mut self, id: QueueId, sequence: Sequence, end: LeaseEnd, effects: &mut Effects) {
+    pub(super) fn remove_tracked(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        end: LeaseEnd,
+        effects: &mut Effects,
+    ) {
         let Some(state) = self.queues.get_mut(&id).and_then(|queue| queue.remove(sequence)) else {
             return;
         };
-        self.tracked -= 1;
-        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        self.tracked_count -= 1;
+        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
         effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
@@ -242,7 +248,7 @@ impl Engine {
         self.timers.remove(lease.deadline, id, sequence);
         lease.deadline = now.after(duration);
         self.timers.insert(lease.deadline, id, sequence);
-        queue.put(sequence, state.clone());
+        queue.set_delivery_state(sequence, state.clone());
         effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
         Ok(())
     }
@@ -327,7 +333,7 @@ impl Engine {
 
     /// Sets a message's delivery state, indexes it and reports it to the store. The caller must first pass
     /// the previous state to [`Self::remove_from_indexes`].
-    pub(super) fn put(
+    pub(super) fn set_delivery_state(
         &mut self,
         id: QueueId,
         sequence: Sequence,
@@ -337,8 +343,8 @@ impl Engine {
         self.add_to_indexes(id, sequence, &state);
         if let Some(queue) = self.queues.get_mut(&id) {
             let tracked_before = queue.tracked_count();
-            queue.put(sequence, state.clone());
-            self.tracked += queue.tracked_count() - tracked_before;
+            queue.set_delivery_state(sequence, state.clone());
+            self.tracked_count += queue.tracked_count() - tracked_before;
         }
         effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
     }
@@ -396,8 +402,8 @@ fn start_attempt(
         return None;
     }
     let (mut uncounted, mut suspect) = (0, false);
-    let (attempt, size, sub_queue) = if queue.is_next(candidate.priority, candidate.sequence) {
-        effects.changes.extend(queue.advance(candidate.priority, candidate.sequence, candidate.size));
+    let (attempt, size, sub_queue) = if queue.is_next_untracked(candidate.priority, candidate.sequence) {
+        effects.changes.extend(queue.advance_cursor(candidate.priority, candidate.sequence, candidate.size));
         (Attempt(1), candidate.size, SubQueue::of(candidate.priority))
     } else if let Some((blocked_key, size)) = queue.unblock(candidate.sequence) {
         key = Some(blocked_key);
@@ -419,10 +425,10 @@ fn block_candidate(
 ) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, .. } = candidate;
     let key = candidate.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
-    if !queue.is_next(priority, sequence) || queue.is_deleted(priority, sequence) {
+    if !queue.is_next_untracked(priority, sequence) || queue.is_deleted(priority, sequence) {
         return None;
     }
-    effects.changes.extend(queue.advance(priority, sequence, size));
+    effects.changes.extend(queue.advance_cursor(priority, sequence, size));
     queue.block(sequence, size, key);
     Some(DeliveryState {
         key: Some(key),
@@ -444,7 +450,7 @@ pub(super) enum RequeueCause<'a> {
 }
 
 impl RequeueCause<'_> {
-    fn counts(self) -> bool {
+    fn counts_as_attempt(self) -> bool {
         match self {
             Self::Nack(Retry::Backoff | Retry::After(_) | Retry::Never, _)
             | Self::Deadline
@@ -486,19 +492,19 @@ impl Engine {
         else {
             return 0;
         };
-        let uncounted = old.uncounted + u32::from(!cause.counts());
+        let uncounted = old.uncounted + u32::from(!cause.counts_as_attempt());
         let attempts = old.attempt.0.saturating_sub(uncounted);
         let status = status_after_requeue(queue.settings(), attempts, cause, self.record.now);
         let is_dead = matches!(status, DeliveryStatus::Dead { .. });
         let suspect = old.suspect || cause.is_abandoned() && !queue.is_ordered();
         if is_dead && queue.settings().dead_letter_queue.is_none() {
-            self.remove(id, sequence, cause.lease_end(), effects);
+            self.remove_tracked(id, sequence, cause.lease_end(), effects);
             effects.dropped += 1;
             return 1;
         }
         self.remove_from_indexes(id, sequence, &old);
         self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
-        self.put(id, sequence, DeliveryState { uncounted, suspect, status, ..old }, effects);
+        self.set_delivery_state(id, sequence, DeliveryState { uncounted, suspect, status, ..old }, effects);
         if is_dead { 1 } else { 1 + self.revoke_later_leases(id, sequence, effects) }
     }
 
@@ -518,7 +524,7 @@ impl Engine {
         self.report_lease_end(id, sequence, &old, LeaseEnd::Revoked, effects);
         let attempt = Attempt(old.attempt.0.saturating_add(1));
         let uncounted = old.uncounted.saturating_add(2);
-        self.put(
+        self.set_delivery_state(
             id,
             sequence,
             DeliveryState { attempt, uncounted, status: DeliveryStatus::Ready, ..old },
@@ -532,7 +538,12 @@ impl Engine {
         let Some(state) = state else { return 0 };
         let Some(lease) = state.lease() else {
             self.remove_from_indexes(id, sequence, &state);
-            self.put(id, sequence, DeliveryState { status: DeliveryStatus::Ready, ..state }, effects);
+            self.set_delivery_state(
+                id,
+                sequence,
+                DeliveryState { status: DeliveryStatus::Ready, ..state },
+                effects,
+            );
             return 1;
         };
         if self.is_in_grace_period(lease) {
@@ -594,13 +605,13 @@ impl Engine {
     /// Whether `session` holds leases in `queue`.
     #[must_use]
     pub fn has_session(&self, queue: QueueId, session: SessionId) -> bool {
-        self.lease_owners.of_session(queue, session).next().is_some()
+        self.lease_owners.owners_of_session(queue, session).next().is_some()
     }
 
     /// Any stream that holds session leases in `queue`. The stream itself may have ended.
     #[must_use]
     pub fn any_session_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
-        self.lease_owners.any_session(queue)
+        self.lease_owners.any_session_owner(queue)
     }
 
     /// Transfers the listed leases of a session to its new stream, and requeues the session's other messages.
@@ -650,9 +661,9 @@ impl Engine {
         listed: &[Sequence],
         effects: &mut Effects,
     ) {
-        let owners: Vec<_> = self.lease_owners.of_session(id, session).collect();
+        let owners: Vec<_> = self.lease_owners.owners_of_session(id, session).collect();
         for (epoch, lease_owner) in owners {
-            let unlisted = self.lease_owners.leased(epoch, lease_owner, id);
+            let unlisted = self.lease_owners.leased_sequences(epoch, lease_owner, id);
             let unlisted: Vec<_> =
                 unlisted.filter(|sequence| listed.binary_search(sequence).is_err()).collect();
             // Last message first, because requeueing revokes the later leases of the ordering group.
@@ -687,7 +698,12 @@ impl Engine {
         };
         self.remove_from_indexes(id, sequence, &old);
         let size = old.size;
-        self.put(id, sequence, DeliveryState { status: DeliveryStatus::Leased(lease), ..old }, effects);
+        self.set_delivery_state(
+            id,
+            sequence,
+            DeliveryState { status: DeliveryStatus::Leased(lease), ..old },
+            effects,
+        );
         Ok(size)
     }
 
@@ -704,7 +720,7 @@ impl Engine {
         if let DeliveryStatus::Leased(lease) = &mut status {
             lease.deadline = self.record.sessions_until;
         }
-        self.put(id, sequence, DeliveryState { status, ..old.clone() }, effects);
+        self.set_delivery_state(id, sequence, DeliveryState { status, ..old.clone() }, effects);
     }
 
     /// Whether the lease belongs to a session of an earlier epoch that may still resume.

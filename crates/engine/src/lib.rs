@@ -52,7 +52,7 @@ const OWNERS_SWEPT_PER_COMMAND: usize = 256;
 pub struct Engine {
     record: EngineRecord,
     queues: BTreeMap<QueueId, Queue>,
-    names: BTreeMap<QueueName, QueueId>,
+    ids_by_name: BTreeMap<QueueName, QueueId>,
     timers: Timers,
     lease_owners: LeaseOwners,
     /// For each dead-letter queue, which need not exist, the queues that refer to it.
@@ -63,15 +63,15 @@ pub struct Engine {
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
     /// The number of deduplication ids in all queues.
-    deduplication_ids: usize,
+    deduplication_id_count: usize,
     /// When the oldest deduplication id of each queue expires.
     prune_schedule: BTreeSet<(Timestamp, QueueId)>,
     /// See [`Self::scheduled_count`].
-    scheduled: usize,
+    scheduled_count: usize,
     /// See [`Self::blocked_count`].
-    blocked: u64,
+    blocked_count: u64,
     /// See [`Self::tracked_count`].
-    tracked: usize,
+    tracked_count: usize,
     garbage: Vec<Garbage>,
 }
 
@@ -88,19 +88,19 @@ impl Engine {
     ) -> Self {
         let mut engine = Self { record, ..Self::default() };
         for queue in queues {
-            engine.names.insert(queue.name.clone(), queue.id);
+            engine.ids_by_name.insert(queue.name.clone(), queue.id);
             engine.update_dead_letter_index(queue.id, None, queue.settings.dead_letter_queue.clone());
             engine.queues.insert(queue.id, Queue::new(queue));
         }
         for (id, sequence, state) in tracked {
             if engine.queues.contains_key(&id) {
                 engine.add_to_indexes(id, sequence, &state);
-                engine.scheduled += usize::from(state.sub_queue.is_delayed());
+                engine.scheduled_count += usize::from(state.sub_queue.is_delayed());
                 engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
         }
-        engine.blocked = engine.queues.values().map(Queue::blocked_count).sum();
-        engine.tracked = engine.queues.values().map(Queue::tracked_count).sum();
+        engine.blocked_count = engine.queues.values().map(Queue::blocked_count).sum();
+        engine.tracked_count = engine.queues.values().map(Queue::tracked_count).sum();
         engine
     }
 
@@ -117,30 +117,30 @@ impl Engine {
 
     #[must_use]
     pub fn queue_by_name(&self, name: &QueueName) -> Option<&Queue> {
-        self.names.get(name).and_then(|id| self.queues.get(id))
+        self.ids_by_name.get(name).and_then(|id| self.queues.get(id))
     }
 
     /// The queues whose name is `first` or sorts after it, in name order.
     pub fn queues_from(&self, first: &str) -> impl Iterator<Item = &Queue> {
-        let names = self.names.range::<str, _>((Bound::Included(first), Bound::Unbounded));
+        let names = self.ids_by_name.range::<str, _>((Bound::Included(first), Bound::Unbounded));
         names.filter_map(|(_, id)| self.queues.get(id))
     }
 
     /// The number of messages in all queues that wait behind an earlier message with the same ordering key.
     #[must_use]
     pub fn blocked_count(&self) -> u64 {
-        self.blocked
+        self.blocked_count
     }
 
     /// The sum of [`Queue::tracked_count`] over all queues.
     #[must_use]
     pub fn tracked_count(&self) -> usize {
-        self.tracked
+        self.tracked_count
     }
 
     /// The number of topics plus the number of bindings.
     #[must_use]
-    pub fn topic_entries(&self) -> usize {
+    pub fn topic_and_binding_count(&self) -> usize {
         self.topics.len()
     }
 
@@ -181,13 +181,13 @@ impl Engine {
     /// When the earliest lease or delay ends.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        self.timers.first()
+        self.timers.next_deadline()
     }
 
     /// The sum of [`Queue::scheduled_count`] over all queues.
     #[must_use]
     pub fn scheduled_count(&self) -> usize {
-        self.scheduled
+        self.scheduled_count
     }
 
     /// Takes the records that changed since the last call.
@@ -245,7 +245,9 @@ impl Engine {
                 self.record.clock_offset = offset;
                 Outcome::ClockSet
             }
-            Command::Lease { queue, terms, candidates } => self.grant(queue, &terms, &candidates, effects),
+            Command::Lease { queue, terms, candidates } => {
+                self.grant_leases(queue, &terms, &candidates, effects)
+            }
             Command::Ack { queue, lease_refs } => self.ack(queue, &lease_refs, effects),
             Command::Nack { queue, lease_refs, retry, reason } => {
                 self.nack(queue, &lease_refs, retry, &reason, effects)
@@ -284,7 +286,11 @@ impl Engine {
         for (&id, queue) in &self.queues {
             let record = queue.record();
             assert_eq!(record.id, id, "a queue is stored under the wrong id");
-            assert_eq!(self.names.get(&record.name), Some(&id), "a queue is missing from the name index");
+            assert_eq!(
+                self.ids_by_name.get(&record.name),
+                Some(&id),
+                "a queue is missing from the name index"
+            );
             assert!(id < self.record.next_queue, "{id:?} would be assigned again");
             queue.verify();
             if let Some(dead_letter_queue) = &record.settings.dead_letter_queue {
@@ -310,8 +316,9 @@ impl Engine {
         self.topics.verify(&self.queues);
         self.transactions.verify();
         self.producers.verify();
-        let deduplication_ids = self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();
-        assert_eq!(self.deduplication_ids, deduplication_ids, "wrong deduplication id count");
+        let deduplication_id_count =
+            self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();
+        assert_eq!(self.deduplication_id_count, deduplication_id_count, "wrong deduplication id count");
         for queue in self.queues.values() {
             let scheduled = queue.tracked().filter(|(_, state)| state.sub_queue.is_delayed()).count();
             assert_eq!(queue.scheduled_count(), scheduled, "wrong scheduled count of a queue");
@@ -320,17 +327,17 @@ impl Engine {
             self.queues.iter().filter_map(|(&id, queue)| Some((queue.deduplication.prune_at?, id)));
         assert_eq!(self.prune_schedule, prune_at.collect(), "the prune schedule is out of date");
         let scheduled = self.queues.values().map(Queue::scheduled_count).sum::<usize>();
-        assert_eq!(self.scheduled, scheduled, "wrong scheduled count");
+        assert_eq!(self.scheduled_count, scheduled, "wrong scheduled count");
         let blocked = self.queues.values().map(Queue::blocked_count).sum::<u64>();
-        assert_eq!(self.blocked, blocked, "wrong blocked count");
+        assert_eq!(self.blocked_count, blocked, "wrong blocked count");
         let tracked = self.queues.values().map(Queue::tracked_count).sum::<usize>();
-        assert_eq!(self.tracked, tracked, "wrong tracked count");
-        assert_eq!(self.names.len(), self.queues.len(), "the name index has a stray entry");
+        assert_eq!(self.tracked_count, tracked, "wrong tracked count");
+        assert_eq!(self.ids_by_name.len(), self.queues.len(), "the name index has a stray entry");
         assert_eq!(self.timers, timers, "the timer index is out of date");
         let exists = |id| self.queues.contains_key(&id);
         assert_eq!(
-            self.lease_owners.all(exists),
-            lease_owners.all(exists),
+            self.lease_owners.leases_by_owner(exists),
+            lease_owners.leases_by_owner(exists),
             "the lease owner index is out of date"
         );
         assert_eq!(self.dead_letter_sources, sources, "the dead-letter index is out of date");

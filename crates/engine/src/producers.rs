@@ -221,7 +221,7 @@ impl Producers {
         }
     }
 
-    /// Moves the producers that changed since the last call to `into`.
+    /// Moves the producers that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
             let producer = self.owners.get(&name.owner).and_then(|entry| entry.producers.get(&name.id));

@@ -164,7 +164,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store(fanout.queue, selected, effects));
+            published.extend(self.store_messages(fanout.queue, selected, effects));
         }
         published
     }
@@ -178,8 +178,8 @@ pub struct Removals {
     pub sequences: BTreeSet<Sequence>,
 }
 
-/// A publish prunes as many expired deduplication ids as it adds, plus this many, so that memory shrinks
-/// even under load.
+/// The number of expired deduplication ids that a publish prunes beyond the number that it adds. The surplus
+/// lets memory shrink even under load.
 const EXTRA_IDS_PRUNED: usize = 16;
 
 impl Queue {
@@ -236,7 +236,7 @@ impl Queue {
 
 impl Engine {
     /// Stores messages, skipping duplicates. The caller has checked the queue's limits.
-    pub(super) fn store(
+    pub(super) fn store_messages(
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
@@ -253,9 +253,9 @@ impl Engine {
                 duplicates.binary_search_by_key(&(index - 1), |&(index, _)| index).is_err()
             });
         }
-        if queue.deduplication_ids() + new_ids.len() > 0 {
+        if queue.deduplication_id_count() + new_ids.len() > 0 {
             let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
-            self.deduplication_ids -= pruned;
+            self.deduplication_id_count -= pruned;
             effects.pruned_queues.extend((pruned > 0).then_some(id));
         }
         let first = queue.publish(&messages, &sub_queues);
@@ -263,7 +263,7 @@ impl Engine {
             queue.record_message_ttl(first.plus(u64::from(index)));
         }
         self.dirty_queues.insert(id);
-        self.deduplication_ids += new_ids.len();
+        self.deduplication_id_count += new_ids.len();
         for (sequence, deduplication) in new_ids {
             queue.deduplication.insert(sequence, now, deduplication);
             effects.changes.push(Change::DeduplicationIdAdded {
@@ -284,9 +284,9 @@ impl Engine {
                 sub_queues,
             });
         }
-        self.scheduled += delayed_states.len();
+        self.scheduled_count += delayed_states.len();
         for (index, state) in delayed_states {
-            self.put(id, first.plus(u64::from(index)), state, effects);
+            self.set_delivery_state(id, first.plus(u64::from(index)), state, effects);
         }
         Some(Published { first, duplicates })
     }
@@ -311,7 +311,7 @@ fn delayed_states(
     delays.iter().filter_map(initial_state).collect()
 }
 
-/// Pruning a transaction or a producer costs about as much as pruning this many deduplication ids.
+/// The approximate cost of pruning one transaction or producer, relative to pruning one deduplication id.
 const RECORD_PRUNE_COST: usize = 16;
 
 /// What a publish would store in one queue after duplicates are removed.
@@ -379,7 +379,7 @@ impl Queue {
 
     /// The number of deduplication ids that the queue retains.
     #[must_use]
-    pub fn deduplication_ids(&self) -> usize {
+    pub fn deduplication_id_count(&self) -> usize {
         self.deduplication.len()
     }
 
@@ -388,7 +388,7 @@ impl Queue {
         let window = self.record().settings.deduplication_window;
         let count = self.deduplication.prune(window, now, limit);
         if count > 0 {
-            let oldest = self.deduplication.first();
+            let oldest = self.deduplication.oldest_sequence();
             self.set_deduplication_start(oldest.unwrap_or(self.next_sequence()));
         }
         count
@@ -398,8 +398,8 @@ impl Queue {
 impl Engine {
     /// The number of deduplication ids in all queues.
     #[must_use]
-    pub fn deduplication_ids(&self) -> usize {
-        self.deduplication_ids
+    pub fn deduplication_id_count(&self) -> usize {
+        self.deduplication_id_count
     }
 
     /// Whether [`Command::Prune`](bbq_types::Command::Prune) has anything to remove at `now`.
@@ -431,7 +431,7 @@ impl Engine {
     ) {
         let Some(queue_state) = self.queues.get_mut(&queue) else { return };
         queue_state.deduplication.insert(sequence, at, id);
-        self.deduplication_ids += 1;
+        self.deduplication_id_count += 1;
         if queue_state.deduplication.len() == 1 {
             self.schedule_pruning(queue);
         }
@@ -446,7 +446,7 @@ impl Engine {
         {
             let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
             self.dirty_queues.insert(id);
-            self.deduplication_ids -= count;
+            self.deduplication_id_count -= count;
             effects.pruned_queues.push(id);
             budget -= count;
             self.schedule_pruning(id);

@@ -43,11 +43,11 @@ impl Engine {
         let MessageRef { sequence, size, priority } = candidate;
         let Some(queue) = self.queues.get_mut(&id) else { return false };
         if queue.delivery_state(sequence).is_some() {
-            self.remove(id, sequence, LeaseEnd::Deleted, effects);
+            self.remove_tracked(id, sequence, LeaseEnd::Deleted, effects);
             return true;
         }
         if queue.remove_blocked(sequence) {
-            self.blocked -= 1;
+            self.blocked_count -= 1;
             effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
             return true;
         }
@@ -55,7 +55,7 @@ impl Engine {
             return false;
         }
         let state = queue.delete(priority, sequence, size);
-        self.tracked += 1;
+        self.tracked_count += 1;
         effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
         true
     }
@@ -82,12 +82,15 @@ impl Engine {
         effects: &mut Effects,
     ) -> bool {
         let MessageRef { sequence, size, priority } = candidate;
-        let is_next =
-            |queue: &Queue| queue.is_next(priority, sequence) && !queue.is_deleted(priority, sequence);
-        let Some(queue) = self.queues.get_mut(&id).filter(|queue| is_next(queue)) else { return false };
+        let is_next_untracked = |queue: &Queue| {
+            queue.is_next_untracked(priority, sequence) && !queue.is_deleted(priority, sequence)
+        };
+        let Some(queue) = self.queues.get_mut(&id).filter(|queue| is_next_untracked(queue)) else {
+            return false;
+        };
         let tombstones_before = queue.deleted_count();
-        effects.changes.extend(queue.advance(priority, sequence, size));
-        self.tracked -= tombstones_before - queue.deleted_count();
+        effects.changes.extend(queue.advance_cursor(priority, sequence, size));
+        self.tracked_count -= tombstones_before - queue.deleted_count();
         true
     }
 
@@ -103,10 +106,10 @@ impl Engine {
         if !queue.is_deleted(priority, sequence) {
             return false;
         }
-        if queue.is_next(priority, sequence) {
+        if queue.is_next_untracked(priority, sequence) {
             let tombstones_before = queue.deleted_count();
             effects.changes.extend(queue.skip_tombstones(priority, sequence));
-            self.tracked -= tombstones_before - queue.deleted_count();
+            self.tracked_count -= tombstones_before - queue.deleted_count();
         }
         true
     }
@@ -128,7 +131,7 @@ impl Engine {
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
         queue.purge_untracked(effects);
-        self.tracked -= tombstones;
+        self.tracked_count -= tombstones;
         self.dirty_queues.insert(id);
         Outcome::Purged { messages }
     }
@@ -147,7 +150,7 @@ impl Engine {
         for &sequence in &unleased {
             let blocked = self.queues.get_mut(&id).and_then(|queue| queue.unblock(sequence));
             if blocked.is_some() {
-                self.blocked -= 1;
+                self.blocked_count -= 1;
                 effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
             } else {
                 self.settle(id, sequence, effects);
@@ -195,9 +198,9 @@ impl Engine {
             messages += 1;
             match &reason {
                 Some(reason) => {
-                    self.scheduled += usize::from(state.sub_queue.is_delayed());
+                    self.scheduled_count += usize::from(state.sub_queue.is_delayed());
                     let status = DeliveryStatus::Dead { reason: Arc::clone(reason) };
-                    self.put(id, sequence, DeliveryState { status, ..state }, effects);
+                    self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
                 None => {
                     effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence })
@@ -225,13 +228,13 @@ impl Engine {
         }
         let queue = self.queues.get_mut(&id)?;
         if let Some((_, size)) = queue.unblock(sequence) {
-            self.blocked -= 1;
+            self.blocked_count -= 1;
             return Some(DeliveryState::unleased(size, SubQueue::default(), DeliveryStatus::Ready));
         }
         queue.delivery_state(sequence).filter(|state| state.is_ready())?;
         let state = queue.remove(sequence)?;
-        self.tracked -= 1;
-        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        self.tracked_count -= 1;
+        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         Some(state)
     }
 
@@ -294,7 +297,7 @@ impl Engine {
         }
         if !self.advance_cursor(id, message, effects) {
             self.queues.get_mut(&id)?.unblock(sequence)?;
-            self.blocked -= 1;
+            self.blocked_count -= 1;
         }
         effects.changes.push(Change::Settled { queue: id, sub_queue, sequence });
         Some(sub_queue)
@@ -332,7 +335,7 @@ impl Engine {
                 key,
                 ..DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready)
             };
-            self.put(id, sequence, state, effects);
+            self.set_delivery_state(id, sequence, state, effects);
         }
     }
 }

@@ -30,7 +30,8 @@ pub enum RouteError {
     TooManyComparisons,
 }
 
-/// The number of pattern words and attributes that one call may compare. That takes about 50 ms.
+/// The maximum number of pattern words and attributes that one call may compare. Comparing that many takes
+/// about 50 ms.
 pub const COMPARISONS_MAX: u64 = 400_000;
 
 /// The remaining routing budget of a call.
@@ -89,7 +90,7 @@ impl Topic {
 
     /// Whether the topic has an identical binding.
     #[must_use]
-    pub fn has(&self, binding: &Binding) -> bool {
+    pub fn has_binding(&self, binding: &Binding) -> bool {
         self.find(binding).is_some()
     }
 
@@ -191,7 +192,7 @@ impl Topics {
     }
 
     /// The first binding that refers to `queue`, if any.
-    pub(super) fn binding_of(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
+    pub(super) fn first_binding_to_queue(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
         let (topic, binding_id) = self.bindings_by_queue.get(&queue)?.first()?;
         Some((topic.clone(), self.by_name.get(topic)?.bindings.get(binding_id)?.clone()))
     }
@@ -258,7 +259,7 @@ impl Topics {
         TopicOutcome::Done
     }
 
-    /// Moves the topics and bindings that changed since the last call to `into`.
+    /// Moves the topics and bindings that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty_topics) {
             let created_at = self.by_name.get(&name).map(Topic::created_at);

@@ -19,8 +19,9 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// Recording a transaction prunes at most this many expired ones, and evicts at most this many others. More
-/// are evicted only if these do not free as many bytes as the new transaction takes.
+/// The maximum number of old transactions that are pruned, and the number that may be evicted, when a new
+/// transaction is recorded. More are evicted only if that many do not free as many bytes as the new
+/// transaction takes.
 const EVICTIONS_MAX: usize = 64;
 
 /// The retained transactions of all owners.
@@ -146,7 +147,7 @@ impl Transactions {
         transactions.into_iter().for_each(|(number, transaction)| self.insert(number, transaction));
     }
 
-    /// Moves the transactions that changed since the last call to `records`.
+    /// Moves the transactions that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for number in std::mem::take(&mut self.dirty) {
             records.transactions.insert(number, self.by_number.get(&number).cloned());

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 const SPIFFE_PREFIX: &str = "spiffe://";
 const NAME_BYTES_MAX: usize = 512;
-/// A certificate's names beyond this number are ignored, so that the list fits in an HTTP header when a
-/// request is forwarded to another node.
+/// The maximum number of names that are taken from one certificate. Further names are ignored, so that the
+/// list fits in an HTTP header when a request is forwarded to another node.
 const NAMES_MAX: usize = 16;
 
 /// A SPIFFE ID, or a DNS name in lower case.
@@ -33,7 +33,7 @@ pub struct CertificatePattern(String);
 /// The string is not a valid [`CertificatePattern`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "give a SPIFFE ID such as spiffe://prod/ns/mail/sa/sender, a DNS name such as mail.example.com, \
+    "specify a SPIFFE ID such as spiffe://prod/ns/mail/sa/sender, a DNS name such as mail.example.com, \
      or a wildcard: spiffe://prod/ns/mail/* or *.example.com; at most {NAME_BYTES_MAX} bytes"
 )]
 pub struct InvalidCertificatePattern;
@@ -69,7 +69,7 @@ fn is_valid_segment(segment: &str) -> bool {
 }
 
 impl CertificateNames {
-    /// Skips malformed names, and URIs that are not SPIFFE IDs.
+    /// Collects a certificate's URI and DNS names. Skips malformed names, and URIs that are not SPIFFE IDs.
     pub fn new<'a>(uris: impl IntoIterator<Item = &'a str>, dns: impl IntoIterator<Item = &'a str>) -> Self {
         let ids = uris.into_iter().filter_map(CertificateName::parse_spiffe_id).take(1);
         Self(ids.chain(dns.into_iter().filter_map(CertificateName::parse_dns_name)).take(NAMES_MAX).collect())
@@ -141,7 +141,7 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// From least to most privileged.
+    /// All permissions, from least to most privileged.
     pub const ALL: [Self; 4] = [Self::Publish, Self::Consume, Self::Manage, Self::Admin];
 
     /// The lower-case name used in token files and messages.

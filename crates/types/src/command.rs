@@ -32,7 +32,7 @@ pub struct LeaseCandidate {
     /// earlier messages with the same ordering key.
     pub terms_index: Option<u32>,
     pub priority: Priority,
-    /// Only used in a `BY_KEY` queue.
+    /// The message's ordering key. Only used in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
 }
 
@@ -73,11 +73,11 @@ pub struct MoveEntry {
     pub sequence: Sequence,
     /// In bytes.
     pub size: u32,
-    /// Only used if the message is untracked.
+    /// The message's priority. Only used if the message is untracked.
     pub priority: Priority,
-    /// Only used if the message is untracked and has no `target`.
+    /// The message's ordering key. Only used if the message is untracked and has no `target`.
     pub key: Option<OrderingKey>,
-    /// `None` leaves the message in the source queue.
+    /// Where the message goes. `None` leaves the message in the source queue.
     pub target: Option<MoveTarget>,
 }
 
@@ -198,7 +198,7 @@ pub enum Command {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
         retry: Retry,
-        /// Recorded if a message is dead-lettered. May be empty.
+        /// The consumer's reason, which is recorded if a message is dead-lettered. May be empty.
         reason: Arc<str>,
     },
     /// Sets the deadline of leases to `duration` from now.

@@ -1,7 +1,7 @@
 //! Sharing a limited resource: the fair-share rule, and the quotas that operators configure.
 //!
-//! An *owner* is whoever the usage is charged to, usually a token name. The rule is that an owner may hold
-//! at most as much of the resource as remains free. A single owner can therefore use half of the limit, a
+//! An *owner* is the identity that usage is charged to, usually a token name. The rule is that an owner may
+//! not hold more of the resource than is still free. A single owner can therefore use half of the limit, a
 //! second owner a quarter, and so on. The rule needs no configuration per owner.
 
 use std::borrow::Borrow;
@@ -17,11 +17,11 @@ pub struct FairShare<K> {
     /// The amount that each owner is guaranteed, however much others hold.
     minimum: u64,
     held: u64,
-    /// Only owners that hold something.
+    /// The amount that each owner holds. Owners that hold nothing have no entry.
     owners: HashMap<K, u64>,
 }
 
-/// No limit, for plain accounting.
+/// The default has no limit, and only counts usage.
 impl<K> Default for FairShare<K> {
     fn default() -> Self {
         Self { limit: u64::MAX, minimum: 0, held: 0, owners: HashMap::new() }
@@ -133,11 +133,11 @@ pub const DEFAULT_QUOTA_KEY: &str = "*";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NamespaceQuota {
-    /// Includes dead-letter queues.
+    /// The maximum number of queues, including dead-letter queues.
     pub queues: Option<u64>,
-    /// Counts messages in every state.
+    /// The maximum number of messages, in any state.
     pub messages: Option<u64>,
-    /// Counted like a queue's `max_bytes`.
+    /// The maximum total size of the messages, counted like a queue's `max_bytes`.
     pub bytes: Option<u64>,
 }
 
@@ -145,9 +145,9 @@ pub struct NamespaceQuota {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenQuota {
-    /// Calls other than streams.
+    /// The maximum number of concurrent calls other than streams.
     pub calls: Option<u64>,
-    /// Subscriptions, long polls and other long-lived calls.
+    /// The maximum number of concurrent subscriptions, long polls and other long-lived calls.
     pub streams: Option<u64>,
 }
 

@@ -21,7 +21,7 @@ pub struct Credit {
 /// Describes the consumer of a lease. Shared by all leases of one call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Consumer {
-    /// Chosen by the client. May be empty.
+    /// The consumer's name, chosen by the client. May be empty.
     pub name: String,
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.
@@ -68,15 +68,15 @@ pub struct DeliveryState {
     pub attempt: Attempt,
     /// How many attempts do not count towards `max_attempts`, because no consumer started work on them.
     pub uncounted: u32,
-    /// A stream broke or a lease expired while a consumer was processing this message, so the message may
-    /// be what crashes consumers.
+    /// Whether the message is suspected of crashing consumers. Set when a stream breaks or a lease expires
+    /// while a consumer is processing the message.
     pub suspect: bool,
     /// The epoch of the latest attempt. Part of the receipt.
     pub epoch: Epoch,
     /// In bytes.
     pub size: u32,
     pub sub_queue: SubQueue,
-    /// Only set in a `BY_KEY` queue.
+    /// The message's ordering key. Only set in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
     pub status: DeliveryStatus,
 }
@@ -99,7 +99,7 @@ pub enum DeliveryStatus {
     Deleted,
     /// Waiting to be moved to the dead-letter queue.
     Dead {
-        /// At most 1 KiB.
+        /// Why the message is dead-lettered. At most 1 KiB.
         reason: Arc<str>,
     },
 }

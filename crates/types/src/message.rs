@@ -29,14 +29,16 @@ pub struct OrderingKey(pub [u64; 2]);
 /// The producer's instructions to the server for one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Envelope {
-    /// A queue stores only one message with this id per deduplication window.
+    /// The hash of the message's deduplication id. A queue stores only one message with this id per
+    /// deduplication window.
     pub deduplication: Option<DeduplicationId>,
     pub priority: Priority,
     /// The time before the message becomes ready, up to [`DELAY_MAX`]. Zero means no delay.
     pub delay: Duration,
-    /// Applies if it is shorter than the queue's time to live, or the queue has none.
+    /// How long after its publish the message expires. If the queue also has a time to live, the shorter of
+    /// the two applies.
     pub time_to_live: Option<Duration>,
-    /// A `BY_KEY` queue delivers messages with the same key in order.
+    /// The hash of the message's ordering key. A `BY_KEY` queue delivers messages with the same key in order.
     pub key: Option<OrderingKey>,
 }
 

@@ -22,7 +22,7 @@ pub enum IdempotencyKey {
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publication {
-    /// Set if the caller may retry the publication.
+    /// The idempotency key. Set if the caller may retry the publication.
     pub id: Option<IdempotencyKey>,
     /// The messages to ack, by queue.
     pub acks: Vec<(QueueId, Vec<LeaseRef>)>,
@@ -116,11 +116,12 @@ pub struct ProducerName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerRequest {
     pub producer: ProducerName,
-    /// Starts at 1. A retry reuses the sequence of the original request.
+    /// The producer's number for this request, starting at 1. A retry reuses the sequence of the original
+    /// request.
     pub request_sequence: u64,
-    /// The producer will not retry any request before this one.
+    /// The lowest request sequence that the producer may still retry.
     pub first_unconfirmed_sequence: u64,
-    /// Detects a different request that reuses the sequence.
+    /// A hash of the request, which detects a different request that reuses the sequence.
     pub request_hash: u64,
 }
 
@@ -139,10 +140,10 @@ pub struct Producer {
     pub last_seen: Timestamp,
     /// The highest [`ProducerRequest::first_unconfirmed_sequence`] seen so far.
     pub first_unconfirmed_sequence: u64,
-    /// Requests before this sequence may have been evicted to free memory. If such a request is not in
-    /// `requests`, it is unknown whether it was applied.
+    /// The end of the evicted range: requests before this sequence may have been evicted to free memory. If
+    /// such a request is not in `requests`, it is unknown whether it was applied.
     pub evicted_before: u64,
-    /// Sorted by request sequence.
+    /// The retained requests, sorted by request sequence.
     pub requests: VecDeque<CompletedRequest>,
 }
 
@@ -186,7 +187,7 @@ pub struct TransactionName {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionId {
     pub name: Arc<TransactionName>,
-    /// Detects a different request that reuses the id.
+    /// A hash of the request, which detects a different request that reuses the id.
     pub request_hash: [u64; 2],
 }
 

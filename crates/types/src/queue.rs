@@ -107,8 +107,9 @@ impl From<QueueId> for SubQueueId {
 /// The position, number and total size of a sub-queue's untracked messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SubQueueRecord {
-    /// Messages at or after the cursor are untracked. Those before it are either tracked or removed.
-    /// Because of gaps, the first untracked message can have a higher sequence than the cursor.
+    /// The sequence at which the untracked messages start. Messages at or after the cursor are untracked.
+    /// Those before it are either tracked or removed. Because of gaps, the first untracked message can have a
+    /// higher sequence than the cursor.
     pub cursor: Sequence,
     pub messages: u64,
     pub bytes: u64,
@@ -117,9 +118,9 @@ pub struct SubQueueRecord {
 /// The record of each priority. Delayed sub-queues need none, because they have no untracked messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SubQueues {
-    /// Boxed to keep [`QueueRecord`] small.
+    /// One record per priority, boxed to keep [`QueueRecord`] small.
     sub_queues: Box<[SubQueueRecord; Priority::COUNT]>,
-    /// No message at or after this sequence was ever tracked or removed.
+    /// The end of the processed range: no message at or after this sequence was ever tracked or removed.
     pub high_water_mark: Sequence,
 }
 
@@ -157,7 +158,7 @@ impl SubQueueRecord {
     }
 
     /// Removes the first untracked message, which must be `sequence`.
-    pub fn advance(&mut self, sequence: Sequence, size: u32) {
+    pub fn advance_cursor(&mut self, sequence: Sequence, size: u32) {
         self.cursor = sequence.next();
         self.messages = self.messages.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(size));
@@ -209,7 +210,7 @@ impl SubQueues {
     }
 
     /// Raises the high-water mark past a message that was tracked or removed.
-    pub fn mark_tracked(&mut self, sequence: Sequence) {
+    pub fn raise_high_water_mark(&mut self, sequence: Sequence) {
         self.high_water_mark = self.high_water_mark.max(sequence.next());
     }
 }
@@ -224,9 +225,10 @@ pub struct QueueRecord {
     /// The untracked messages.
     pub sub_queues: SubQueues,
     pub next_sequence: Sequence,
-    /// The deduplication ids of messages before this sequence have been pruned.
+    /// The sequence at which the retained deduplication ids start. The ids of earlier messages have been
+    /// pruned.
     pub deduplication_start: Sequence,
-    /// No message at or after this sequence has its own time to live.
+    /// The sequence just after the last message that has its own time to live; 0 if no message ever had one.
     pub message_ttl_end: Sequence,
 }
 

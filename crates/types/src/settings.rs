@@ -128,7 +128,7 @@ macro_rules! settings {
 
             /// Whether the setting can change only while the queue is empty.
             #[must_use]
-            pub fn needs_empty(self) -> bool {
+            pub fn requires_empty_queue(self) -> bool {
                 // The array has a second element only if the setting's row is marked `fixed`.
                 match self {
                     $(Self::$field => [$(stringify!($fixed),)? ""].len() > 1,)+
@@ -159,7 +159,7 @@ pub enum SettingsError {
     #[error("an AT_MOST_ONCE queue never retries a message; leave {} unset", .0.name())]
     AtMostOnce(SettingsField),
     /// `overflow` is set, but no limit is.
-    #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave it unset")]
+    #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave overflow unset")]
     NoLimit,
 }
 
@@ -181,8 +181,9 @@ impl QueueSettings {
     /// The first setting that differs in `new` and can change only while the queue is empty.
     #[must_use]
     pub fn change_requiring_empty(&self, new: &Self) -> Option<SettingsField> {
-        let differs =
-            |&field: &SettingsField| field.needs_empty() && self.clone().with(new, &[field]) != *self;
+        let differs = |&field: &SettingsField| {
+            field.requires_empty_queue() && self.clone().with(new, &[field]) != *self
+        };
         SettingsField::ALL.iter().copied().find(differs)
     }
 
@@ -260,7 +261,7 @@ impl fmt::Display for LimitExceeded {
             return write!(
                 f,
                 "the publish has {incoming}, more than the queue's limit of {limit} ({setting}); \
-                 publish less per call, or raise the limit"
+                 publish less data per call, or raise the limit"
             );
         }
         let (current, incoming, limit) =

@@ -14,7 +14,7 @@ use super::{NameError, QueueId, QueueName};
 /// The attributes of a message, or those that a binding requires.
 pub type Attributes = BTreeMap<String, String>;
 
-/// The maximum number of bindings per topic. They are kept in memory.
+/// The maximum number of bindings per topic. The limit exists because bindings are kept in memory.
 pub const BINDINGS_MAX: usize = 10_000;
 /// The maximum total size of a topic's bindings, which must fit in one response.
 pub const BINDINGS_BYTES_MAX: usize = 4 << 20;

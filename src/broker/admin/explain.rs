@@ -8,7 +8,7 @@ use bbq_engine::{Depth, Queue};
 use bbq_store::Pressure;
 use bbq_types::{DeliveryStatus, Lease, OrderingKey, Priority, QueueName, Sequence, Timestamp};
 
-use crate::broker::dispatch::ring::Selector;
+use crate::broker::dispatch::ring::ConsumerSelector;
 use crate::broker::error::BrokerError;
 use crate::broker::state::State;
 
@@ -82,7 +82,7 @@ pub enum BlockedReason {
 
 impl BlockedReason {
     /// Wraps the reason in [`Self::Order`], unless it already is one.
-    pub(crate) fn or_order(self, first: Sequence) -> Self {
+    pub(crate) fn blocked_behind(self, first: Sequence) -> Self {
         match self {
             order @ Self::Order { .. } => order,
             why => Self::Order { first, why: Box::new(why) },
@@ -160,7 +160,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
             queue,
             ExplainTarget { sequence: end_of_queue, priority: Priority::default(), key: None },
         )
-        .or_order(first);
+        .blocked_behind(first);
     }
     explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { before: 0 })
 }
@@ -193,7 +193,7 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
 
 /// Whether some consumer has credit for the next message.
 fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
-    let selector = Selector::new(queue, state.engine().record().epoch);
+    let selector = ConsumerSelector::new(queue, state.engine().record().epoch);
     state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
 }
 

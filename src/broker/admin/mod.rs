@@ -64,7 +64,7 @@ pub(crate) fn create(
 ) -> Result<QueueView, BrokerError> {
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
-            return state.queue_by_name(&name).map(|queue| state.view(queue));
+            return state.queue_by_name(&name).map(|queue| state.queue_view(queue));
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
@@ -79,9 +79,9 @@ pub(crate) fn create(
         }
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
-            state.retry_dead_letters(&name);
+            state.reschedule_dead_lettering(&name);
             let queue = state.queue_by_name(&name)?;
-            let (id, view) = (queue.record().id, state.view(queue));
+            let (id, view) = (queue.record().id, state.queue_view(queue));
             let (engine, usage) = state.engine_and_usage();
             usage.add_queue(engine, id, &name, caller);
 
@@ -124,13 +124,13 @@ pub(crate) fn update(
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
     if mode == RunMode::Dry {
-        let view = state.view(queue);
+        let view = state.queue_view(queue);
         return Ok(QueueView { record: QueueRecord { settings, ..view.record }, ..view });
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
-    state.schedule_mut().dispatch(id);
-    state.retry_dead_letters(&name);
-    state.queue_by_name(&name).map(|queue| state.view(queue))
+    state.schedule_mut().schedule_dispatch(id);
+    state.reschedule_dead_lettering(&name);
+    state.queue_by_name(&name).map(|queue| state.queue_view(queue))
 }
 
 /// Moves the selected messages that still exist to their targets, stopping at the first full target.
@@ -167,7 +167,7 @@ pub(crate) fn move_messages(
     }
     let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Selected, messages: moves });
     // Other messages may now be at the head of the queue.
-    state.schedule_mut().dispatch(queue);
+    state.schedule_mut().schedule_dispatch(queue);
     match outcome {
         Outcome::Moved { messages } => {
             metrics::counter!("bbq_messages_redriven_total").increment(messages);
@@ -180,7 +180,7 @@ pub(crate) fn move_messages(
 /// Deletes a queue, disconnects its consumers, and returns the number of messages that it held.
 pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> Result<u64, BrokerError> {
     let queue = state.queue_id(&name)?;
-    let consumers = state.consumers().ids_of(queue);
+    let consumers = state.consumers().ids_of_queue(queue);
     let outcome = state.apply(batch, Command::DeleteQueue { queue });
     if let Outcome::DeadLetterQueueOf(by) = outcome {
         return Err(BrokerError::InUse { queue: name, by });
@@ -193,7 +193,7 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
     usage.remove_queue(queue);
 
     // Dispatching a deleted queue clears its expiry timer.
-    state.schedule_mut().dispatch(queue);
+    state.schedule_mut().schedule_dispatch(queue);
     for lease_owner in consumers {
         state.consumers_mut().close(batch, lease_owner, BrokerError::NoQueue(name.clone()));
     }
@@ -211,7 +211,7 @@ pub(crate) fn list(
     let from = if page_request.from.as_str() < prefix { prefix } else { &page_request.from };
     let mut queues =
         state.engine().queues_from(from).take_while(|queue| queue.record().name.as_str().starts_with(prefix));
-    let items = queues.by_ref().take(page_request.count).map(|queue| state.view(queue)).collect();
+    let items = queues.by_ref().take(page_request.count).map(|queue| state.queue_view(queue)).collect();
     Page { items, next: queues.next().map(|queue| queue.record().name.clone()) }
 }
 

@@ -15,12 +15,13 @@ use bbq_types::{
     DeliveryState, DeliveryStatus, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
 };
 
-use crate::broker::batch::{Outgoing, respond};
+use crate::broker::batch::{Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::state::State;
 use crate::broker::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply};
 
-/// The most messages that one peek scans, so that a filter with few matches cannot stall the broker.
+/// The maximum number of messages that one peek scans. Without this limit, a filter with few matches could
+/// stall the broker.
 const SCAN_MAX: usize = 16_384;
 /// A sequence number greater than that of any message.
 const SEQUENCE_END: Sequence = Sequence(u64::MAX);
@@ -35,8 +36,8 @@ pub(crate) struct PeekJob {
     deleted: BTreeSet<Sequence>,
     /// The page size in messages.
     count: usize,
-    /// The scan is complete only below this sequence number, so the page must end before it.
-    horizon: Sequence,
+    /// The first sequence number that has not been scanned completely. The page must end before it.
+    scanned_until: Sequence,
     queue: QueueId,
     /// The page size in bytes.
     bytes_max: usize,
@@ -65,7 +66,7 @@ impl MessageState {
 }
 
 /// Plans a peek at the named queue. Its disk reads start once the current batch is committed.
-pub(crate) fn run(
+pub(crate) fn plan_for_queue(
     state: &State,
     name: &QueueName,
     reply: Reply<Page<PeekedMessage, Sequence>>,
@@ -76,12 +77,12 @@ pub(crate) fn run(
             let job = plan(state.store(), queue);
             Outgoing::Read(Box::new(move |reader| job.start(reader, reply)))
         }
-        Err(error) => respond(reply, Err(error)),
+        Err(error) => prepare_response(reply, Err(error)),
     }
 }
 
 /// Plans one page of messages, optionally only those in `state`, with at most `bytes_max` of content.
-pub(crate) fn peek(
+pub(crate) fn plan_page(
     store: &Store,
     queue: &Queue,
     page_request: &PageRequest<Sequence>,
@@ -104,8 +105,8 @@ pub(crate) fn peek(
             }
         })
     });
-    let horizon = next.unwrap_or(SEQUENCE_END);
-    let mut job = PeekJob { hits, horizon, ..PeekJob::new(id, page_request.count, bytes_max) };
+    let scanned_until = next.unwrap_or(SEQUENCE_END);
+    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(id, page_request.count, bytes_max) };
     add_blocked(store, queue, page_request.from, state, &mut job);
     if state.is_none_or(|state| state == MessageState::Ready) {
         add_untracked(store, queue, page_request.from, &mut job);
@@ -126,7 +127,7 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
     let mut added = 0;
     for (scanned, (sequence, _, is_head)) in queue.blocked_from(from).enumerate() {
         if scanned == SCAN_MAX || added > job.count {
-            job.horizon = job.horizon.min(sequence);
+            job.scanned_until = job.scanned_until.min(sequence);
             return;
         }
         let actual = if is_head { MessageState::Ready } else { MessageState::Blocked };
@@ -140,11 +141,11 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
 }
 
 /// Plans a read of the oldest message that was never leased and is not delayed.
-pub(crate) fn oldest(store: &Store, queue: &Queue) -> PeekJob {
+pub(crate) fn plan_oldest(store: &Store, queue: &Queue) -> PeekJob {
     let mut job = PeekJob::new(queue.record().id, 1, 1);
     add_untracked(store, queue, Sequence(0), &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
-    if let Some((sequence, sub_queue)) = first_undelayed(queue) {
+    if let Some((sequence, sub_queue)) = first_with_ended_delay(queue) {
         let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
         job.hits.push(PeekHit {
             sequence,
@@ -159,7 +160,7 @@ pub(crate) fn oldest(store: &Store, queue: &Queue) -> PeekJob {
 
 /// The first message whose publish delay has ended and that was never leased. Such messages are listed
 /// among the requeued ones. Only the first few of those are scanned, so the message may be missed.
-pub(crate) fn first_undelayed(queue: &Queue) -> Option<(Sequence, SubQueue)> {
+pub(crate) fn first_with_ended_delay(queue: &Queue) -> Option<(Sequence, SubQueue)> {
     const REQUEUED_SCAN_MAX: usize = 16;
     let mut requeued = queue
         .requeued()
@@ -180,7 +181,7 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
             job.cold_ranges.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
             job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
-            job.horizon = deleted.next().map_or(job.horizon, |next| job.horizon.min(next));
+            job.scanned_until = deleted.next().map_or(job.scanned_until, |next| job.scanned_until.min(next));
         }
         let mut hot = store.hot_from(id, from);
         let matches =
@@ -189,14 +190,14 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
         if matches.len() <= job.count
             && let Some(next) = hot.next()
         {
-            job.horizon = job.horizon.min(next.sequence);
+            job.scanned_until = job.scanned_until.min(next.sequence);
         }
         job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
     }
 }
 
 /// Plans a read of the given messages. Those that no longer exist are left out.
-pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
+pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
     let id = queue.record().id;
     let mut job = PeekJob::new(id, sequences.len(), bytes_max);
     for &sequence in sequences {
@@ -247,7 +248,7 @@ impl PeekHit {
 }
 
 /// Returns one page of a queue's leases.
-pub(crate) fn leases(queue: &Queue, page_request: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
+pub(crate) fn list_leases(queue: &Queue, page_request: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
     page_of_tracked(queue, page_request, |sequence, delivery_state| {
         let lease = delivery_state.lease()?.clone();
         Some(LeaseView { sequence, attempt: delivery_state.counted_attempts(), lease })
@@ -273,7 +274,7 @@ fn page_of_tracked<T>(
 impl PeekJob {
     fn new(queue: QueueId, count: usize, bytes_max: usize) -> Self {
         let (hits, cold_ranges, deleted) = (Vec::new(), Vec::new(), BTreeSet::new());
-        Self { hits, cold_ranges, deleted, count, horizon: SEQUENCE_END, queue, bytes_max }
+        Self { hits, cold_ranges, deleted, count, scanned_until: SEQUENCE_END, queue, bytes_max }
     }
 
     /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
@@ -283,7 +284,7 @@ impl PeekJob {
             let page = self.read_untracked(reader).and_then(|next| load_page(reader, &mut self, next));
             let page = page.map_err(|error| {
                 tracing::error!(%error, "cannot read messages for a peek");
-                BrokerError::Read
+                BrokerError::ReadFailed
             });
             let _ = reply.send(page);
         }));
@@ -296,14 +297,14 @@ impl PeekJob {
                 reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes_max)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
             if last.next() < until {
-                self.horizon = self.horizon.min(last.next());
+                self.scanned_until = self.scanned_until.min(last.next());
             }
             let messages = messages.into_iter().filter(|message| !self.deleted.contains(&message.sequence));
             self.hits.extend(messages.map(|message| PeekHit::untracked(sub_queue.sub_queue, message)));
         }
         self.hits.sort_by_key(|hit| hit.sequence);
-        let end = self.hits.partition_point(|hit| hit.sequence < self.horizon).min(self.count);
-        let next = self.hits.get(end).map_or(self.horizon, |hit| hit.sequence.min(self.horizon));
+        let end = self.hits.partition_point(|hit| hit.sequence < self.scanned_until).min(self.count);
+        let next = self.hits.get(end).map_or(self.scanned_until, |hit| hit.sequence.min(self.scanned_until));
         self.hits.truncate(end);
         Ok((next < SEQUENCE_END).then_some(next))
     }

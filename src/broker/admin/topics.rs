@@ -12,7 +12,7 @@ use crate::broker::state::State;
 use crate::broker::types::{NamedBinding, Page, PageRequest, TopicView};
 use crate::limits::CallerName;
 
-/// A page of topics ends once their bindings reach this many bytes.
+/// The size limit of a page of topics. The page ends once the bindings of its topics reach this many bytes.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Creates a topic, or returns the existing one.
@@ -24,7 +24,7 @@ pub(crate) fn create(
 ) -> Result<TopicView, BrokerError> {
     if state.engine().topic(&topic).is_none() {
         state.check_disk_space()?;
-        state.usage().check_topic_entry(state.engine(), &topic, caller)?;
+        state.usage().check_new_topic_or_binding(state.engine(), &topic, caller)?;
     }
     state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
     refresh_usage(state, &topic, caller);
@@ -54,8 +54,8 @@ pub(crate) fn bind(
     let result = resolve_binding(state, topic, &binding).and_then(|resolved| {
         state.check_disk_space()?;
         let existing = state.engine().topic(topic);
-        if !existing.is_some_and(|existing| existing.has(&resolved)) {
-            state.usage().check_topic_entry(state.engine(), topic, caller)?;
+        if !existing.is_some_and(|existing| existing.has_binding(&resolved)) {
+            state.usage().check_new_topic_or_binding(state.engine(), topic, caller)?;
             if existing.is_some_and(|existing| existing.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
                 return Err(BrokerError::TooManyBindings { topic: topic.clone(), limit: BINDINGS_MAX });
             }

@@ -19,10 +19,12 @@ use bbq_types::{
 };
 use tokio::sync::mpsc;
 
-use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, Unsent, split_into_responses};
-use super::read_ahead::{ReadAhead, SharedBytes};
+use super::delivery::{
+    Delivery, DeliveryBatch, SendState, StreamEvent, UnsentCounters, split_into_responses,
+};
+use super::read_ahead::{ReadAhead, TotalReadAheadBytes};
 use super::ring::ConsumerRing;
-use crate::broker::batch::{Batch, Outgoing, respond};
+use crate::broker::batch::{Batch, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::types::Reply;
 use crate::limits::CallerName;
@@ -32,8 +34,8 @@ pub(super) struct ConnectedConsumer {
     pub(super) caller: CallerName,
     pub(super) lease_duration: Option<Duration>,
     pub(super) identity: Arc<Consumer>,
-    pub(super) unsent: Arc<Unsent>,
-    pub(super) unsettled: Unsettled,
+    pub(super) unsent: Arc<UnsentCounters>,
+    pub(super) unsettled: UnsettledDeliveries,
     pub(super) channel: DeliveryChannel,
 }
 
@@ -53,7 +55,7 @@ pub struct QueueConsumers {
     pub(super) read_ahead: ReadAhead,
     /// How many of the consumers are Subscribe streams.
     pub(super) stream_count: usize,
-    /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads` at that moment.
+    /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads_started` at that moment.
     pub(super) timed_out_receives: Vec<(LeaseOwnerId, u64)>,
 }
 
@@ -65,7 +67,7 @@ pub(crate) struct Consumers {
     /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
     /// The bytes held or reserved by the read-ahead buffers of all queues.
-    read_ahead_bytes: SharedBytes,
+    read_ahead_bytes: TotalReadAheadBytes,
     pub(super) unsent_batches: UnsentBatches,
 }
 
@@ -81,7 +83,7 @@ impl DeliveryChannel {
 
 impl Consumers {
     /// Registers a consumer. `held` is the credit that its resumed leases already use.
-    pub(super) fn join(
+    pub(super) fn register(
         &mut self,
         id: LeaseOwnerId,
         credit: Credit,
@@ -107,7 +109,7 @@ impl Consumers {
     }
 
     /// Unregisters a consumer. Its leases are not affected.
-    pub(super) fn leave(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
+    pub(super) fn unregister(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.by_id.remove(&id)?;
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
@@ -139,7 +141,7 @@ impl Consumers {
     }
 
     /// The connected stream of a session, if any.
-    pub(super) fn of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
+    pub(super) fn stream_of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
         self.sessions.get(&(queue, session)).copied()
     }
 
@@ -151,7 +153,7 @@ impl Consumers {
         self.by_queue.get_mut(&queue)
     }
 
-    pub(crate) fn ids_of(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
+    pub(crate) fn ids_of_queue(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
         self.by_queue
             .get(&queue)
             .map(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
@@ -180,11 +182,11 @@ impl Consumers {
         self.of_queue(queue).map(|queue_consumers| &queue_consumers.read_ahead)
     }
 
-    pub(crate) fn declared_concurrency(&self, id: LeaseOwnerId) -> bool {
+    pub(crate) fn has_declared_concurrency(&self, id: LeaseOwnerId) -> bool {
         self.by_id.get(&id).is_some_and(|consumer| consumer.unsettled.has_concurrency())
     }
 
-    /// The attempts that a connected consumer may have started. See [`Unsettled`].
+    /// The attempts that a connected consumer may have started. See [`UnsettledDeliveries`].
     pub(crate) fn started_attempts(&self, engine: &Engine, id: LeaseOwnerId) -> Option<CountedAttempts> {
         self.by_id.get(&id).map(|consumer| consumer.unsettled.started_attempts(engine, consumer.queue, id))
     }
@@ -206,16 +208,19 @@ impl Consumers {
         unsettled.add(engine.queue(*queue), id, attempts);
         match channel {
             DeliveryChannel::Stream(stream) => {
-                for deliveries in self.unsent_batches.pack(id, unsent, deliveries) {
-                    batch.send(Outgoing::ToStream(stream.clone(), StreamEvent::DeliveryBatch(deliveries)));
+                for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
+                    batch.send_after_commit(Outgoing::ToStream(
+                        stream.clone(),
+                        StreamEvent::DeliveryBatch(deliveries),
+                    ));
                 }
             }
             DeliveryChannel::Receive { .. } => {
-                let deliveries = self.unsent_batches.pack_one(id, unsent, deliveries);
+                let deliveries = self.unsent_batches.track_batch(id, unsent, deliveries);
                 if let Some(DeliveryChannel::Receive { reply }) =
-                    self.leave(id).map(|consumer| consumer.channel)
+                    self.unregister(id).map(|consumer| consumer.channel)
                 {
-                    batch.send(respond(reply, Ok(deliveries)));
+                    batch.send_after_commit(prepare_response(reply, Ok(deliveries)));
                 }
             }
         }
@@ -272,7 +277,7 @@ impl Consumers {
         lost: Vec<(Receipt, ReceiptFailure)>,
     ) {
         if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
-            batch.send(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
+            batch.send_after_commit(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
         }
     }
 
@@ -297,16 +302,18 @@ impl Consumers {
     /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
     pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
         self.unsent_batches.withdraw_all(id);
-        match self.leave(id).map(|consumer| consumer.channel) {
+        match self.unregister(id).map(|consumer| consumer.channel) {
             Some(DeliveryChannel::Stream(stream)) => {
-                batch.send(Outgoing::ToStream(stream, StreamEvent::End(error)))
+                batch.send_after_commit(Outgoing::ToStream(stream, StreamEvent::End(error)))
             }
-            Some(DeliveryChannel::Receive { reply }) => batch.send(respond(reply, Err(error))),
+            Some(DeliveryChannel::Receive { reply }) => {
+                batch.send_after_commit(prepare_response(reply, Err(error)))
+            }
             None => {}
         }
     }
 
-    /// Fails every consumer with `error` immediately, bypassing the outbox. For when the broker stops.
+    /// Fails every consumer with `error` immediately, bypassing the outbox. Called when the broker stops.
     pub(crate) fn close_all(&mut self, error: &BrokerError) {
         for (_, consumer) in self.by_id.drain() {
             // A send fails only if the consumer has already disconnected.
@@ -329,7 +336,7 @@ impl Consumers {
     }
 }
 
-/// `Unsettled` does not sweep out settled deliveries while it has fewer entries than this.
+/// The minimum number of entries at which `UnsettledDeliveries` sweeps out settled deliveries.
 const UNSETTLED_SWEEP_MIN: usize = 64;
 
 /// A stream's unsettled deliveries, in the order in which they were sent.
@@ -337,7 +344,7 @@ const UNSETTLED_SWEEP_MIN: usize = 64;
 /// A consumer with a declared concurrency of N can have started only the first N of them. When its stream
 /// breaks or its leases time out, only those count as attempts. Settled deliveries are removed lazily.
 #[derive(Debug, Default)]
-pub(super) struct Unsettled {
+pub(super) struct UnsettledDeliveries {
     /// How many messages the consumer processes concurrently; 0 if undeclared, in which case nothing is
     /// recorded.
     concurrency: usize,
@@ -349,7 +356,7 @@ pub(super) struct Unsettled {
     sweep_at: usize,
 }
 
-impl Unsettled {
+impl UnsettledDeliveries {
     pub(super) fn new(concurrency: u32) -> Self {
         let concurrency = usize::try_from(concurrency).unwrap_or(usize::MAX);
         Self { concurrency, timed_out: 0, sent: VecDeque::new(), sweep_at: UNSETTLED_SWEEP_MIN }
@@ -411,7 +418,7 @@ fn holds_lease(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (S
         .is_some_and(|lease| lease.lease_owner.id() == lease_owner)
 }
 
-/// `UnsentBatches` does not sweep out idle streams while it has fewer entries than this.
+/// The minimum number of entries at which `UnsentBatches` sweeps out idle streams.
 const STREAMS_SWEEP_MIN: usize = 1024;
 
 /// The delivery batches that may not have been sent yet, by consumer.
@@ -441,7 +448,7 @@ struct StreamBatches {
 }
 
 /// Deliveries that were withdrawn before being sent, and must be requeued.
-pub(super) struct Withdrawn {
+pub(super) struct WithdrawnDeliveries {
     pub(super) queue: QueueId,
     pub(super) lease_refs: Vec<LeaseRef>,
     /// Set if the stream has disconnected and these were its last unsent deliveries.
@@ -450,20 +457,21 @@ pub(super) struct Withdrawn {
 
 impl UnsentBatches {
     /// Splits deliveries into batches of one response each, and tracks them.
-    pub(super) fn pack(
+    pub(super) fn split_and_track(
         &mut self,
         lease_owner: LeaseOwnerId,
-        unsent: &Arc<Unsent>,
+        unsent: &Arc<UnsentCounters>,
         deliveries: Vec<Delivery>,
     ) -> impl Iterator<Item = DeliveryBatch> {
-        split_into_responses(deliveries).map(move |deliveries| self.pack_one(lease_owner, unsent, deliveries))
+        split_into_responses(deliveries)
+            .map(move |deliveries| self.track_batch(lease_owner, unsent, deliveries))
     }
 
     /// Wraps deliveries in a single batch, and tracks it.
-    pub(super) fn pack_one(
+    pub(super) fn track_batch(
         &mut self,
         lease_owner: LeaseOwnerId,
-        unsent: &Arc<Unsent>,
+        unsent: &Arc<UnsentCounters>,
         deliveries: Vec<Delivery>,
     ) -> DeliveryBatch {
         let first = deliveries.first().map(|delivery| (delivery.receipt.queue, delivery.lease_expires_at));
@@ -502,7 +510,8 @@ impl UnsentBatches {
         stream.batches.push_back((deadline, send_state));
     }
 
-    /// Sweeps out streams that have sent everything. No event reports that a Receive call has completed.
+    /// Sweeps out streams that have sent everything. A sweep is needed because no event reports that a
+    /// Receive call has completed.
     fn sweep_idle(&mut self) {
         if self.streams.len() < self.sweep_at.max(STREAMS_SWEEP_MIN) {
             return;
@@ -558,7 +567,7 @@ impl UnsentBatches {
         now: Timestamp,
         limit: u32,
         is_ordered: impl Fn(QueueId) -> bool,
-    ) -> Option<Withdrawn> {
+    ) -> Option<WithdrawnDeliveries> {
         let disconnected = self.disconnected.front().copied();
         let first_overdue =
             || self.timers.first().filter(|&&(at, _)| at <= now).map(|&(_, lease_owner)| lease_owner);
@@ -585,7 +594,7 @@ impl UnsentBatches {
         if disconnected.is_some() {
             self.disconnected.pop_front();
         }
-        Some(Withdrawn { queue, lease_refs, disconnected })
+        Some(WithdrawnDeliveries { queue, lease_refs, disconnected })
     }
 }
 

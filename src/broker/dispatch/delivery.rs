@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A [`DeliveryBatch`] is either sent by the consumer's task or withdrawn by the broker. An atomic
 //!   [`SendState`] decides which.
-//! - A batch is counted in its consumer's [`Unsent`] counters until the transport takes the batch, or the
-//!   stream skips it because it was withdrawn.
+//! - A batch is counted in its consumer's [`UnsentCounters`] counters until the transport takes the batch, or
+//!   the stream skips it because it was withdrawn.
 //! - Dropping a [`Subscription`] or a [`LeaseGuard`] requeues the consumer's messages.
 
 use std::collections::HashMap;
@@ -25,11 +25,12 @@ use crate::broker::events::BrokerEvent;
 use crate::broker::types::FailedReceipt;
 use crate::limits::CallerName;
 
-/// The most bytes of deliveries in one response. Stays below gRPC's default receive limit of 4 MiB.
+/// The maximum total size of the deliveries in one response, in bytes. It is below gRPC's default receive
+/// limit of 4 MiB.
 pub const RESPONSE_BYTES_MAX: u64 = (4 << 20) - (64 << 10);
 /// An upper bound on the bytes that an encoded delivery adds to its message.
 pub const DELIVERY_OVERHEAD: u64 = 128;
-/// The most deliveries in one response, which bounds the cost of withdrawing a batch.
+/// The maximum number of deliveries in one response, which bounds the cost of withdrawing a batch.
 const RESPONSE_MESSAGES_MAX: usize = 2048;
 
 /// One delivery of a message to a consumer.
@@ -62,10 +63,10 @@ pub(crate) struct SendState {
     pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
-/// The amount that one batch contributes to its consumer's [`Unsent`] counters. Released on drop.
+/// The amount that one batch contributes to its consumer's [`UnsentCounters`] counters. Released on drop.
 #[derive(Debug)]
 pub(crate) struct SendPermit {
-    unsent: Arc<Unsent>,
+    unsent: Arc<UnsentCounters>,
     credit: Credit,
 }
 
@@ -75,7 +76,7 @@ const WITHDRAWN: u8 = 2;
 
 impl DeliveryBatch {
     /// The deliveries must already have been added to `unsent`; the ring does so when it assigns them.
-    pub(crate) fn new(deliveries: Vec<Delivery>, unsent: Arc<Unsent>) -> Self {
+    pub(crate) fn new(deliveries: Vec<Delivery>, unsent: Arc<UnsentCounters>) -> Self {
         let bytes = deliveries.iter().map(|delivery| u64::from(delivery.message.content.size())).sum();
         let messages = u32::try_from(deliveries.len()).unwrap_or(u32::MAX);
         let has_leases = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
@@ -99,7 +100,7 @@ impl DeliveryBatch {
     /// Marks the batch as sent and unpacks it. The deliveries are `None` if the broker withdrew it first.
     pub(crate) fn try_send(self) -> (Option<Vec<Delivery>>, SendPermit) {
         let Self { deliveries, send_state, permit } = self;
-        let sent = send_state.is_none_or(|send_state| send_state.transition(SENT));
+        let sent = send_state.is_none_or(|send_state| send_state.try_transition_to(SENT));
         (sent.then_some(deliveries), permit)
     }
 }
@@ -117,7 +118,7 @@ impl UnsentResponse {
         if let Some(send_state) = self.send_state {
             // If the batch was withdrawn meanwhile, its receipts stay valid until the messages are leased
             // again.
-            send_state.transition(SENT);
+            send_state.try_transition_to(SENT);
         }
     }
 }
@@ -125,14 +126,14 @@ impl UnsentResponse {
 impl SendState {
     /// Withdraws the batch. Returns `false` if it was already sent or withdrawn.
     pub(crate) fn withdraw(&self) -> bool {
-        self.transition(WITHDRAWN)
+        self.try_transition_to(WITHDRAWN)
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
         self.state.load(Ordering::Acquire) == WAITING
     }
 
-    fn transition(&self, state: u8) -> bool {
+    fn try_transition_to(&self, state: u8) -> bool {
         self.state.compare_exchange(WAITING, state, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }
@@ -140,7 +141,7 @@ impl SendState {
 impl SendPermit {
     /// Releases the permit. Returns whether the broker must be notified.
     pub(crate) fn release(mut self) -> bool {
-        self.unsent.sent(std::mem::take(&mut self.credit))
+        self.unsent.subtract_sent(std::mem::take(&mut self.credit))
     }
 }
 
@@ -148,7 +149,7 @@ impl SendPermit {
 impl Drop for SendPermit {
     fn drop(&mut self) {
         if self.credit.messages > 0 {
-            let _ = self.unsent.sent(self.credit);
+            let _ = self.unsent.subtract_sent(self.credit);
         }
     }
 }
@@ -304,7 +305,7 @@ impl Stream for Subscription {
 /// The broker increments the counters and the consumer's task decrements them, so in the common case the two
 /// exchange no messages.
 #[derive(Debug, Default)]
-pub struct Unsent {
+pub struct UnsentCounters {
     messages: AtomicU64,
     bytes: AtomicU64,
     /// Set when the broker has hit a limit and wants an event once the counters drop.
@@ -320,7 +321,7 @@ pub struct CallerUnsent {
     limit: u64,
 }
 
-/// Unlimited, and shared with no other caller.
+/// The default has no limit, and shares its total with no other caller.
 impl Default for CallerUnsent {
     fn default() -> Self {
         Self::new(Arc::default(), u64::MAX)
@@ -339,24 +340,26 @@ impl CallerUnsent {
     }
 }
 
-impl Unsent {
+impl UnsentCounters {
     #[must_use]
     pub fn new(caller_share: Arc<CallerUnsent>) -> Self {
         Self { caller_share, ..Self::default() }
     }
 
-    /// Whether another message of `size` bytes fits. If not, the next call to `sent` returns `true`.
+    /// Whether another message of `size` bytes fits. If it does not, the next call to `subtract_sent` returns
+    /// `true`, so that the broker is notified.
     pub(crate) fn fits(&self, limit: Credit, size: u32) -> bool {
         if self.has_capacity(limit, size) {
             return true;
         }
         self.wants_event.store(true, SeqCst);
-        // Check again: the consumer may have called `sent` before it could see the flag.
+        // Check again: the consumer may have called `subtract_sent` before it could see the flag.
         self.has_capacity(limit, size)
     }
 
-    /// The first message always fits. A consumer that is refused a message therefore has unsent deliveries,
-    /// and sending those wakes the broker. It never has to wait for other consumers to make progress.
+    /// Whether a message of `size` bytes fits in `limit` and in the caller's share. The first message always
+    /// fits. A consumer that is refused a message therefore has unsent deliveries, and sending those wakes
+    /// the broker. It never has to wait for other consumers to make progress.
     fn has_capacity(&self, limit: Credit, size: u32) -> bool {
         let messages = self.messages.load(SeqCst);
         messages == 0
@@ -378,7 +381,7 @@ impl Unsent {
 
     /// Subtracts deliveries that were sent or skipped. Returns whether the broker must be notified.
     #[must_use]
-    pub fn sent(&self, credit: Credit) -> bool {
+    pub fn subtract_sent(&self, credit: Credit) -> bool {
         for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.total_bytes] {
             bytes.fetch_sub(credit.bytes, SeqCst);
         }
@@ -387,10 +390,10 @@ impl Unsent {
     }
 }
 
-/// `UnsentShares` does not sweep out inactive callers while it has fewer entries than this.
+/// The minimum number of entries at which `UnsentShares` sweeps out inactive callers.
 const CALLERS_SWEEP_MIN: usize = 64;
 
-/// Creates the [`Unsent`] counters of consumers, grouped by caller.
+/// Creates the [`UnsentCounters`] counters of consumers, grouped by caller.
 #[derive(Debug)]
 pub(crate) struct UnsentShares {
     limit: u64,
@@ -402,13 +405,13 @@ pub(crate) struct UnsentShares {
 }
 
 impl UnsentShares {
-    /// `limit` is the most unsent bytes of all callers together.
+    /// `limit` is the maximum number of unsent bytes of all callers together.
     pub(crate) fn new(limit: u64) -> Self {
         Self { limit, total_bytes: Arc::default(), callers: HashMap::new(), sweep_at: CALLERS_SWEEP_MIN }
     }
 
     /// Creates the counters for a new consumer of `caller`.
-    pub(crate) fn join(&mut self, caller: &CallerName) -> Arc<Unsent> {
+    pub(crate) fn new_counters(&mut self, caller: &CallerName) -> Arc<UnsentCounters> {
         let existing = self.callers.get(caller).and_then(Weak::upgrade);
         let caller_share = existing.unwrap_or_else(|| {
             if self.callers.len() >= self.sweep_at {
@@ -419,7 +422,7 @@ impl UnsentShares {
             self.callers.insert(Arc::clone(caller), Arc::downgrade(&caller_share));
             caller_share
         });
-        Arc::new(Unsent::new(caller_share))
+        Arc::new(UnsentCounters::new(caller_share))
     }
 }
 
@@ -434,26 +437,29 @@ mod tests {
         let total_bytes = Arc::new(AtomicU64::new(0));
         let caller_share = || Arc::new(CallerUnsent::new(Arc::clone(&total_bytes), 100));
         let (greedy, other) = (caller_share(), caller_share());
-        let greedy_consumers = [(); 2].map(|()| Unsent::new(Arc::clone(&greedy)));
-        let fill = |unsent: &Unsent| {
+        let greedy_consumers = [(); 2].map(|()| UnsentCounters::new(Arc::clone(&greedy)));
+        let fill = |unsent: &UnsentCounters| {
             std::iter::repeat_with(|| unsent.fits(CREDIT, 10))
                 .take_while(|&fits| fits)
                 .map(|_| unsent.add(10))
                 .count()
         };
         assert_eq!([fill(&greedy_consumers[0]), fill(&greedy_consumers[1])], [5, 1]);
-        let other = Unsent::new(other);
+        let other = UnsentCounters::new(other);
         assert_eq!(fill(&other), 2, "half of what is left");
-        assert!(greedy_consumers[0].sent(Credit { messages: 5, bytes: 50 }), "the broker must be notified");
+        assert!(
+            greedy_consumers[0].subtract_sent(Credit { messages: 5, bytes: 50 }),
+            "the broker must be notified"
+        );
         assert!(fill(&greedy_consumers[0]) > 0);
     }
 
     #[test]
     fn inactive_callers_are_swept_out() {
         let mut shares = UnsentShares::new(1);
-        let _active_consumer = shares.join(&"stays".into());
+        let _active_consumer = shares.new_counters(&"stays".into());
         for name in 0..10_000 {
-            drop(shares.join(&name.to_string().into()));
+            drop(shares.new_counters(&name.to_string().into()));
         }
         assert!(shares.callers.len() <= CALLERS_SWEEP_MIN && shares.callers.contains_key("stays"));
     }

@@ -16,8 +16,8 @@ use bbq_types::{
 
 use super::consumers::QueueConsumers;
 use super::read_ahead::{COLD_HEADS_MAX, FOLLOWERS_MAX};
-use super::ring::{ConsumerRing, Selector};
-use super::{DispatchPass, Flow, MessageSource, PASS_MESSAGES_MAX, PassInput, WalkItem, walk_untracked};
+use super::ring::{ConsumerRing, ConsumerSelector};
+use super::{MessageSource, PASS_MESSAGES_MAX, PassInput, PassPlan, WalkControl, WalkItem, walk_untracked};
 use crate::broker::maintenance::expiry::is_expired;
 use crate::broker::usage::Capacity;
 
@@ -28,31 +28,32 @@ struct KeyedPass<'a, S> {
     epoch: Epoch,
     now: Timestamp,
     may_expire: bool,
-    selector: Selector,
+    selector: ConsumerSelector,
     /// For each key seen in this pass, the consumer that got its latest message; `None` if the key is
     /// blocked.
     assigned: HashMap<OrderingKey, Option<LeaseOwnerId>>,
     /// How many more messages may be tracked or blocked. `capacity.blocked` counts down during the pass.
     capacity: Capacity,
-    pass: DispatchPass,
+    pass: PassPlan,
 }
 
 /// Plans one pass over a BY_KEY queue.
 pub(super) fn plan_pass(
     input: PassInput<'_, impl MessageSource>,
     queue_consumers: &mut QueueConsumers,
-) -> DispatchPass {
+) -> PassPlan {
     let PassInput { store, queue, epoch, now, capacity } = input;
-    let (selector, assigned, pass) = (Selector::new(queue, epoch), HashMap::new(), DispatchPass::default());
+    let (selector, assigned, pass) =
+        (ConsumerSelector::new(queue, epoch), HashMap::new(), PassPlan::default());
     let may_expire = queue.may_expire();
     let mut keyed = KeyedPass { store, queue, epoch, now, may_expire, selector, assigned, capacity, pass };
-    if keyed.assign_heads(queue_consumers) == Flow::Continue {
+    if keyed.assign_heads(queue_consumers) == WalkControl::Continue {
         let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
         walk_untracked(store, queue, Priority::default(), read_ahead, |item| match item {
             WalkItem::Ready(_, message) => keyed.visit_untracked(ring, message),
             WalkItem::Cold => {
                 keyed.pass.needs_read = true;
-                Flow::Stop
+                WalkControl::Stop
             }
             WalkItem::Isolated => unreachable!("ordered queues do not isolate messages"),
         });
@@ -67,11 +68,11 @@ impl<S: MessageSource> KeyedPass<'_, S> {
 
     /// Assigns the head of each key. Keys are independent, so a head that is on disk is left for a later
     /// pass.
-    fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers) -> Flow {
+    fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers) -> WalkControl {
         let mut cold_heads = Vec::new();
         for head in self.queue.heads() {
             if self.is_done(&queue_consumers.ring) || cold_heads.len() == COLD_HEADS_MAX {
-                return Flow::Stop;
+                return WalkControl::Stop;
             }
             let Some(message) = self.find_in_memory(queue_consumers, head) else {
                 cold_heads.push(head);
@@ -80,11 +81,11 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             };
             let size = message.content.size();
             if !self.may_track(head) {
-                return Flow::Stop;
+                return WalkControl::Stop;
             }
             if self.has_expired(&message) {
-                if self.expire(&message) == Flow::Stop {
-                    return Flow::Stop;
+                if self.expire(&message) == WalkControl::Stop {
+                    return WalkControl::Stop;
                 }
                 // The next pass continues with the later messages of this key.
                 self.pass.needs_another_pass = true;
@@ -92,7 +93,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 continue;
             }
             let Some(lease_owner) = self.selector.assign(&mut queue_consumers.ring, size) else {
-                return Flow::Stop;
+                return WalkControl::Stop;
             };
             let key = self.queue.key_of(head);
             self.add(queue_consumers, lease_owner, key, message);
@@ -101,7 +102,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
         }
-        Flow::Continue
+        WalkControl::Continue
     }
 
     /// Assigns the messages queued behind `head` to the same consumer. Returns whether all of them were
@@ -143,7 +144,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         self.may_expire && is_expired(self.queue, message, self.now)
     }
 
-    fn expire(&mut self, message: &StoredMessage) -> Flow {
+    fn expire(&mut self, message: &StoredMessage) -> WalkControl {
         let (sequence, size) = (message.sequence, message.content.size());
         self.pass.expire(MessageRef { sequence, size, priority: Priority::default() })
     }
@@ -170,9 +171,9 @@ impl<S: MessageSource> KeyedPass<'_, S> {
     }
 
     /// Assigns the next untracked message, or blocks it if its key is busy.
-    fn visit_untracked(&mut self, ring: &mut ConsumerRing, message: StoredMessage) -> Flow {
+    fn visit_untracked(&mut self, ring: &mut ConsumerRing, message: StoredMessage) -> WalkControl {
         if self.is_done(ring) {
-            return Flow::Stop;
+            return WalkControl::Stop;
         }
         let priority = Priority::default();
         if self.queue.is_deleted(priority, message.sequence) {
@@ -180,7 +181,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             return self.pass.skip_tombstone(MessageRef { sequence, size, priority });
         }
         if !self.may_track(message.sequence) {
-            return Flow::Stop;
+            return WalkControl::Stop;
         }
         if self.has_expired(&message) {
             return self.expire(&message);
@@ -189,7 +190,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         let size = message.content.size();
         let lease_owner = match self.eligibility(key, message.sequence) {
             Eligibility::Anyone => match self.selector.assign(ring, size) {
-                None => return Flow::Stop,
+                None => return WalkControl::Stop,
                 lease_owner => lease_owner,
             },
             Eligibility::Only(epoch, lease_owner) => {
@@ -201,7 +202,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         // At-most-once queues never block messages: without leases, a key does not stay busy.
         if lease_owner.is_none() && (self.queue.at_most_once() || self.capacity.blocked == 0) {
             self.pass.hit_blocked_limit = !self.queue.at_most_once();
-            return Flow::Stop;
+            return WalkControl::Stop;
         }
         self.capacity.blocked -= u64::from(lease_owner.is_none());
         self.pass.newly_tracked += usize::from(lease_owner.is_some());
@@ -209,7 +210,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             self.assigned.insert(key, lease_owner);
         }
         self.pass.add(lease_owner, SubQueue::default(), key, message);
-        Flow::Continue
+        WalkControl::Continue
     }
 
     /// Which consumers may get an untracked message, taking this pass's assignments into account.

@@ -1,7 +1,7 @@
 //! Delivery: leases ready messages to consumers, usually in the same log entry that made them ready.
 //!
 //! For each scheduled queue, the [`Dispatcher`] runs a *pass*: one scan that assigns ready messages to
-//! consumers. It applies the resulting [`DispatchPass`] as one `Command::Lease`, and adds the deliveries to
+//! consumers. It applies the resulting [`PassPlan`] as one `Command::Lease`, and adds the deliveries to
 //! the batch. [`ring`] chooses each message's consumer, [`read_ahead`] fetches messages from disk,
 //! [`delivery`] hands them to the transport, and [`streams`] handles consumers that connect or disconnect.
 //!
@@ -26,7 +26,7 @@ use bbq_types::{
 use self::consumers::QueueConsumers;
 use self::delivery::Delivery;
 use self::read_ahead::ReadAhead;
-use self::ring::Selector;
+use self::ring::ConsumerSelector;
 use super::batch::Batch;
 use super::error::Stopped;
 use super::events::{BrokerEvent, DiskRead, ReadResult};
@@ -35,9 +35,10 @@ use super::maintenance::expiry::{Expiry, expire, is_expired};
 use super::state::State;
 use super::usage::Capacity;
 
-/// A timed-out Receive call is completed after this many further reads, even if more are pending.
+/// The maximum number of further disk reads that a timed-out Receive call waits for. After that many, the
+/// call is completed even if another read is pending.
 const TIMEOUT_READS_MAX: u64 = 16;
-/// The most passes over one queue per entry. A pass ends early when it meets an expired message.
+/// The maximum number of passes over one queue per entry. A pass ends early when it meets an expired message.
 const PASSES_MAX: usize = 1024;
 
 /// The outcome of one pass.
@@ -67,19 +68,19 @@ impl Dispatcher {
             }
             return;
         }
-        state.wake_throttled();
-        for _ in 0..state.schedule().ready_len() {
+        state.schedule_parked_with_capacity();
+        for _ in 0..state.schedule().pending_dispatch_count() {
             if !batch.has_budget() {
                 break;
             }
-            let Some(id) = state.schedule_mut().next_ready() else { break };
+            let Some(id) = state.schedule_mut().pop_queue_to_dispatch() else { break };
             if state.store().may_lease(id) {
                 self.dispatch_queue(state, batch, id);
             } else {
-                state.schedule_mut().dispatch_after_checkpoint(id);
+                state.schedule_mut().schedule_dispatch_after_checkpoint(id);
                 self.complete_timed_out_receives(state, batch, id);
             }
-            expiry.check(state, batch, id, None);
+            expiry.expire_overdue_heads(state, batch, id, None);
         }
     }
 
@@ -93,14 +94,14 @@ impl Dispatcher {
                 break;
             }
             if passes == PASSES_MAX || batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
-                state.schedule_mut().dispatch(id);
+                state.schedule_mut().schedule_dispatch(id);
                 break;
             }
         }
         if passes > 0 {
             if state.consumers().of_queue(id).is_some_and(|queue_consumers| queue_consumers.ring.has_timers())
             {
-                state.schedule_mut().dispatch_after_tick(id);
+                state.schedule_mut().schedule_dispatch_after_tick(id);
             }
             refill_read_ahead(state, batch, id, needs_read, has_blocked);
             self.complete_timed_out_receives(state, batch, id);
@@ -111,10 +112,10 @@ impl Dispatcher {
     /// messages.
     fn complete_timed_out_receives(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) else { return };
-        let (is_loading, reads) =
-            (queue_consumers.read_ahead.is_loading(), queue_consumers.read_ahead.reads());
+        let (is_read_in_flight, reads) =
+            (queue_consumers.read_ahead.is_read_in_flight(), queue_consumers.read_ahead.reads_started());
         let can_complete = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
-            !is_loading || reads > reads_at_timeout + TIMEOUT_READS_MAX
+            !is_read_in_flight || reads > reads_at_timeout + TIMEOUT_READS_MAX
         };
         let completed: Vec<_> = queue_consumers.timed_out_receives.extract_if(.., can_complete).collect();
         if queue_consumers.timed_out_receives.is_empty() {
@@ -134,8 +135,10 @@ impl Dispatcher {
             return;
         };
         if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(queue) {
-            queue_consumers.timed_out_receives.push((lease_owner, queue_consumers.read_ahead.reads()));
-            state.schedule_mut().dispatch(queue);
+            queue_consumers
+                .timed_out_receives
+                .push((lease_owner, queue_consumers.read_ahead.reads_started()));
+            state.schedule_mut().schedule_dispatch(queue);
             self.timed_out_receives.insert(queue);
         }
     }
@@ -155,13 +158,13 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     let queue_consumers = consumers.of_queue_mut(id)?;
     queue_consumers.ring.fire_timers(now);
     if queue.settings().single_active_consumer {
-        queue_consumers.ring.keep_active(replica.engine.any_session_owner(id), epoch);
+        queue_consumers.ring.keep_session_active(replica.engine.any_session_owner(id), epoch);
     }
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
     let mut pass = plan_pass(input, queue_consumers);
     let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
     if pass.candidates.len() >= PASS_MESSAGES_MAX {
-        state.schedule_mut().dispatch(id);
+        state.schedule_mut().schedule_dispatch(id);
     }
     let has_blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
     let outcome =
@@ -171,20 +174,20 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     }
     if !pass.candidates.is_empty() {
         apply_leases(state, batch, id, pass);
-        state.reschedule_if_exclusive(id);
+        state.reschedule_if_single_consumer(id);
     }
     if hit_tracked_limit {
-        state.throttle_tracked(id, now);
+        state.park_at_tracked_limit(id, now);
     }
     if hit_blocked_limit {
-        state.throttle_blocked(id, now);
+        state.park_at_blocked_limit(id, now);
     }
     Some(outcome)
 }
 
 /// Applies a pass as one `Command::Lease`, and sends each consumer the leases that the engine granted.
-fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) {
-    let DispatchPass { owners, candidates, messages, .. } = pass;
+fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPlan) {
+    let PassPlan { owners, candidates, messages, .. } = pass;
     let Some(queue) = state.engine().queue(id) else { return };
     let (default_duration, has_leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
     let attempts_max = queue.settings().max_attempts;
@@ -254,7 +257,9 @@ fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_re
                 || (is_within_limit && queue.is_blocked(sequence))
         });
     }
-    if queue_consumers.read_ahead.is_loading() || (!needs_read && queue_consumers.read_ahead.bytes() == 0) {
+    if queue_consumers.read_ahead.is_read_in_flight()
+        || (!needs_read && queue_consumers.read_ahead.bytes() == 0)
+    {
         return;
     }
     if !needs_read && queue_consumers.read_ahead.bytes() > queue_bytes_max / 2 {
@@ -267,29 +272,34 @@ fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_re
         if queue_consumers.stream_count > 0 || has_blocked {
             usize::MAX
         } else {
-            queue_consumers.ring.free_messages()
+            queue_consumers.ring.unused_message_credit()
         }
     };
-    let request =
-        queue_consumers.read_ahead.next_read(&replica.store, queue, &queue_consumers.ring, bytes, messages);
+    let request = queue_consumers.read_ahead.plan_next_read(
+        &replica.store,
+        queue,
+        &queue_consumers.ring,
+        bytes,
+        messages,
+    );
     let Some(request) = request else { return };
     queue_consumers.read_ahead.on_read_started(bytes);
     batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ReadAhead });
 }
 
 /// Adds the result of a read to the queue's read-ahead buffer and schedules the queue.
-pub(crate) fn on_read(state: &mut State, read: ReadResult) -> Result<(), Stopped> {
+pub(crate) fn on_read_ahead_finished(state: &mut State, read: ReadResult) -> Result<(), Stopped> {
     state.verify_read(&read)?;
     let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
     let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
     if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
         queue_consumers.read_ahead.on_read_finished(sub_queue, first, kind, messages);
-        state.schedule_mut().dispatch(id);
+        state.schedule_mut().schedule_dispatch(id);
     }
     Ok(())
 }
 
-/// The most messages that one pass handles, which bounds the size of an entry.
+/// The maximum number of messages that one pass handles, which bounds the size of an entry.
 const PASS_MESSAGES_MAX: usize = 2048;
 
 /// The read-only input of one pass over a queue.
@@ -304,7 +314,7 @@ pub struct PassInput<'a, S> {
 
 /// The plan that one pass over a queue produces.
 #[derive(Default)]
-pub struct DispatchPass {
+pub struct PassPlan {
     /// The distinct consumers that were assigned messages.
     pub owners: Vec<LeaseOwnerId>,
     /// The index of each consumer in `owners`.
@@ -328,7 +338,7 @@ pub struct DispatchPass {
     hit_blocked_limit: bool,
 }
 
-impl DispatchPass {
+impl PassPlan {
     fn len(&self) -> usize {
         self.candidates.len()
     }
@@ -341,24 +351,24 @@ impl DispatchPass {
 
     /// Handles an expired message. The engine removes untracked messages only at the head of the queue, so if
     /// earlier messages were assigned, this one is left to the next pass.
-    fn expire(&mut self, candidate: MessageRef) -> Flow {
+    fn expire(&mut self, candidate: MessageRef) -> WalkControl {
         if !self.candidates.is_empty() || self.expired.len() >= PASS_MESSAGES_MAX {
             self.needs_another_pass = true;
-            return Flow::Stop;
+            return WalkControl::Stop;
         }
         self.expired.push(candidate);
-        Flow::Continue
+        WalkControl::Continue
     }
 
     /// Handles a tombstone. At the head of the queue it is removed like an expired message; elsewhere the
     /// engine skips it when it leases the next message.
-    fn skip_tombstone(&mut self, candidate: MessageRef) -> Flow {
+    fn skip_tombstone(&mut self, candidate: MessageRef) -> WalkControl {
         if self.candidates.is_empty() {
             return self.expire(candidate);
         }
         self.skipped_tombstones += 1;
         self.needs_another_pass = self.skipped_tombstones >= PASS_MESSAGES_MAX;
-        if self.needs_another_pass { Flow::Stop } else { Flow::Continue }
+        if self.needs_another_pass { WalkControl::Stop } else { WalkControl::Continue }
     }
 
     /// Assigns a message to a consumer or, given `None`, marks it as blocked.
@@ -410,35 +420,34 @@ impl MessageSource for Store {
 
 /// Decides which messages of a queue to expire, lease and block next, and charges the consumers' credit.
 /// The caller applies the result as an `Expire` command followed by a `Lease` command.
-pub fn plan_pass(
-    input: PassInput<'_, impl MessageSource>,
-    queue_consumers: &mut QueueConsumers,
-) -> DispatchPass {
+pub fn plan_pass(input: PassInput<'_, impl MessageSource>, queue_consumers: &mut QueueConsumers) -> PassPlan {
     if input.queue.is_by_key() {
         return keyed::plan_pass(input, queue_consumers);
     }
     let PassInput { store, queue, epoch, now, capacity } = input;
-    let mut pass = DispatchPass::default();
+    let mut pass = PassPlan::default();
     let has_leases = !queue.at_most_once();
     let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
-    let mut selector = Selector::new(queue, epoch);
+    let mut selector = ConsumerSelector::new(queue, epoch);
     let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
     for priority in queue.ready_priorities() {
         let flow = walk_ready(store, queue, priority, read_ahead, |item| {
             if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
-                return Flow::Stop;
+                return WalkControl::Stop;
             }
             let (sub_queue, message) = match item {
                 WalkItem::Ready(sub_queue, message) => (sub_queue, message),
-                WalkItem::Isolated if selector.has_idle_or_reserve(ring, now) => return Flow::Continue,
-                WalkItem::Isolated => return Flow::SkipIsolated,
+                WalkItem::Isolated if selector.has_idle_or_reserve(ring, now) => {
+                    return WalkControl::Continue;
+                }
+                WalkItem::Isolated => return WalkControl::SkipIsolated,
                 WalkItem::Cold => {
                     pass.needs_read = true;
-                    return Flow::Stop;
+                    return WalkControl::Stop;
                 }
             };
             if barrier.is_some_and(|barrier| message.sequence >= barrier) {
-                return Flow::Stop;
+                return WalkControl::Stop;
             }
             let size = message.content.size();
             if queue.is_deleted(priority, message.sequence) {
@@ -446,7 +455,7 @@ pub fn plan_pass(
             }
             let newly_tracked = has_leases && queue.is_untracked(sub_queue, message.sequence);
             if newly_tracked && pass.is_at_tracked_limit(capacity) {
-                return Flow::Stop;
+                return WalkControl::Stop;
             }
             if may_expire && is_expired(queue, &message, now) {
                 pass.newly_tracked += usize::from(newly_tracked);
@@ -457,12 +466,12 @@ pub fn plan_pass(
             } else {
                 selector.assign(ring, size)
             };
-            let Some(lease_owner) = lease_owner else { return Flow::Stop };
+            let Some(lease_owner) = lease_owner else { return WalkControl::Stop };
             pass.newly_tracked += usize::from(newly_tracked);
             pass.add(Some(lease_owner), sub_queue, None, message);
-            Flow::Continue
+            WalkControl::Continue
         });
-        if flow == Flow::Stop {
+        if flow == WalkControl::Stop {
             break;
         }
     }
@@ -475,13 +484,13 @@ enum WalkItem {
     /// A message that has not been read from disk yet.
     Cold,
     /// The next message may have crashed a consumer, so it needs an idle one (see [`ring`]). If the visitor
-    /// returns `Flow::Continue`, the walk proceeds to that message.
+    /// returns `WalkControl::Continue`, the walk proceeds to that message.
     Isolated,
 }
 
 /// The visitor's instruction to the walk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flow {
+enum WalkControl {
     Continue,
     Stop,
     /// Skip the isolated messages and continue with the untracked ones.
@@ -494,16 +503,16 @@ fn walk_ready(
     queue: &Queue,
     priority: Priority,
     read_ahead: &mut ReadAhead,
-    mut visit: impl FnMut(WalkItem) -> Flow,
-) -> Flow {
+    mut visit: impl FnMut(WalkItem) -> WalkControl,
+) -> WalkControl {
     let id = queue.record().id;
     for sequence in queue.requeued_of(priority) {
         if queue.needs_isolation(sequence) {
             match visit(WalkItem::Isolated) {
-                Flow::Continue => {}
-                Flow::Stop => return Flow::Stop,
+                WalkControl::Continue => {}
+                WalkControl::Stop => return WalkControl::Stop,
                 // Isolated messages sort last among the requeued ones.
-                Flow::SkipIsolated => break,
+                WalkControl::SkipIsolated => break,
             }
         }
         let sub_queue = queue
@@ -515,8 +524,8 @@ fn walk_ready(
             Lookup::Gone => unreachable!("a ready message must be in the store"),
         };
         let Some(message) = in_memory else { return visit(WalkItem::Cold) };
-        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
-            return Flow::Stop;
+        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
+            return WalkControl::Stop;
         }
         read_ahead.take(sub_queue, sequence);
     }
@@ -529,31 +538,33 @@ fn walk_untracked(
     queue: &Queue,
     priority: Priority,
     read_ahead: &mut ReadAhead,
-    mut visit: impl FnMut(WalkItem) -> Flow,
-) -> Flow {
+    mut visit: impl FnMut(WalkItem) -> WalkControl,
+) -> WalkControl {
     let record = queue.sub_queue(priority);
     let (sub_queue, mut remaining, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
     let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_end = store.cold_end(id);
     while remaining > 0 && from < cold_end {
-        let Some(message) = read_ahead.next(sub_queue, from).cloned() else { return visit(WalkItem::Cold) };
+        let Some(message) = read_ahead.first_untracked_from(sub_queue, from).cloned() else {
+            return visit(WalkItem::Cold);
+        };
         let sequence = message.sequence;
-        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
-            return Flow::Stop;
+        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
+            return WalkControl::Stop;
         }
         read_ahead.take(sub_queue, sequence);
         from = sequence.next();
         remaining -= 1;
     }
     if remaining == 0 {
-        return Flow::Continue;
+        return WalkControl::Continue;
     }
     for message in store.hot_from(id, from) {
-        if visit(WalkItem::Ready(sub_queue, message)) == Flow::Stop {
-            return Flow::Stop;
+        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
+            return WalkControl::Stop;
         }
         remaining -= 1;
     }
     assert!(remaining == 0, "{remaining} messages of {id:?} are neither in memory nor in a state file");
-    Flow::Continue
+    WalkControl::Continue
 }

@@ -4,7 +4,7 @@
 //! - A queue has at most one read in flight.
 //! - The untracked (never yet dispatched) messages of one priority are buffered as a *run*: a range of
 //!   sequence numbers without gaps.
-//! - The [`SharedBytes`] counter equals the bytes that all queues have buffered or reserved.
+//! - The [`TotalReadAheadBytes`] counter equals the bytes that all queues have buffered or reserved.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use super::ring::ConsumerRing;
 use crate::broker::events::{ReadKind, ReadRequest};
 
 /// The bytes that all queues together have buffered or reserved.
-pub(crate) type SharedBytes = Arc<AtomicUsize>;
+pub(crate) type TotalReadAheadBytes = Arc<AtomicUsize>;
 
 /// The read-ahead buffer of one queue.
 #[derive(Default)]
@@ -29,15 +29,22 @@ pub(crate) struct ReadAhead {
     runs: BTreeMap<SubQueue, Range<Sequence>>,
     bytes: usize,
     /// The number of reads started so far.
-    reads: u64,
+    reads_started: u64,
     /// The bytes reserved for the read in flight, if there is one.
-    reserved: Option<usize>,
-    total: SharedBytes,
+    reserved_bytes: Option<usize>,
+    total_bytes: TotalReadAheadBytes,
 }
 
 impl ReadAhead {
-    pub(crate) fn new(total: SharedBytes) -> Self {
-        Self { buffer: BTreeMap::new(), runs: BTreeMap::new(), bytes: 0, reads: 0, reserved: None, total }
+    pub(crate) fn new(total_bytes: TotalReadAheadBytes) -> Self {
+        Self {
+            buffer: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            bytes: 0,
+            reads_started: 0,
+            reserved_bytes: None,
+            total_bytes,
+        }
     }
 
     /// Removes a message from the buffer.
@@ -59,7 +66,7 @@ impl ReadAhead {
     }
 
     /// The sub-queue's first untracked message at or after `from`, if it is buffered.
-    pub(crate) fn next(&self, sub_queue: SubQueue, from: Sequence) -> Option<&StoredMessage> {
+    pub(crate) fn first_untracked_from(&self, sub_queue: SubQueue, from: Sequence) -> Option<&StoredMessage> {
         let run = self.runs.get(&sub_queue).filter(|run| run.contains(&from))?;
         self.buffer.range((sub_queue, from)..(sub_queue, run.end)).next().map(|(_, message)| message)
     }
@@ -68,8 +75,8 @@ impl ReadAhead {
         self.bytes
     }
 
-    pub(crate) fn is_loading(&self) -> bool {
-        self.reserved.is_some()
+    pub(crate) fn is_read_in_flight(&self) -> bool {
+        self.reserved_bytes.is_some()
     }
 
     /// The end of the buffered run that contains `from`, or `from` itself if there is none.
@@ -78,15 +85,15 @@ impl ReadAhead {
     }
 
     /// The number of reads started so far.
-    pub(crate) fn reads(&self) -> u64 {
-        self.reads
+    pub(crate) fn reads_started(&self) -> u64 {
+        self.reads_started
     }
 
     /// Records the start of a read, and reserves `bytes` for its result.
     pub(crate) fn on_read_started(&mut self, bytes: usize) {
-        self.reads += 1;
-        self.reserved = Some(bytes);
-        self.total.fetch_add(bytes, Ordering::Relaxed);
+        self.reads_started += 1;
+        self.reserved_bytes = Some(bytes);
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Buffers the result of a read that started at `first`.
@@ -129,13 +136,13 @@ impl ReadAhead {
     }
 
     fn set_bytes(&mut self, bytes: usize) {
-        self.total.fetch_add(bytes, Ordering::Relaxed);
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.bytes = bytes;
     }
 
     fn release_reservation(&mut self) {
-        self.total.fetch_sub(self.reserved.take().unwrap_or(0), Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.reserved_bytes.take().unwrap_or(0), Ordering::Relaxed);
     }
 }
 
@@ -146,20 +153,20 @@ impl Drop for ReadAhead {
     }
 }
 
-/// In a BY_KEY queue, the most messages that are assigned together with the head (first message) of their
-/// key.
+/// In a BY_KEY queue, the maximum number of messages that are assigned together with the head (first message)
+/// of their key.
 pub(super) const FOLLOWERS_MAX: usize = 64;
-/// The most on-disk heads that one pass considers, which is enough to fill the next read.
+/// The maximum number of on-disk heads that one pass considers, which is enough to fill the next read.
 pub(super) const COLD_HEADS_MAX: usize = 256;
-/// The most requeued messages that one read fetches.
+/// The maximum number of requeued messages that one read fetches.
 const REQUEUED_READ_MAX: usize = 256;
-/// The most untracked messages that one read fetches. The byte limit applies as well.
+/// The maximum number of untracked messages that one read fetches. The byte limit applies as well.
 const UNTRACKED_READ_MAX: usize = 4096;
 
 impl ReadAhead {
     /// Chooses the next read, if any: highest priority first, and within a priority, requeued messages before
     /// untracked ones. The read is limited to about `bytes`, and to `messages()` untracked messages.
-    pub(super) fn next_read(
+    pub(super) fn plan_next_read(
         &self,
         store: &Store,
         queue: &Queue,
@@ -176,7 +183,7 @@ impl ReadAhead {
             if let Some(request) = plan_requeued_read(store, queue, self, ring, priority, bytes) {
                 return Some(request);
             }
-            if let Some(from) = next_untracked_read(store, queue, priority, self) {
+            if let Some(from) = untracked_read_start(store, queue, priority, self) {
                 let sub_queue = SubQueue::of(priority);
                 let until = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
                 let messages = messages().min(UNTRACKED_READ_MAX);
@@ -257,7 +264,7 @@ fn plan_requeued_read(
 }
 
 /// Where the next read of a priority's untracked messages starts, or `None` if none remain on disk.
-fn next_untracked_read(
+fn untracked_read_start(
     store: &Store,
     queue: &Queue,
     priority: Priority,

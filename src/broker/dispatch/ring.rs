@@ -20,14 +20,14 @@ use std::sync::Arc;
 use bbq_engine::{Eligibility, Queue};
 use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
-use super::delivery::Unsent;
+use super::delivery::UnsentCounters;
 
 /// How many consumers in the ring are examined when searching for an idle one.
 const IDLE_SCAN_MAX: usize = 64;
 
 /// The consumers that are eligible for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Candidates {
+pub enum EligibleConsumers {
     /// Any consumer, in round-robin order.
     All,
     /// Only the single active consumer.
@@ -52,22 +52,38 @@ pub struct ConsumerRing {
     /// The single active consumer, if a resumed session holds that role. If this is `None`, the oldest
     /// consumer is the active one.
     active: Option<LeaseOwnerId>,
-    /// The active session still holds leases but has not reconnected, so no other consumer may take over.
-    awaits_active: bool,
+    /// Whether the active session still holds leases but has not reconnected. While this is set, no other
+    /// consumer may take over.
+    awaits_active_session: bool,
 }
 
 impl ConsumerRing {
     /// Adds a consumer. `held` is the credit used by its resumed leases. If `limit` is zero messages, the
     /// consumer gets no new messages.
-    pub fn join(&mut self, lease_owner: LeaseOwnerId, limit: Credit, held: Credit, unsent: Arc<Unsent>) {
+    pub fn join(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        limit: Credit,
+        held: Credit,
+        unsent: Arc<UnsentCounters>,
+    ) {
         let join_index = self.next_join_index;
         self.next_join_index += 1;
         self.by_join_order.insert(join_index, lease_owner);
-        let (liveness, position) = (Liveness::Healthy, SlotPosition::Parked);
+        let (probation_state, position) = (ProbationState::Healthy, SlotPosition::Parked);
         let (has_isolated, is_concurrent) = (false, false);
         self.slots.insert(
             lease_owner,
-            ConsumerSlot { limit, held, unsent, liveness, has_isolated, is_concurrent, position, join_index },
+            ConsumerSlot {
+                limit,
+                held,
+                unsent,
+                probation_state,
+                has_isolated,
+                is_concurrent,
+                position,
+                join_index,
+            },
         );
         self.readmit(lease_owner);
     }
@@ -111,8 +127,8 @@ impl ConsumerRing {
     ) {
         self.return_credit(lease_owner, size);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
-        if slot.liveness == Liveness::Healthy {
-            slot.liveness = Liveness::Suspended;
+        if slot.probation_state == ProbationState::Healthy {
+            slot.probation_state = ProbationState::Suspended;
             self.probation.suspend(lease_owner, now);
         }
         self.probation.record_timeout(lease_owner, sequence);
@@ -121,16 +137,16 @@ impl ConsumerRing {
     /// Restores the credit for a settled message. Returns whether that ended the consumer's probation.
     pub fn on_settled(&mut self, lease_owner: LeaseOwnerId, size: u32) -> bool {
         let slot = self.slots.get_mut(&lease_owner);
-        let before = slot.map(|slot| std::mem::replace(&mut slot.liveness, Liveness::Healthy));
+        let before = slot.map(|slot| std::mem::replace(&mut slot.probation_state, ProbationState::Healthy));
         self.return_credit(lease_owner, size);
-        before.is_some_and(|liveness| liveness != Liveness::Healthy)
+        before.is_some_and(|probation_state| probation_state != ProbationState::Healthy)
     }
 
     /// Handles an ack of a message whose lease had timed out: ends the probation of the consumer that held
     /// the lease, and returns that consumer.
     pub fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
         let lease_owner = self.probation.on_ack(sequence)?;
-        self.slots.get_mut(&lease_owner)?.liveness = Liveness::Healthy;
+        self.slots.get_mut(&lease_owner)?.probation_state = ProbationState::Healthy;
         self.readmit(lease_owner);
         Some(lease_owner)
     }
@@ -140,7 +156,7 @@ impl ConsumerRing {
         self.return_credit(lease_owner, size);
         if let Some(slot) = self.slots.get(&lease_owner) {
             // No notification is needed: the consumer is already back in the ring.
-            let _ = slot.unsent.sent(Credit { messages: 1, bytes: u64::from(size) });
+            let _ = slot.unsent.subtract_sent(Credit { messages: 1, bytes: u64::from(size) });
         }
     }
 
@@ -176,14 +192,14 @@ impl ConsumerRing {
             if slot.fits(size) {
                 slot.charge(size);
                 slot.position =
-                    if slot.has_messages_left() { SlotPosition::Rotation } else { SlotPosition::Parked };
+                    if slot.has_message_credit() { SlotPosition::Rotation } else { SlotPosition::Parked };
                 if slot.position == SlotPosition::Rotation {
                     self.rotation.push_back(lease_owner);
                 }
                 return Some(lease_owner);
             }
             slot.position = SlotPosition::Parked;
-            if slot.has_messages_left() && !slot.has_bytes_left(size) {
+            if slot.has_message_credit() && !slot.has_byte_credit(size) {
                 slot.position = SlotPosition::ByteLimited;
                 self.byte_limited.insert((slot.free_bytes(), lease_owner));
             }
@@ -192,12 +208,12 @@ impl ConsumerRing {
     }
 
     /// Like [`assign`](Self::assign), but restricted to `candidates`.
-    pub fn assign_among(&mut self, candidates: Candidates, size: u32) -> Option<LeaseOwnerId> {
+    pub fn assign_among(&mut self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
         let lease_owner = match candidates {
-            Candidates::All => return self.assign(size),
-            Candidates::Active => self.active_consumer()?,
-            Candidates::Only(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_hold_several(lease_owner))?
+            EligibleConsumers::All => return self.assign(size),
+            EligibleConsumers::Active => self.active_consumer()?,
+            EligibleConsumers::Only(lease_owner) => {
+                Some(lease_owner).filter(|&lease_owner| self.may_hold_several_of_group(lease_owner))?
             }
         };
         if self.reservation.lease_owner() == Some(lease_owner) || !self.slots.get(&lease_owner)?.fits(size) {
@@ -210,17 +226,17 @@ impl ConsumerRing {
     }
 
     /// Whether one of `candidates` is idle and can take an isolated message. If not, tries to reserve one.
-    pub fn has_idle_or_reserve(&mut self, candidates: Candidates, now: Timestamp) -> bool {
+    pub fn has_idle_or_reserve(&mut self, candidates: EligibleConsumers, now: Timestamp) -> bool {
         if self.find_idle(candidates).is_some() {
             return true;
         }
         if self.reservation.may_reserve(now) {
             let first = match candidates {
-                Candidates::All => {
+                EligibleConsumers::All => {
                     self.rotation.iter().copied().find(|lease_owner| self.slots.contains_key(lease_owner))
                 }
-                Candidates::Active => self.active_consumer(),
-                Candidates::Only(lease_owner) => Some(lease_owner),
+                EligibleConsumers::Active => self.active_consumer(),
+                EligibleConsumers::Only(lease_owner) => Some(lease_owner),
             };
             if let Some(lease_owner) = first {
                 self.reservation.reserve(lease_owner, now);
@@ -233,9 +249,9 @@ impl ConsumerRing {
     pub fn fire_timers(&mut self, now: Timestamp) {
         while let Some(lease_owner) = self.probation.pop_ended(now) {
             if let Some(slot) = self.slots.get_mut(&lease_owner)
-                && slot.liveness == Liveness::Suspended
+                && slot.probation_state == ProbationState::Suspended
             {
-                slot.liveness = Liveness::Probing;
+                slot.probation_state = ProbationState::Probing;
                 self.readmit(lease_owner);
             }
         }
@@ -246,7 +262,7 @@ impl ConsumerRing {
 
     #[must_use]
     pub fn has_idle_consumer(&self) -> bool {
-        self.find_idle(Candidates::All).is_some()
+        self.find_idle(EligibleConsumers::All).is_some()
     }
 
     /// Whether a suspension or a reservation is waiting to expire.
@@ -256,7 +272,7 @@ impl ConsumerRing {
     }
 
     /// Assigns an isolated message to an idle consumer in `candidates`.
-    pub fn assign_isolated(&mut self, candidates: Candidates, size: u32) -> Option<LeaseOwnerId> {
+    pub fn assign_isolated(&mut self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
         let lease_owner = self.find_idle(candidates)?;
         if let Some(reserved) = self.reservation.cancel() {
             self.readmit(reserved);
@@ -269,56 +285,60 @@ impl ConsumerRing {
     }
 
     /// Finds a consumer that has no leases and no unsent deliveries.
-    fn find_idle(&self, candidates: Candidates) -> Option<LeaseOwnerId> {
+    fn find_idle(&self, candidates: EligibleConsumers) -> Option<LeaseOwnerId> {
         let is_idle =
             |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(ConsumerSlot::is_idle);
         match candidates {
-            Candidates::All => {
+            EligibleConsumers::All => {
                 let reserved = self.reservation.lease_owner().filter(is_idle);
                 reserved.or_else(|| self.rotation.iter().take(IDLE_SCAN_MAX).copied().find(is_idle))
             }
-            Candidates::Active => self.active_consumer().filter(is_idle),
-            Candidates::Only(lease_owner) => Some(lease_owner).filter(is_idle),
+            EligibleConsumers::Active => self.active_consumer().filter(is_idle),
+            EligibleConsumers::Only(lease_owner) => Some(lease_owner).filter(is_idle),
         }
     }
 
     /// Whether any of `candidates` may have credit for another message.
     #[must_use]
-    pub fn has_credit(&self, candidates: Candidates) -> bool {
+    pub fn has_credit(&self, candidates: EligibleConsumers) -> bool {
         let lease_owner = match candidates {
-            Candidates::All => return !self.rotation.is_empty() || !self.byte_limited.is_empty(),
-            Candidates::Active => self.active_consumer(),
-            Candidates::Only(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_hold_several(lease_owner))
+            EligibleConsumers::All => return !self.rotation.is_empty() || !self.byte_limited.is_empty(),
+            EligibleConsumers::Active => self.active_consumer(),
+            EligibleConsumers::Only(lease_owner) => {
+                Some(lease_owner).filter(|&lease_owner| self.may_hold_several_of_group(lease_owner))
             }
         };
         let slot = lease_owner.and_then(|lease_owner| self.slots.get(&lease_owner));
-        slot.is_some_and(|slot| slot.has_messages_left() && slot.unsent.fits(slot.limit, 0))
+        slot.is_some_and(|slot| slot.has_message_credit() && slot.unsent.fits(slot.limit, 0))
     }
 
     /// Whether the consumer may hold several messages of one ordering group.
-    fn may_hold_several(&self, lease_owner: LeaseOwnerId) -> bool {
+    fn may_hold_several_of_group(&self, lease_owner: LeaseOwnerId) -> bool {
         self.slots.get(&lease_owner).is_some_and(|slot| !slot.is_concurrent)
     }
 
     /// Keeps the session that holds leases (`session_owner`) as the single active consumer, even if others
     /// connect first.
-    pub fn keep_active(&mut self, session_owner: Option<(Epoch, LeaseOwnerId)>, current_epoch: Epoch) {
+    pub fn keep_session_active(
+        &mut self,
+        session_owner: Option<(Epoch, LeaseOwnerId)>,
+        current_epoch: Epoch,
+    ) {
         let connected = session_owner
             .filter(|(epoch, lease_owner)| *epoch == current_epoch && self.slots.contains_key(lease_owner));
-        self.awaits_active = connected != session_owner;
+        self.awaits_active_session = connected != session_owner;
         self.active = connected.map(|(_, lease_owner)| lease_owner).or(self.active);
     }
 
     /// The single active consumer; `None` while the active session is disconnected.
     fn active_consumer(&self) -> Option<LeaseOwnerId> {
         let active = self.active.filter(|lease_owner| self.slots.contains_key(lease_owner));
-        active.or_else(|| self.by_join_order.values().next().copied()).filter(|_| !self.awaits_active)
+        active.or_else(|| self.by_join_order.values().next().copied()).filter(|_| !self.awaits_active_session)
     }
 
     /// The unused message credit of all consumers together. Takes time linear in their number.
     #[must_use]
-    pub fn free_messages(&self) -> usize {
+    pub fn unused_message_credit(&self) -> usize {
         let free = |slot: &ConsumerSlot| {
             usize::try_from(slot.limit.messages.saturating_sub(slot.held.messages)).unwrap_or(0)
         };
@@ -345,8 +365,8 @@ impl ConsumerRing {
 struct ConsumerSlot {
     limit: Credit,
     held: Credit,
-    unsent: Arc<Unsent>,
-    liveness: Liveness,
+    unsent: Arc<UnsentCounters>,
+    probation_state: ProbationState,
     /// The consumer holds an isolated message.
     has_isolated: bool,
     /// The consumer processes messages concurrently.
@@ -357,7 +377,7 @@ struct ConsumerSlot {
 
 /// A consumer's probation state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Liveness {
+enum ProbationState {
     Healthy,
     /// A lease timed out recently; the consumer gets no messages.
     Suspended,
@@ -375,21 +395,21 @@ enum SlotPosition {
 }
 
 impl ConsumerSlot {
-    fn has_messages_left(&self) -> bool {
-        let limit = match self.liveness {
-            Liveness::Healthy => self.limit.messages,
-            Liveness::Suspended => 0,
-            Liveness::Probing => self.limit.messages.min(1),
+    fn has_message_credit(&self) -> bool {
+        let limit = match self.probation_state {
+            ProbationState::Healthy => self.limit.messages,
+            ProbationState::Suspended => 0,
+            ProbationState::Probing => self.limit.messages.min(1),
         };
         !self.has_isolated && self.held.messages < limit
     }
 
     /// Whether the consumer can take an isolated message.
     fn is_idle(&self) -> bool {
-        self.has_messages_left() && self.held.messages == 0 && self.unsent.is_empty()
+        self.has_message_credit() && self.held.messages == 0 && self.unsent.is_empty()
     }
 
-    fn has_bytes_left(&self, size: u32) -> bool {
+    fn has_byte_credit(&self, size: u32) -> bool {
         self.held.messages == 0 || u64::from(size) <= self.free_bytes()
     }
 
@@ -398,7 +418,7 @@ impl ConsumerSlot {
     }
 
     fn fits(&self, size: u32) -> bool {
-        self.has_messages_left() && self.has_bytes_left(size) && self.unsent.fits(self.limit, size)
+        self.has_message_credit() && self.has_byte_credit(size) && self.unsent.fits(self.limit, size)
     }
 
     fn charge(&mut self, size: u32) {
@@ -410,7 +430,7 @@ impl ConsumerSlot {
 
 /// How long a consumer is suspended. Both HTTP/2 and HTTP/3 detect a dead peer within this time.
 const SUSPENSION_DURATION: Duration = Duration::seconds(11);
-/// The most timed-out leases that are remembered in case a late ack arrives.
+/// The maximum number of timed-out leases that are remembered in case a late ack arrives.
 const TIMED_OUT_MAX: usize = 4096;
 
 /// The consumers that are suspended because one of their leases timed out.
@@ -495,23 +515,23 @@ impl Reservation {
 
 /// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
 #[derive(Clone, Copy, Debug)]
-pub struct Selector {
+pub struct ConsumerSelector {
     /// `None` if no consumer is eligible.
-    candidates: Option<Candidates>,
+    candidates: Option<EligibleConsumers>,
     /// The consumer that gets one message must also get the following ones.
     is_fifo: bool,
     /// There are no leases, so credit limits only unsent deliveries.
     at_most_once: bool,
 }
 
-impl Selector {
+impl ConsumerSelector {
     #[must_use]
     pub fn new(queue: &Queue, epoch: Epoch) -> Self {
         let candidates = match queue.eligibility() {
-            Eligibility::Anyone if queue.settings().single_active_consumer => Some(Candidates::Active),
-            Eligibility::Anyone => Some(Candidates::All),
+            Eligibility::Anyone if queue.settings().single_active_consumer => Some(EligibleConsumers::Active),
+            Eligibility::Anyone => Some(EligibleConsumers::All),
             Eligibility::Only(lease_epoch, lease_owner) if lease_epoch == epoch => {
-                Some(Candidates::Only(lease_owner))
+                Some(EligibleConsumers::Only(lease_owner))
             }
             Eligibility::Only(..) | Eligibility::Nobody => None,
         };
@@ -529,7 +549,8 @@ impl Selector {
     /// take the message.
     #[must_use]
     pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        self.candidates.is_some() && self.assign_among(ring, Candidates::Only(lease_owner), size).is_some()
+        self.candidates.is_some()
+            && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
     }
 
     /// See [`ConsumerRing::has_idle_or_reserve`].
@@ -546,7 +567,7 @@ impl Selector {
     pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
         let lease_owner = self.assign_among(ring, self.candidates?, size)?;
         if self.is_fifo {
-            self.candidates = Some(Candidates::Only(lease_owner));
+            self.candidates = Some(EligibleConsumers::Only(lease_owner));
         }
         Some(lease_owner)
     }
@@ -554,7 +575,7 @@ impl Selector {
     fn assign_among(
         self,
         ring: &mut ConsumerRing,
-        candidates: Candidates,
+        candidates: EligibleConsumers,
         size: u32,
     ) -> Option<LeaseOwnerId> {
         let lease_owner = ring.assign_among(candidates, size)?;
@@ -573,8 +594,8 @@ mod tests {
         Credit { messages, bytes }
     }
 
-    fn join(ring: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<Unsent> {
-        let unsent = Arc::new(Unsent::default());
+    fn join(ring: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<UnsentCounters> {
+        let unsent = Arc::new(UnsentCounters::default());
         ring.join(LeaseOwnerId(id), credit, Credit::default(), Arc::clone(&unsent));
         unsent
     }
@@ -591,7 +612,7 @@ mod tests {
         }
         let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).map(|lease_owner| lease_owner.0).collect();
         assert_eq!(order, [1, 2, 3, 1, 2, 3]);
-        assert!(!ring.has_credit(Candidates::All));
+        assert!(!ring.has_credit(EligibleConsumers::All));
         ring.unassign(LeaseOwnerId(2), 1);
         assert_eq!(ring.assign(1), Some(LeaseOwnerId(2)));
     }
@@ -614,15 +635,15 @@ mod tests {
         let mut ring = ConsumerRing::default();
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
-        let _ = unsent.sent(credit(3, 3));
+        let _ = unsent.subtract_sent(credit(3, 3));
         (0..3)
             .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0 - 1));
         assert_eq!(ring.assign(1), None, "the consumer is suspended");
-        assert!(ring.has_timers() && !ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
+        assert!(ring.has_timers() && !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
         assert_eq!((ring.assign(1), ring.assign(1)), (Some(LeaseOwnerId(1)), None));
-        let _ = unsent.sent(credit(1, 1));
+        let _ = unsent.subtract_sent(credit(1, 1));
         ring.on_settled(LeaseOwnerId(1), 1);
         let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).collect();
         assert_eq!(order.len(), 3);
@@ -635,12 +656,14 @@ mod tests {
         ring.on_settled(LeaseOwnerId(1), 1);
         ring.on_lease_timeout(LeaseOwnerId(1), Sequence(9), 1, Timestamp(0));
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
-        for candidates in [Candidates::All, Candidates::Active, Candidates::Only(LeaseOwnerId(1))] {
+        for candidates in
+            [EligibleConsumers::All, EligibleConsumers::Active, EligibleConsumers::Only(LeaseOwnerId(1))]
+        {
             assert!(!ring.has_credit(candidates) && !ring.has_idle_or_reserve(candidates, Timestamp(0)));
             assert_eq!(ring.assign_among(candidates, 1), None);
             assert_eq!(ring.assign_isolated(candidates, 1), None);
         }
-        assert_eq!(ring.free_messages(), 0);
+        assert_eq!(ring.unused_message_credit(), 0);
     }
 
     #[test]
@@ -659,15 +682,18 @@ mod tests {
             join(&mut ring, id, credit(2, 100));
         }
         let take = |ring: &mut ConsumerRing| {
-            ring.assign_among(Candidates::Active, 1).map(|lease_owner| lease_owner.0)
+            ring.assign_among(EligibleConsumers::Active, 1).map(|lease_owner| lease_owner.0)
         };
         assert_eq!([take(&mut ring), take(&mut ring), take(&mut ring)], [Some(7), Some(7), None]);
-        assert!(!ring.has_credit(Candidates::Active) && ring.has_credit(Candidates::Only(LeaseOwnerId(5))));
+        assert!(
+            !ring.has_credit(EligibleConsumers::Active)
+                && ring.has_credit(EligibleConsumers::Only(LeaseOwnerId(5)))
+        );
         ring.unassign(LeaseOwnerId(7), 1);
         assert_eq!(take(&mut ring), Some(7));
         ring.leave(LeaseOwnerId(7));
         assert_eq!(take(&mut ring), Some(3));
-        assert_eq!(ring.assign_among(Candidates::Only(LeaseOwnerId(7)), 1), None);
+        assert_eq!(ring.assign_among(EligibleConsumers::Only(LeaseOwnerId(7)), 1), None);
     }
 
     #[test]
@@ -687,7 +713,7 @@ mod tests {
         join(&mut ring, 1, credit(10, 10));
         assert_eq!(assign(&mut ring, 6), Some(1));
         assert_eq!(assign(&mut ring, 5), None);
-        assert!(ring.has_credit(Candidates::All));
+        assert!(ring.has_credit(EligibleConsumers::All));
         assert_eq!(assign(&mut ring, 1), Some(1));
         join(&mut ring, 2, credit(10, 100));
         assert_eq!(assign(&mut ring, 50), Some(2));
@@ -721,18 +747,18 @@ mod tests {
         join(&mut ring, 2, credit(3, 100));
         assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
         assert!(
-            !ring.has_idle_or_reserve(Candidates::All, Timestamp(0)),
+            !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)),
             "both are busy, so the first is reserved"
         );
         let others: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).collect();
         assert_eq!(others, [2, 2]);
-        let _ = unsent.sent(credit(1, 1));
+        let _ = unsent.subtract_sent(credit(1, 1));
         ring.on_settled(LeaseOwnerId(1), 1);
         assert_eq!(assign(&mut ring, 1), None, "the consumer is reserved");
-        assert!(ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
-        assert_eq!(ring.assign_isolated(Candidates::All, 1), Some(LeaseOwnerId(1)));
+        assert!(ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
+        assert_eq!(ring.assign_isolated(EligibleConsumers::All, 1), Some(LeaseOwnerId(1)));
         assert_eq!(assign(&mut ring, 1), None, "the consumer holds an isolated message");
-        let _ = unsent.sent(credit(1, 1));
+        let _ = unsent.subtract_sent(credit(1, 1));
         ring.on_settled(LeaseOwnerId(1), 1);
         assert_eq!(assign(&mut ring, 1), Some(1));
     }
@@ -742,12 +768,12 @@ mod tests {
         let mut ring = ConsumerRing::default();
         join(&mut ring, 1, credit(3, 100));
         assert_eq!(assign(&mut ring, 1), Some(1));
-        assert!(!ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
+        assert!(!ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
         ring.fire_timers(Timestamp(RESERVATION_DURATION.0 - 1));
         assert_eq!(assign(&mut ring, 1), None);
         ring.fire_timers(Timestamp(RESERVATION_DURATION.0));
         assert!(
-            !ring.has_idle_or_reserve(Candidates::All, Timestamp(RESERVATION_DURATION.0)),
+            !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(RESERVATION_DURATION.0)),
             "no new reservation during the cooldown"
         );
         assert_eq!(assign(&mut ring, 1), Some(1));
@@ -758,7 +784,7 @@ mod tests {
         let mut ring = ConsumerRing::default();
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
-        let _ = unsent.sent(credit(3, 3));
+        let _ = unsent.subtract_sent(credit(3, 3));
         (0..3)
             .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
         assert_eq!(ring.on_ack(Sequence(7)), None);
@@ -775,7 +801,7 @@ mod tests {
             if concurrent {
                 ring.set_concurrent(LeaseOwnerId(id));
             }
-            let candidates = Candidates::Only(LeaseOwnerId(id));
+            let candidates = EligibleConsumers::Only(LeaseOwnerId(id));
             assert_eq!(ring.has_credit(candidates), !concurrent);
             assert_eq!(ring.assign_among(candidates, 1).is_some(), !concurrent);
         }
@@ -794,9 +820,9 @@ mod tests {
         ring.return_credit(LeaseOwnerId(1), 1);
         ring.return_credit(LeaseOwnerId(1), 1);
         assert_eq!(assign(&mut ring, 1), None, "both deliveries are still unsent");
-        assert!(!ring.has_credit(Candidates::Active));
-        assert!(unsent.sent(credit(1, 1)), "the broker must be notified");
-        assert!(!unsent.sent(credit(1, 1)), "the broker is notified only once");
+        assert!(!ring.has_credit(EligibleConsumers::Active));
+        assert!(unsent.subtract_sent(credit(1, 1)), "the broker must be notified");
+        assert!(!unsent.subtract_sent(credit(1, 1)), "the broker is notified only once");
         ring.readmit(LeaseOwnerId(1));
         assert_eq!(assign(&mut ring, 1), Some(1));
     }

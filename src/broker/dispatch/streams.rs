@@ -15,29 +15,30 @@ use bbq_types::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::consumers::{ConnectedConsumer, DeliveryChannel, Unsettled, Withdrawn};
+use super::consumers::{ConnectedConsumer, DeliveryChannel, UnsettledDeliveries, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream, UnsentShares};
-use crate::broker::batch::{Batch, CHUNK_MESSAGES, Outgoing, respond};
+use crate::broker::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::leases::ParsedReceipts;
 use crate::broker::state::State;
 use crate::broker::types::{ConsumerOptions, FailedReceipt, Reply};
 use crate::limits::CallerName;
 
-/// The most streams checked for overdue unsent batches in one step. Most checks find nothing to withdraw.
+/// The maximum number of streams checked for overdue unsent batches in one step. Most checks find nothing to
+/// withdraw.
 const WITHDRAW_CHECKS_MAX: usize = 8192;
 
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
-    unsent: UnsentShares,
+    unsent_shares: UnsentShares,
     detached: DetachedSessions,
     /// The unsettled deliveries of disconnected streams, kept until their leases are released.
-    unsettled: HashMap<LeaseOwnerId, Unsettled>,
+    unsettled: HashMap<LeaseOwnerId, UnsettledDeliveries>,
     /// Disconnected consumers whose leases are not all released yet.
     releases: VecDeque<PendingRelease>,
-    /// New consumers are refused.
+    /// Whether the broker is draining, in which case new consumers are refused.
     draining: bool,
-    /// Notified once draining is complete.
+    /// The callers of `drain`, which are notified once draining is complete.
     drain_waiters: Vec<oneshot::Sender<()>>,
 }
 
@@ -51,7 +52,7 @@ struct PendingRelease {
 impl Streams {
     pub(crate) fn new(unsent_bytes_max: u64) -> Self {
         Self {
-            unsent: UnsentShares::new(unsent_bytes_max),
+            unsent_shares: UnsentShares::new(unsent_bytes_max),
             detached: DetachedSessions::default(),
             unsettled: HashMap::new(),
             releases: VecDeque::new(),
@@ -79,8 +80,8 @@ impl Streams {
         lease_owner: LeaseOwnerId,
         options: &ConsumerOptions,
     ) -> Result<OpenedStream, BrokerError> {
-        let queue = self.admit(state, name)?;
-        let mut resumed = resume(state, batch, queue, lease_owner, options);
+        let queue = self.resolve_queue_unless_draining(state, name)?;
+        let mut resumed = resume_session(state, batch, queue, lease_owner, options);
         let failures = std::mem::take(&mut resumed.failures);
         let (channel, receiver) = mpsc::unbounded_channel();
         let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Stream(channel));
@@ -98,9 +99,9 @@ impl Streams {
         options: &ConsumerOptions,
         reply: Reply<DeliveryBatch>,
     ) -> Option<Outgoing> {
-        let queue = match self.admit(state, name) {
+        let queue = match self.resolve_queue_unless_draining(state, name) {
             Ok(queue) => queue,
-            Err(error) => return Some(respond(reply, Err(error))),
+            Err(error) => return Some(prepare_response(reply, Err(error))),
         };
         let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Receive { reply });
         register(state, lease_owner, options.credit, consumer, ResumedLeases::default());
@@ -108,7 +109,7 @@ impl Streams {
     }
 
     /// Resolves the queue for a new consumer, unless the broker is draining.
-    fn admit(&self, state: &State, name: &QueueName) -> Result<QueueId, BrokerError> {
+    fn resolve_queue_unless_draining(&self, state: &State, name: &QueueName) -> Result<QueueId, BrokerError> {
         if self.draining { Err(BrokerError::Draining) } else { state.queue_id(name) }
     }
 
@@ -124,8 +125,8 @@ impl Streams {
             caller: Arc::clone(caller),
             lease_duration: options.lease_duration,
             identity: Arc::clone(&options.consumer),
-            unsent: self.unsent.join(caller),
-            unsettled: Unsettled::new(options.concurrency),
+            unsent: self.unsent_shares.new_counters(caller),
+            unsettled: UnsettledDeliveries::new(options.concurrency),
             channel,
         }
     }
@@ -136,21 +137,21 @@ impl Streams {
             // The server closed this stream, and its grace period is still running.
             return;
         }
-        if let Some(consumer) = state.consumers_mut().leave(lease_owner) {
-            state.reschedule_if_exclusive(consumer.queue);
+        if let Some(consumer) = state.consumers_mut().unregister(lease_owner) {
+            state.reschedule_if_single_consumer(consumer.queue);
             self.unsettled.insert(lease_owner, consumer.unsettled);
         }
         if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
             self.withdraw_unsent(state, batch);
         } else {
-            self.release(state, batch, lease_owner, true);
+            self.release_leases(state, batch, lease_owner, true);
         }
     }
 
     /// Handles a stream that the server closed.
     pub(crate) fn on_detach(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
-        let Some(consumer) = state.consumers_mut().leave(lease_owner) else { return };
-        state.reschedule_if_exclusive(consumer.queue);
+        let Some(consumer) = state.consumers_mut().unregister(lease_owner) else { return };
+        state.reschedule_if_single_consumer(consumer.queue);
         state.consumers_mut().unsent_batches.withdraw_all(lease_owner);
         self.release_or_detach(state, batch, lease_owner, has_grace_period(state, &consumer.identity));
     }
@@ -167,7 +168,7 @@ impl Streams {
         if has_grace_period {
             self.detached.insert(lease_owner, batch.now.after(Duration(state.settings().session_grace_ms)));
         } else {
-            self.release(state, batch, lease_owner, false);
+            self.release_leases(state, batch, lease_owner, false);
         }
     }
 
@@ -186,7 +187,7 @@ impl Streams {
     /// Releases a disconnected consumer's leases. `count_attempts` says whether a stream's started attempts
     /// count towards `max_attempts`. The attempts of a Receive call never count, because its leases are
     /// released only if its response was not sent.
-    fn release(
+    fn release_leases(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
@@ -230,7 +231,7 @@ impl Streams {
     }
 
     /// Releases one pending chunk. Returns `false` if there was none.
-    pub(crate) fn run_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+    pub(crate) fn release_next_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         let Some(release) = self.releases.pop_front() else { return false };
         self.release_chunk(state, batch, release);
         true
@@ -239,7 +240,7 @@ impl Streams {
     /// Notifies the callers of `drain` once this batch is committed.
     pub(crate) fn notify_drained(&mut self, batch: &mut Batch) {
         for done in self.drain_waiters.drain(..) {
-            batch.send(Outgoing::Drained(done));
+            batch.send_after_commit(Outgoing::Drained(done));
         }
     }
 
@@ -258,13 +259,13 @@ impl Streams {
             else {
                 return true;
             };
-            let Withdrawn { queue, lease_refs, disconnected } = withdrawn;
+            let WithdrawnDeliveries { queue, lease_refs, disconnected } = withdrawn;
             if !lease_refs.is_empty() {
                 let (retry, reason) = (Retry::Unstarted, "".into());
                 state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
             if let Some(lease_owner) = disconnected {
-                self.release(state, batch, lease_owner, true);
+                self.release_leases(state, batch, lease_owner, true);
             }
         }
         state.consumers().unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
@@ -289,7 +290,7 @@ impl Streams {
         while batch.has_budget()
             && let Some(lease_owner) = self.detached.pop_expired(batch.now)
         {
-            self.release(state, batch, lease_owner, false);
+            self.release_leases(state, batch, lease_owner, false);
         }
         let is_grace_over = state.engine().record().sessions_until <= batch.now;
         if is_grace_over && batch.has_budget() && state.engine().has_old_sessions() {
@@ -308,8 +309,8 @@ fn register(
 ) {
     let queue = consumer.queue;
     consumer.unsettled.add(state.engine().queue(queue), id, resumed.messages);
-    state.consumers_mut().join(id, credit, resumed.held, consumer);
-    state.schedule_mut().dispatch(queue);
+    state.consumers_mut().register(id, credit, resumed.held, consumer);
+    state.schedule_mut().schedule_dispatch(queue);
 }
 
 /// Streams that the server closed and whose leases are kept during the grace period.
@@ -355,7 +356,7 @@ struct ResumedLeases {
 
 /// Resumes a session: transfers its leases to the new stream, provided that the consumer presented their
 /// receipts. Closes the session's previous stream if that is still connected.
-fn resume(
+fn resume_session(
     state: &mut State,
     batch: &mut Batch,
     queue: QueueId,
@@ -363,7 +364,7 @@ fn resume(
     options: &ConsumerOptions,
 ) -> ResumedLeases {
     let Some(session) = options.consumer.session else { return ResumedLeases::default() };
-    if let Some(previous_stream) = state.consumers().of_session(queue, session) {
+    if let Some(previous_stream) = state.consumers().stream_of_session(queue, session) {
         state.consumers_mut().close(batch, previous_stream, BrokerError::SessionTaken);
     }
     let parsed = ParsedReceipts::new(queue, &options.receipts);

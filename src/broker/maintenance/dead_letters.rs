@@ -21,23 +21,23 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use crate::broker::batch::Batch;
 use crate::broker::error::Stopped;
 use crate::broker::events::{BrokerEvent, DiskRead, ReadRequest, ReadResult};
-use crate::broker::schedule::RoundRobin;
+use crate::broker::schedule::RoundRobinSet;
 use crate::broker::state::State;
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
 /// The attribute that names the queue in which the message died.
 pub(crate) const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
-/// The most messages that one read fetches.
+/// The maximum number of messages that one read fetches.
 const READ_MESSAGES_MAX: usize = 256;
-/// The most messages that one command moves.
+/// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
 
 /// Tracks the queues whose dead messages wait for a disk read or for a missing dead-letter queue.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetters {
     /// Queues with dead messages that must be read from disk.
-    awaiting_read: RoundRobin,
+    awaiting_read: RoundRobinSet,
     /// Whether a read is in flight.
     is_read_in_flight: bool,
     /// Queues whose dead-letter queue is missing, with the name that was last logged for it.
@@ -51,11 +51,11 @@ impl DeadLetters {
         if state.check_disk_space().is_err() {
             return;
         }
-        for _ in 0..state.schedule().dead_letter_len() {
+        for _ in 0..state.schedule().pending_dead_lettering_count() {
             if !batch.has_budget() || batch.bytes() >= state.settings().entry_bytes {
                 return;
             }
-            let Some(id) = state.schedule_mut().next_dead_letter() else { break };
+            let Some(id) = state.schedule_mut().pop_queue_to_dead_letter() else { break };
             self.move_dead_letters_of(state, batch, id);
         }
         self.start_next_read(state, batch);
@@ -91,7 +91,7 @@ impl DeadLetters {
             self.apply_moves(state, batch, id, moves);
         }
         if has_more {
-            state.schedule_mut().dead_letter(id);
+            state.schedule_mut().schedule_dead_lettering(id);
         }
         if cold_count > 0 {
             self.awaiting_read.insert(id);
@@ -101,7 +101,7 @@ impl DeadLetters {
     /// Requests the next read of dead messages, unless one is in flight or the store is under pressure.
     fn start_next_read(&mut self, state: &State, batch: &mut Batch) {
         while !self.is_read_in_flight && matches!(state.store().pressure(), Pressure::None) {
-            let Some(id) = self.awaiting_read.next() else { return };
+            let Some(id) = self.awaiting_read.pop_next() else { return };
             let request = state.engine().queue(id).map(|queue| dead_messages_on_disk(state, queue));
             if let Some((sub_queue, sequences)) = request.filter(|(_, sequences)| !sequences.is_empty()) {
                 self.is_read_in_flight = true;
@@ -130,7 +130,7 @@ impl DeadLetters {
         }
         if state.engine().queue(queue).is_some_and(Queue::may_expire) {
             // Expiry pauses while too many messages are dead, so check the queue again.
-            state.schedule_mut().dispatch(queue);
+            state.schedule_mut().schedule_dispatch(queue);
         }
     }
 
@@ -155,7 +155,7 @@ impl DeadLetters {
             && matches!(state.store().lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
         {
             return Err(Stopped::Store(
-                format!("message {first} of queue {} is in no state file", id.0).into(),
+                format!("message {first} of queue {} is missing from the state files", id.0).into(),
             ));
         }
         if let Some(target) = dead_letter_queue_id(state, queue) {
@@ -165,7 +165,7 @@ impl DeadLetters {
                 self.apply_moves(state, batch, id, moves);
             }
         }
-        state.schedule_mut().dead_letter(id);
+        state.schedule_mut().schedule_dead_lettering(id);
         Ok(())
     }
 

@@ -21,16 +21,16 @@ use crate::broker::error::Stopped;
 use crate::broker::events::{BrokerEvent, DiskRead, ReadKind, ReadRequest, ReadResult};
 use crate::broker::state::State;
 
-/// The most messages of one queue that expire in one step.
+/// The maximum number of messages of one queue that expire in one step.
 const EXPIRED_MAX: usize = 4096;
-/// The most queues whose expiry timers fire in one step.
+/// The maximum number of queues whose expiry timers fire in one step.
 const QUEUES_MAX: usize = 1024;
-/// Background expiry pauses while a queue has this many dead messages. Expired messages become dead ones,
-/// which use memory and would pile up if the dead-letter queue is missing.
+/// The number of dead messages in a queue at which background expiry pauses. Expired messages become dead
+/// ones, which use memory and would pile up if the dead-letter queue is missing.
 const DEAD_MAX: u64 = 4096;
-/// The most untracked messages that one read fetches, once the head is known to have expired.
+/// The maximum number of untracked messages that one read fetches, once the head is known to have expired.
 const UNTRACKED_READ_MAX: usize = 4096;
-/// The most requeued messages that one read fetches.
+/// The maximum number of requeued messages that one read fetches.
 const REQUEUED_READ_MAX: usize = 256;
 
 /// The expiry timers of all queues in which messages can expire.
@@ -70,7 +70,7 @@ struct TtlInfo {
 /// The result of checking a queue's heads.
 #[derive(Debug, Default)]
 struct ExpiryCheck {
-    /// The most messages that may expire in this check.
+    /// The maximum number of messages that may expire in this check.
     limit: usize,
     expired: Vec<MessageRef>,
     next_expiry: Option<Timestamp>,
@@ -116,12 +116,12 @@ impl Expiry {
             if batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
                 break;
             }
-            self.check(state, batch, id, None);
+            self.expire_overdue_heads(state, batch, id, None);
         }
     }
 
     /// Expires a queue's overdue heads and sets its timer. `read` is a completed read for this queue, if any.
-    pub(crate) fn check(
+    pub(crate) fn expire_overdue_heads(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
@@ -146,14 +146,14 @@ impl Expiry {
             Some(_) if self.is_read_in_flight => _ = self.awaiting_read.insert(id),
             Some(request) => {
                 self.is_read_in_flight = true;
-                batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::HeadRead });
+                batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ExpiryRead });
             }
             None => {}
         }
     }
 
     /// Continues the check that requested this read, and then the checks that waited for it.
-    pub(crate) fn on_head_read(
+    pub(crate) fn on_expiry_read(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
@@ -161,11 +161,11 @@ impl Expiry {
     ) -> Result<(), Stopped> {
         self.is_read_in_flight = false;
         state.verify_read(read)?;
-        self.check(state, batch, read.queue, Some(read));
+        self.expire_overdue_heads(state, batch, read.queue, Some(read));
         while !self.is_read_in_flight
             && let Some(id) = self.awaiting_read.pop_first()
         {
-            self.check(state, batch, id, None);
+            self.expire_overdue_heads(state, batch, id, None);
         }
         Ok(())
     }
@@ -328,7 +328,7 @@ impl Expiry {
             return Some(Head { from, ..*head });
         }
         let buffer = state.consumers().read_ahead(sub_queue.queue);
-        let read_ahead = buffer.and_then(|buffer| buffer.next(sub_queue.sub_queue, from));
+        let read_ahead = buffer.and_then(|buffer| buffer.first_untracked_from(sub_queue.sub_queue, from));
         let read = read.filter(|result| {
             result.kind == ReadKind::Untracked
                 && result.sub_queue == sub_queue.sub_queue

@@ -14,7 +14,7 @@ use bbq_store::{Backup, BackupRequest, ReadError, Store};
 use bbq_types::{Command, QueueId, QueueName, Sequence, WallTime};
 use tokio::sync::oneshot;
 
-use super::batch::{Batch, CHUNK_MESSAGES, respond};
+use super::batch::{Batch, CHUNK_MESSAGES, prepare_response};
 use super::error::BrokerError;
 use super::state::State;
 use super::types::Reply;
@@ -43,10 +43,10 @@ impl Purges {
     pub(crate) fn purge(&mut self, state: &mut State, batch: &mut Batch, name: QueueName, reply: Reply<u64>) {
         let queue = match state.queue_by_name(&name) {
             Ok(queue) => queue,
-            Err(error) => return batch.send(respond(reply, Err(error))),
+            Err(error) => return batch.send_after_commit(prepare_response(reply, Err(error))),
         };
         let (id, until) = (queue.record().id, queue.next_sequence());
-        let needs_chunks = is_large(queue);
+        let needs_chunks = needs_chunked_purge(queue);
         let command = if needs_chunks {
             Command::PurgeUntracked { queue: id }
         } else {
@@ -54,13 +54,13 @@ impl Purges {
         };
         let Outcome::Purged { messages } = state.apply(batch, command) else {
             let error = Err(BrokerError::NoQueue(name));
-            return batch.send(respond(reply, error));
+            return batch.send_after_commit(prepare_response(reply, error));
         };
         if needs_chunks {
             let purge = Purge { queue: id, name, from: Sequence(0), until, messages, reply };
             return self.0.push_back(purge);
         }
-        batch.send(respond(reply, Ok(messages)));
+        batch.send_after_commit(prepare_response(reply, Ok(messages)));
     }
 
     /// Runs one chunk of the next purge. Returns `false` if there is none.
@@ -77,20 +77,20 @@ impl Purges {
             Outcome::PurgedPart { messages: purged, next: None } => Ok(messages + purged),
             _ => Err(BrokerError::NoQueue(name)),
         };
-        batch.send(respond(reply, result));
+        batch.send_after_commit(prepare_response(reply, result));
         true
     }
 }
 
 /// Whether purging the queue takes more than one chunk.
-fn is_large(queue: &Queue) -> bool {
+fn needs_chunked_purge(queue: &Queue) -> bool {
     queue.tracked_count() as u64 + queue.blocked_count() > u64::from(CHUNK_MESSAGES)
 }
 
 /// Allows one backup at a time.
 #[derive(Default)]
 pub(crate) struct Backups {
-    /// Has a strong reference for as long as a backup is pending or being read.
+    /// Detects a running backup, which holds a strong reference for as long as it is pending or being read.
     running: Weak<()>,
 }
 

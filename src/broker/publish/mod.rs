@@ -19,17 +19,18 @@ use bbq_types::{
     Publication, Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
 };
 
-use self::overflow::{DropPlan, SizeCache, drop_oldest, plan_drops, start_deferred};
-use super::batch::{Batch, respond};
+use self::overflow::{DropPlan, SizeCache, drop_oldest, plan_drops, start_trim_or_read};
+use super::batch::{Batch, prepare_response};
 use super::error::{BrokerError, Stopped};
 use super::events::SizesRead;
-use super::inbox::InboxSender;
+use super::inbox::SharedInbox;
 use super::leases;
 use super::state::State;
 use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
 use crate::limits::{CallerName, MemtableUsage, NamespaceChange};
 
-/// A publish that stores more message copies than this is deferred; see [`Publisher::admit_next`].
+/// The number of message copies above which a publish counts as large. A large publish is deferred; see
+/// [`Publisher::admit_next`].
 const LARGE_PUBLISH_COPIES: u64 = 4096;
 
 /// A large publish that waits for earlier entries to become durable.
@@ -79,7 +80,7 @@ impl Publisher {
     /// all earlier entries are durable, so that it does not delay their responses.
     pub(crate) fn admit_next(
         &mut self,
-        inbox: &InboxSender,
+        inbox: &SharedInbox,
         state: &State,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
@@ -90,7 +91,7 @@ impl Publisher {
         }
         let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
         let after_index = state.replica().last_id().index + u64::from(!batch.is_empty());
-        if after_index > commit_index && is_large(state, &call) {
+        if after_index > commit_index && is_large_publish(state, &call) {
             self.deferred_large = Some(LargePublish { caller, call, after_index });
             return None;
         }
@@ -116,7 +117,7 @@ impl Publisher {
         let memtable_before = state.store().memtable_bytes();
         let Some(call) = respond_if_repeated(state, batch, call) else { return };
         // Do not overtake calls that are waiting for the same queue.
-        let waiting = match self.waiting_target(state, &call) {
+        let waiting = match self.find_awaited_target(state, &call) {
             Some(queue) => Some((queue, call)),
             None => try_publish(state, &self.sizes, batch, call),
         };
@@ -128,7 +129,7 @@ impl Publisher {
     }
 
     /// Finds a target queue of `call` that earlier calls are waiting for.
-    fn waiting_target(&self, state: &State, call: &PublishCall) -> Option<QueueId> {
+    fn find_awaited_target(&self, state: &State, call: &PublishCall) -> Option<QueueId> {
         if self.waiting_count == 0 {
             return None;
         }
@@ -148,7 +149,8 @@ impl Publisher {
         let queue = state.engine().queue(sub_queue.queue);
         if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(sub_queue.sub_queue, from)) {
             return Err(Stopped::Store(
-                format!("message {from} of queue {} is in no state file", sub_queue.queue.0).into(),
+                format!("message {from} of queue {} is missing from the state files", sub_queue.queue.0)
+                    .into(),
             ));
         }
         if queue.is_some() {
@@ -221,9 +223,9 @@ fn send_response(
     result: Result<SmallList<PartResult>, BrokerError>,
     durability: Durability,
 ) {
-    let response = respond(call.reply, result);
+    let response = prepare_response(call.reply, result);
     match durability {
-        Durability::Synced => batch.send(response),
+        Durability::Synced => batch.send_after_commit(response),
         Durability::Buffered => batch.send_after_write(response),
     }
 }
@@ -252,7 +254,7 @@ fn publish(
     }
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
-    match state.apply_as(batch, call.permit.owner(), Command::Publish(publication)) {
+    match state.apply_for_publisher(batch, call.permit.owner(), Command::Publish(publication)) {
         Outcome::Published(published) => {
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
@@ -289,7 +291,7 @@ fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerE
                     RouteError::NoTopic => BrokerError::NoTopic(topic.clone()),
                     RouteError::TooManyCopies => {
                         let limit = state.settings().routed_messages;
-                        BrokerError::RoutedMessages { topic: topic.clone(), limit }
+                        BrokerError::TooManyRoutedMessages { topic: topic.clone(), limit }
                     }
                 })?;
                 all_fanouts
@@ -358,7 +360,7 @@ fn check_limits(
     let bytes = publication.fanout_sizes().filter_map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
     let limit = state.settings().routed_bytes;
     if bytes > limit && publication.fanouts.len() > 1 {
-        return Err(BrokerError::RoutedBytes { bytes, limit }.into());
+        return Err(BrokerError::TooManyRoutedBytes { bytes, limit }.into());
     }
     let drops_oldest = |fanout: &Fanout| {
         let queue = state.engine().queue(fanout.queue);
@@ -415,7 +417,7 @@ fn check_limits(
             }
             deferred @ (DropPlan::TrimAndRetry(_) | DropPlan::ReadSizes(..)) => {
                 let id = record.id;
-                start_deferred(state, batch, id, deferred);
+                start_trim_or_read(state, batch, id, deferred);
                 return Err(NotApplied::Wait(id));
             }
         }
@@ -432,7 +434,7 @@ fn check_result_size(publication: &Publication, duplicates: usize) -> Result<(),
     let is_transaction = matches!(publication.id, Some(IdempotencyKey::Transaction(_)));
     let (entries, limit) = (publication.fanouts.len() + duplicates, TRANSACTION_ENTRIES_MAX);
     if is_transaction && entries > limit {
-        Err(BrokerError::LargeTransaction { entries, limit })
+        Err(BrokerError::TransactionTooLarge { entries, limit })
     } else {
         Ok(())
     }
@@ -558,7 +560,7 @@ fn stale_receipt_error(
 }
 
 /// Whether a call stores more than `LARGE_PUBLISH_COPIES` message copies.
-fn is_large(state: &State, call: &PublishCall) -> bool {
+fn is_large_publish(state: &State, call: &PublishCall) -> bool {
     let upper_bound = |TargetRange { target, count, .. }: &TargetRange| match target {
         Target::Queue(_) => u64::from(*count),
         Target::Topic(topic, _) => {

@@ -13,11 +13,11 @@ use crate::broker::batch::Batch;
 use crate::broker::events::{BrokerEvent, DiskRead};
 use crate::broker::state::State;
 
-/// The most messages that are dropped from a queue in one step, if the drop can be split.
+/// The maximum number of messages that are dropped from a queue in one step, if the drop can be split.
 const TRIM_MAX: usize = 4096;
-/// The fewest message sizes that one read fetches.
+/// The minimum number of message sizes that one read fetches.
 const SIZES_READ_MIN: usize = 512;
-/// The most message sizes that one read fetches. A cached size takes 12 bytes.
+/// The maximum number of message sizes that one read fetches. A cached size takes 12 bytes.
 const SIZES_READ_MAX: usize = 65_536;
 
 /// What must happen before a publish fits into a queue.
@@ -34,15 +34,15 @@ pub(crate) enum DropPlan {
 }
 
 /// The messages chosen for dropping so far.
-struct Selection {
+struct DropSelection {
     candidates: Vec<MessageRef>,
     /// How far the queue would still be over its limits.
     excess: Excess,
-    /// The most messages to choose in this step.
+    /// The maximum number of messages to choose in this step.
     limit: usize,
 }
 
-impl Selection {
+impl DropSelection {
     /// Adds a message. Returns `true` once enough have been chosen, or the limit for this step is reached.
     fn push(&mut self, sequence: Sequence, size: u32, priority: Priority) -> bool {
         self.candidates.push(MessageRef { sequence, size, priority });
@@ -76,7 +76,8 @@ pub(crate) fn plan_drops(
         true => (excess, if has_enough { TRIM_MAX } else { usize::MAX }),
         false => (current_excess, TRIM_MAX),
     };
-    match choose_messages(state, sizes, queue, acked, Selection { candidates: Vec::new(), excess, limit }) {
+    match choose_messages(state, sizes, queue, acked, DropSelection { candidates: Vec::new(), excess, limit })
+    {
         Ok(selection) if current_excess.is_zero() && selection.excess.is_zero() => {
             DropPlan::DropNow(selection.candidates)
         }
@@ -91,8 +92,8 @@ fn choose_messages(
     sizes: &SizeCache,
     queue: &Queue,
     acked: &Removals,
-    mut selection: Selection,
-) -> Result<Selection, DropPlan> {
+    mut selection: DropSelection,
+) -> Result<DropSelection, DropPlan> {
     for priority in queue.ready_priorities().rev() {
         let size = |sequence| queue.delivery_state(sequence).map_or(0, |delivery_state| delivery_state.size);
         let is_not_acked = |sequence: &Sequence| !acked.sequences.contains(sequence);
@@ -121,13 +122,13 @@ fn choose_untracked(
     sizes: &SizeCache,
     queue: &Queue,
     priority: Priority,
-    selection: &mut Selection,
+    selection: &mut DropSelection,
 ) -> Option<DropPlan> {
     let record = queue.sub_queue(priority);
     let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
     let (mut from, cold_end) = (record.cursor, state.store().cold_end(sub_queue));
     while record.messages > 0 && from < cold_end {
-        let Some((sequence, size)) = sizes.next(sub_queue, from) else {
+        let Some((sequence, size)) = sizes.first_from(sub_queue, from) else {
             let messages = usize::try_from(selection.excess.messages).unwrap_or(SIZES_READ_MAX);
             return Some(DropPlan::ReadSizes(
                 sub_queue,
@@ -155,11 +156,11 @@ pub(crate) fn drop_oldest(state: &mut State, batch: &mut Batch, queue: QueueId, 
     metrics::counter!("bbq_messages_dropped_total", "reason" => "overflow")
         .increment(candidates.len() as u64);
     state.apply(batch, Command::Drop { queue, candidates });
-    state.schedule_mut().dispatch(queue);
+    state.schedule_mut().schedule_dispatch(queue);
 }
 
 /// Starts the trim or the read that a publish must wait for. Both end in an event that retries the publish.
-pub(crate) fn start_deferred(state: &mut State, batch: &mut Batch, queue: QueueId, plan: DropPlan) {
+pub(crate) fn start_trim_or_read(state: &mut State, batch: &mut Batch, queue: QueueId, plan: DropPlan) {
     match plan {
         DropPlan::None | DropPlan::DropNow(_) => {}
         DropPlan::TrimAndRetry(candidates) => {
@@ -185,7 +186,7 @@ struct SizeRange {
 
 impl SizeCache {
     /// The first message at or after `from` with its size, if the cache covers `from`.
-    pub(crate) fn next(&self, sub_queue: SubQueueId, from: Sequence) -> Option<(Sequence, u32)> {
+    pub(crate) fn first_from(&self, sub_queue: SubQueueId, from: Sequence) -> Option<(Sequence, u32)> {
         let range = self.0.get(&sub_queue).filter(|range| (range.from..range.until).contains(&from))?;
         range.sizes.range(from..).next().map(|(&sequence, &size)| (sequence, size))
     }

@@ -455,7 +455,7 @@ async fn deduplication_ids_survive_a_restart_and_are_limited() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     assert_eq!(publish(&rig, &queue, &[2, 3]).await, Ok(vec![(2, true), (3, false)]));
-    let rejected = BrokerError::TooManyIds { queue: queue.clone(), own: 3, held: 3, limit: 5 };
+    let rejected = BrokerError::TooManyDeduplicationIds { queue: queue.clone(), own: 3, held: 3, limit: 5 };
     assert_eq!(publish(&rig, &queue, &[4]).await, Err(rejected));
     assert_eq!(
         publish(&rig, &queue, &[3, 1]).await,

@@ -339,7 +339,10 @@ async fn a_node_that_detected_lost_entries_refuses_to_restart() {
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&old, &data).unwrap();
     let message = node.restart_setup().run().await.stderr;
-    assert!(message.contains("its disk lost synced data") && !message.contains("start again"), "{message}");
+    assert!(
+        message.contains("its disk lost synced data") && !message.contains("no confirmed data is lost"),
+        "{message}"
+    );
     drop(leader);
     let message = node.restart_setup().run().await.stderr;
     assert!(message.contains("its vote could make the cluster lose them"), "{message}");

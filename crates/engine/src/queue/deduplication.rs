@@ -9,7 +9,8 @@ use std::hash::{Hash, Hasher};
 
 use bbq_types::{DeduplicationId, Duration, Sequence, Timestamp};
 
-/// Each id takes 60 to 120 bytes, depending on how full the two collections are.
+/// The deduplication ids that one queue retains. Each id takes 60 to 120 bytes, depending on how full the two
+/// collections are.
 #[derive(Debug, Default)]
 pub(crate) struct DeduplicationIds {
     sequence_by_id: HashMap<DeduplicationId, Sequence>,
@@ -21,7 +22,7 @@ pub(crate) struct DeduplicationIds {
 
 impl DeduplicationIds {
     /// The message with the oldest id.
-    pub(crate) fn first(&self) -> Option<Sequence> {
+    pub(crate) fn oldest_sequence(&self) -> Option<Sequence> {
         self.entries.front().map(|&(sequence, ..)| sequence)
     }
 

@@ -40,11 +40,11 @@ pub struct Queue {
     pub(super) requeued: BTreeSet<DeliveryOrder>,
     delayed: BTreeSet<DeliveryOrder>,
     dead: BTreeSet<DeliveryOrder>,
-    /// Only maintained in ordered queues.
+    /// The leased messages. This index is only maintained in ordered queues.
     leased: BTreeSet<DeliveryOrder>,
     tracked_bytes: u64,
     /// See [`Self::scheduled_count`].
-    scheduled: usize,
+    scheduled_count: usize,
     pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
     tombstones: Tombstones,
@@ -88,7 +88,7 @@ impl Queue {
             dead: BTreeSet::new(),
             leased: BTreeSet::new(),
             tracked_bytes: 0,
-            scheduled: 0,
+            scheduled_count: 0,
             deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
@@ -164,7 +164,7 @@ impl Queue {
         let none_requeued = self.requeued.is_empty();
         self.record.sub_queues.descending().filter_map(move |(priority, sub_queue)| {
             let has_requeued = !none_requeued && self.requeued_of(priority).next().is_some();
-            let has_blocked_head = priority == Priority::default() && self.keys.head_count() > 0;
+            let has_blocked_head = priority == Priority::default() && self.keys.blocked_head_count() > 0;
             (sub_queue.messages > 0 || has_requeued || has_blocked_head).then_some(priority)
         })
     }
@@ -232,7 +232,7 @@ impl Queue {
             let sequence = first.plus(u64::from(index));
             if sub_queue.is_delayed() {
                 // Delayed messages are tracked from the start.
-                self.record.sub_queues.mark_tracked(sequence);
+                self.record.sub_queues.raise_high_water_mark(sequence);
             } else {
                 self.record.sub_queues.get_mut(sub_queue.priority()).add(sequence, 1, size(content));
             }
@@ -277,7 +277,7 @@ impl Queue {
     /// tracked until they are removed.
     #[must_use]
     pub fn scheduled_count(&self) -> usize {
-        self.scheduled
+        self.scheduled_count
     }
 
     /// Removes all untracked messages.
@@ -301,7 +301,7 @@ impl Queue {
     }
 
     /// Whether `sequence` can be the first untracked message of `priority`, ignoring tombstones.
-    pub(super) fn is_next(&self, priority: Priority, sequence: Sequence) -> bool {
+    pub(super) fn is_next_untracked(&self, priority: Priority, sequence: Sequence) -> bool {
         let (sub_queue, next) = (self.sub_queue(priority), self.record.next_sequence);
         // If the sub-queue has no gaps, every sequence in its range is untracked, so skip the lookup.
         sub_queue.may_start_at(sequence, self.tombstones.count_before(priority, sequence), next)
@@ -315,10 +315,15 @@ impl Queue {
 
     /// Advances the cursor past `sequence`, the first untracked message, and any tombstones before it.
     #[must_use = "the store must be told about the removed tombstones"]
-    pub(super) fn advance(&mut self, priority: Priority, sequence: Sequence, size: u32) -> Vec<Change> {
+    pub(super) fn advance_cursor(
+        &mut self,
+        priority: Priority,
+        sequence: Sequence,
+        size: u32,
+    ) -> Vec<Change> {
         let changes = self.skip_tombstones(priority, sequence);
-        self.record.sub_queues.get_mut(priority).advance(sequence, size);
-        self.record.sub_queues.mark_tracked(sequence);
+        self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
+        self.record.sub_queues.raise_high_water_mark(sequence);
         changes
     }
 
@@ -333,7 +338,7 @@ impl Queue {
             (DeliveryStatus::Deleted, _) => {
                 self.insert_tombstone(state.sub_queue.priority(), sequence, state.size)
             }
-            _ => self.put(sequence, state),
+            _ => self.set_delivery_state(sequence, state),
         }
     }
 
@@ -344,15 +349,15 @@ impl Queue {
     }
 
     /// Sets the delivery state of a message.
-    pub(super) fn put(&mut self, sequence: Sequence, state: DeliveryState) {
+    pub(super) fn set_delivery_state(&mut self, sequence: Sequence, state: DeliveryState) {
         let (set, position) = (TrackedSet::of(&state), delivery_order(sequence, &state));
         let key = state.key;
         self.tracked_bytes += u64::from(state.size);
-        self.scheduled += usize::from(state.sub_queue.is_delayed());
+        self.scheduled_count += usize::from(state.sub_queue.is_delayed());
         let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
-            self.scheduled -= usize::from(old.sub_queue.is_delayed());
+            self.scheduled_count -= usize::from(old.sub_queue.is_delayed());
         }
         let previous = old.as_ref().map(|old| (TrackedSet::of(old), delivery_order(sequence, old)));
         if previous == Some((set, position)) {
@@ -380,7 +385,7 @@ impl Queue {
             index.remove(&delivery_order(sequence, &state));
         }
         self.tracked_bytes -= u64::from(state.size);
-        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         if let Some(key) = state.key {
             self.update_key_group(key, sequence, None);
         }
@@ -462,7 +467,7 @@ impl Queue {
             [self.tracked.len(), self.requeued.len(), self.delayed.len(), self.dead.len()].map(|n| n as u64);
         let mut leased = tracked - requeued - delayed - dead;
         let (blocked_heads, mut blocked) =
-            (self.keys.head_count(), self.keys.count() - self.keys.head_count());
+            (self.keys.blocked_head_count(), self.keys.blocked_count() - self.keys.blocked_head_count());
         if self.is_by_key() {
             // So far, `leased` also includes the ready messages that wait for their key. Those are blocked.
             blocked += leased - self.leased.len() as u64;
@@ -478,7 +483,7 @@ impl Queue {
             dead,
             bytes: self.record.sub_queues.bytes() - self.tombstones.bytes
                 + self.tracked_bytes
-                + self.keys.bytes(),
+                + self.keys.blocked_bytes(),
         }
     }
 }
@@ -544,7 +549,7 @@ impl Queue {
     /// Deletes an untracked message and returns its tombstone for the store.
     pub(crate) fn delete(&mut self, priority: Priority, sequence: Sequence, size: u32) -> DeliveryState {
         self.insert_tombstone(priority, sequence, size);
-        self.record.sub_queues.mark_tracked(sequence);
+        self.record.sub_queues.raise_high_water_mark(sequence);
         DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Deleted)
     }
 
@@ -568,7 +573,7 @@ impl Queue {
         for (sequence, size) in skipped {
             self.tombstones.sizes.remove(&(priority, sequence));
             self.tombstones.bytes -= u64::from(size);
-            self.record.sub_queues.get_mut(priority).advance(sequence, size);
+            self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
             changes.push(Change::Settled {
                 queue: self.record.id,
                 sub_queue: SubQueue::of(priority),

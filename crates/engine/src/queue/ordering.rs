@@ -200,15 +200,15 @@ impl KeyGroup {
 }
 
 impl OrderingKeys {
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn blocked_bytes(&self) -> u64 {
         self.blocked_bytes
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    pub(crate) fn blocked_count(&self) -> u64 {
         self.blocked.len() as u64
     }
 
-    pub(crate) fn head_count(&self) -> u64 {
+    pub(crate) fn blocked_head_count(&self) -> u64 {
         self.blocked_heads.len() as u64
     }
 }
@@ -236,7 +236,7 @@ impl Queue {
     /// The number of blocked messages, including [`Self::blocked_heads`].
     #[must_use]
     pub fn blocked_count(&self) -> u64 {
-        self.keys.count()
+        self.keys.blocked_count()
     }
 
     #[must_use]

@@ -163,7 +163,7 @@ impl Model {
         let queue = self.queues.get_mut(&id).unwrap();
         let size = content(id, sequence).size();
         if sequence == cursor(&queue.record) {
-            queue.record.sub_queues.get_mut(Priority::default()).advance(sequence, size);
+            queue.record.sub_queues.get_mut(Priority::default()).advance_cursor(sequence, size);
         }
         let attempt =
             Attempt(queue.tracked.get(&sequence).map_or(1, |delivery_state| delivery_state.attempt.0 + 1));

@@ -14,7 +14,7 @@ use bbq_types::{
 use super::store::ScriptStore;
 use super::syntax::{list, parse_duration};
 use super::{Reply, Script, consumer, optional, required};
-use crate::broker::{Capacity, PassInput, QueueConsumers, Unsent, plan_pass};
+use crate::broker::{Capacity, PassInput, QueueConsumers, UnsentCounters, plan_pass};
 
 /// How a line's consumers hold their leases.
 #[derive(Clone, Copy)]
@@ -80,7 +80,7 @@ impl<S: ScriptStore> Script<S> {
             }
         }
         let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
-        let unsent = Arc::new(Unsent::default());
+        let unsent = Arc::new(UnsentCounters::default());
         self.unsent.insert(lease_owner, Arc::clone(&unsent));
         self.consumers.entry(queue).or_default().ring.join(lease_owner, limit, Credit::default(), unsent);
         optional("ok")
@@ -200,6 +200,6 @@ impl<S: ScriptStore> Script<S> {
     }
 }
 
-fn mark_sent(unsent: &Unsent, size: u32) {
-    let _ = unsent.sent(Credit { messages: 1, bytes: u64::from(size) });
+fn mark_sent(unsent: &UnsentCounters, size: u32) {
+    let _ = unsent.subtract_sent(Credit { messages: 1, bytes: u64::from(size) });
 }

@@ -77,7 +77,7 @@ use self::syntax::{
     Names, NewMessages, Published, apply_settings, attributes, failure_name, format_duration, list,
     parse_duration, parse_messages, split_words,
 };
-use crate::broker::{QueueConsumers, Unsent};
+use crate::broker::{QueueConsumers, UnsentCounters};
 
 /// Runs a script, and panics at the first line with an unexpected result.
 pub fn check(text: &str) {
@@ -96,7 +96,7 @@ pub struct Script<S> {
     store: S,
     names: Names,
     consumers: BTreeMap<QueueId, QueueConsumers>,
-    unsent: BTreeMap<LeaseOwnerId, Arc<Unsent>>,
+    unsent: BTreeMap<LeaseOwnerId, Arc<UnsentCounters>>,
     effects: Effects,
     /// Set by a `request` prefix, for the publish on the same line.
     request: Option<ProducerRequest>,
