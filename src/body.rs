@@ -13,7 +13,7 @@ use pin_project_lite::pin_project;
 use tonic::Status;
 use tonic::body::Body;
 
-pub(crate) type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
+pub(crate) type FramePoll = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
 struct WrappedBody<F> {
     inner: Body,
@@ -25,12 +25,12 @@ struct WrappedBody<F> {
 /// The closure is dropped after `inner`, or immediately if `inner` is already empty.
 pub(crate) fn wrap(
     inner: Body,
-    poll: impl FnMut(&mut Body, &mut Context<'_>) -> Polled + Send + Unpin + 'static,
+    poll: impl FnMut(&mut Body, &mut Context<'_>) -> FramePoll + Send + Unpin + 'static,
 ) -> Body {
     Body::new(WrappedBody { inner, poll })
 }
 
-pub(crate) fn poll(body: &mut Body, context: &mut Context<'_>) -> Polled {
+pub(crate) fn poll(body: &mut Body, context: &mut Context<'_>) -> FramePoll {
     Pin::new(body).poll_frame(context)
 }
 
@@ -47,18 +47,18 @@ pub(crate) fn guard_until_end(inner: Body, guard: impl Send + Unpin + 'static) -
 }
 
 /// Keeps `guard` alive until the transport drops the body, even after its last frame.
-pub(crate) fn keeping(inner: Body, guard: impl Send + Unpin + 'static) -> Body {
+pub(crate) fn guard_until_drop(inner: Body, guard: impl Send + Unpin + 'static) -> Body {
     wrap(inner, move |inner, context| {
         let _guard = &guard;
         poll(inner, context)
     })
 }
 
-impl<F: FnMut(&mut Body, &mut Context<'_>) -> Polled + Unpin> HttpBody for WrappedBody<F> {
+impl<F: FnMut(&mut Body, &mut Context<'_>) -> FramePoll + Unpin> HttpBody for WrappedBody<F> {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
         let Self { inner, poll } = self.get_mut();
         poll(inner, context)
     }

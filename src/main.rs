@@ -14,11 +14,11 @@ use tokio::runtime::{Builder, Runtime};
 /// The size of the blocking pool, which serves store reads, backups, token writes and CLI file I/O.
 ///
 /// These jobs never wait for each other, so a small pool cannot deadlock, and 16 concurrent reads saturate a
-/// disk. With tokio's default, many queues that read their backlogs from disk could start up to 512 threads.
+/// disk. With tokio's default size, reading the backlogs of many queues could start up to 512 threads.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// jemalloc returns freed memory to the OS within seconds, whereas the system allocator keeps most of the
-/// memory that the process used at its peak.
+/// The global allocator. jemalloc returns freed memory to the OS within seconds, whereas the system allocator
+/// keeps most of the memory that the process used at its peak.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
@@ -41,6 +41,7 @@ fn build_runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
 }
 
+/// Prints the error, unless it is an expected outcome, and returns the exit code for it.
 fn report_error(error: &anyhow::Error) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;

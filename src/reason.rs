@@ -89,12 +89,12 @@ reasons! {
     QueueExists = "QUEUE_EXISTS", AlreadyExists, None, ["queue"],
         "The queue exists with different settings." => "Use UpdateQueue.";
     PermissionMissing = "PERMISSION_MISSING", PermissionDenied, None, ["permission", "queue", "topic"],
-        "The token lacks the permission. Without a queue or topic, it lacks it everywhere."
+        "The token lacks the permission. If no queue or topic is given, it lacks it on all of them."
             => "Use a token that has it.";
     OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, None, [],
         "A web request has an unknown `Host` or `Origin`." => "Add the name to `tls.names`.";
     LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, None, ["field"],
-        "A message is too large, or the request has too many items." => "Send less per request.";
+        "A message is too large, or the request has too many items." => "Send smaller messages, or fewer per request.";
     RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, None, [],
         "The request has too many bytes or fields." => "Split the request.";
     QueueFull = "QUEUE_FULL", ResourceExhausted, None, ["queue"],
@@ -110,7 +110,7 @@ reasons! {
         ["queue", "limit", "key"],
         "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
     TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
-        "The server cannot track more deletions inside the backlog." => "Consume or purge the queue.";
+        "The server cannot track more deletions of messages that are still in the backlog." => "Consume or purge the queue.";
     TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
         "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
     TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
@@ -125,7 +125,7 @@ reasons! {
         "The caller has used its share or quota of concurrent calls." => "Retry after the delay.";
     TooManyConnections = "TOO_MANY_CONNECTIONS", ResourceExhausted, Some(200),
         ["key", "caller", "held", "limit"],
-        "The caller has used its share of connections." => "Retry on fewer connections.";
+        "The caller has used its share of connections." => "Retry with fewer connections.";
     TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
         "The caller has used its share of request bytes in flight." => "Retry after the delay.";
     TooManyReads = "TOO_MANY_READS", ResourceExhausted, Some(500), ["caller"],
@@ -135,7 +135,7 @@ reasons! {
     OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
         "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
     DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
-        "The message has a `deduplication_id`, but the queue has no window." => "Set `deduplication_window`.";
+        "The message has a `deduplication_id`, but the queue has no deduplication window." => "Set `deduplication_window`.";
     SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, None, [],
         "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
             => "Use a new sequence number.";
@@ -149,7 +149,7 @@ reasons! {
         "The dead-letter queues would form a cycle." => "Choose another dead-letter queue.";
     DeadLettersPending = "DEAD_LETTERS_PENDING", FailedPrecondition, None, ["queue", "dead_letter_queue"],
         "Messages are waiting for the dead-letter queue that the update removes."
-            => "Create that queue, or delete them.";
+            => "Create that queue, or delete the messages.";
     LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, None, ["token"],
         "This is the last ADMIN token that never expires." => "Create another one first.";
     BackupRunning = "BACKUP_RUNNING", FailedPrecondition, None, [],
@@ -191,7 +191,7 @@ reasons! {
     BackupFailed = "BACKUP_FAILED", Unavailable, Some(500), [],
         "The backup could not be created or read." => "Start a new backup.";
     BackupStalled = "BACKUP_STALLED", Unavailable, Some(500), [],
-        "The client read nothing of the backup for 60 s." => "Start a new backup.";
+        "The client stopped reading the backup for 60 s." => "Start a new backup.";
     TokenNotStored = "TOKEN_NOT_STORED", Unavailable, Some(500), [],
         "The token change could not be written or replicated." => "List the tokens, then retry.";
     TokenExpired = "TOKEN_EXPIRED", Unavailable, Some(200), [],
@@ -202,7 +202,7 @@ reasons! {
         "The stream's connection reached `limits.connection_age_ms`, or its certificate expired."
             => "Subscribe again on a new connection.";
     NoToken = "NO_TOKEN", Unauthenticated, None, [],
-        "There is not exactly one bearer token, and no token matches a client certificate."
+        "The call has neither a single bearer token nor a client certificate that matches a token."
             => "Send a token.";
     BadToken = "BAD_TOKEN", Unauthenticated, None, [],
         "The token or JWT is invalid, expired or revoked." => "Use a valid token.";

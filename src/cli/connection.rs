@@ -49,8 +49,8 @@ pub(super) async fn with_client(
 pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Profile)> {
     let path_from_env = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
     let (path, origin) = match explicit_path.or(path_from_env.as_deref()) {
-        Some(path) => (path, FileOrigin::Named),
-        None => (Path::new(PROFILE_PATH), FileOrigin::Found),
+        Some(path) => (path, FileOrigin::Explicit),
+        None => (Path::new(PROFILE_PATH), FileOrigin::DefaultPath),
     };
     trust::verify(path, origin)?;
     Ok((path.to_owned(), Profile::find(explicit_path)?))

@@ -20,7 +20,7 @@ use super::connection::load_profile;
 use super::output::Output;
 use super::record::json_object;
 use crate::config::Config;
-use crate::server::PAGE;
+use crate::server::WEB_URL_FILE;
 
 /// The name of the redirect file, which is created in the client profile's directory.
 const REDIRECT_FILE: &str = "web.html";
@@ -35,7 +35,7 @@ pub(super) struct WebArgs {
 impl WebArgs {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let (path, profile) = load_profile(global.profile.as_deref())?;
-        let page_url = match fs::read_to_string(path.with_file_name(PAGE)) {
+        let page_url = match fs::read_to_string(path.with_file_name(WEB_URL_FILE)) {
             Ok(page_url) => page_url.trim().to_owned(),
             // The server writes that file next to the profile, so this profile was probably copied here.
             Err(_) => guess_address(&profile.url).ok_or_else(|| {
@@ -48,7 +48,8 @@ impl WebArgs {
         };
         let token = profile.token_file.map(std::fs::read_to_string).transpose()?.or(profile.token);
         // Never send the token to a guessed address without TLS: another program could be listening there.
-        let token = token.filter(|_| page_url.starts_with("https:") || path.with_file_name(PAGE).exists());
+        let token =
+            token.filter(|_| page_url.starts_with("https:") || path.with_file_name(WEB_URL_FILE).exists());
         let address =
             token.map_or_else(|| page_url.clone(), |token| format!("{page_url}/#token={}", token.trim()));
         Output::new(global)

@@ -62,7 +62,7 @@ impl ClusterAdmin {
         let saved = membership.clone();
         let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
         saved.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))?;
-        let tokens = cluster.authenticator.table.contents().map_err(|error| not_ready(&error))?;
+        let tokens = cluster.authenticator.table.serialize().map_err(|error| not_ready(&error))?;
         cluster.peers.set_identity(id, FIRST_NODE_ID);
         let (reply, bootstrapped) = oneshot::channel();
         cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, tokens), reply));

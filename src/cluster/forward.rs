@@ -164,7 +164,7 @@ struct ConnectionPool(Mutex<HashMap<PoolKey, (ConnectionSlot, Instant)>>);
 /// The pool key for a call. This is not authorization: the leader checks the token again.
 async fn identify_caller(authenticator: &Authenticator, head: &Parts) -> PoolKey {
     let peer = head.extensions.get::<PeerInfo>()?;
-    let caller = authenticator.caller(&head.headers, peer.certificate.as_ref()).ok()?;
+    let caller = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
     Some(authenticator.verify(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
 }
 

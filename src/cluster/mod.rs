@@ -328,7 +328,7 @@ impl Cluster {
                 self.peers.set_config(current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
                 (self.hooks.on_addresses)(&addresses);
-                let adopted = tokio::task::spawn_blocking(move || tokens.adopt(&contents)).await;
+                let adopted = tokio::task::spawn_blocking(move || tokens.apply_replicated(&contents)).await;
                 if let Ok(Err(error)) = adopted {
                     tracing::error!(%error, "cannot apply the cluster's token table");
                 }

@@ -111,8 +111,8 @@ pub(super) fn check(config: &Config) -> Result<(), InvalidSetting> {
         (config.limits.upload_bytes, config.limits.request_bytes.saturating_mul(2));
     if upload_bytes < upload_bytes_min {
         let reason = format!(
-            "is {upload_bytes}, but one caller can use only half, which is less than one request; use at \
-             least {upload_bytes_min}, or lower limits.request_bytes"
+            "is {upload_bytes}, but a caller may use only half of it, which cannot hold the largest request; \
+             use at least {upload_bytes_min}, or lower limits.request_bytes"
         );
         return Err(InvalidSetting { key: "limits.upload_bytes", reason });
     }

@@ -1,10 +1,10 @@
 //! A fuzz target: any configuration that parses must survive a round trip through `to_toml`.
 
-use super::load::combine;
+use super::load::merge_sources;
 use super::{Config, ConfigError};
 
 fn parse_config(toml: &str) -> Result<Config, ConfigError> {
-    combine(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[])
+    merge_sources(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[])
 }
 
 /// The input is the text of a `bbq.toml`.

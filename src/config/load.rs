@@ -13,7 +13,7 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::trust::{FileOrigin, Untrusted};
+use super::trust::{FileOrigin, UntrustedFile};
 use super::{Config, InvalidSetting, Tls, trust};
 use crate::middleware::jwt::JwtSettings;
 use crate::telemetry::audit;
@@ -38,7 +38,7 @@ pub enum ConfigError {
     Read { path: PathBuf, error: io::Error },
     /// Another user could have written the file.
     #[error(transparent)]
-    Untrusted(#[from] Untrusted),
+    Untrusted(#[from] UntrustedFile),
     #[error("{origin}: {reason}")]
     Source {
         /// The file, variable or flag.
@@ -108,7 +108,7 @@ impl Provider for Override {
 pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, ConfigError> {
     let to_utf8 = |text: std::ffi::OsString| text.into_string().ok();
     let variables = std::env::vars_os().filter_map(|(name, value)| Some((to_utf8(name)?, to_utf8(value)?)));
-    combine(read_config_file(file)?, variables, overrides)
+    merge_sources(read_config_file(file)?, variables, overrides)
 }
 
 /// Reads any TOML file, with the same error messages as the configuration. Blocks.
@@ -121,7 +121,7 @@ pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, Confi
 
 fn read_config_file(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
-    trust::verify(path, if file.is_some() { FileOrigin::Named } else { FileOrigin::Found })?;
+    trust::verify(path, if file.is_some() { FileOrigin::Explicit } else { FileOrigin::DefaultPath })?;
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some((path.display().to_string(), text))),
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -136,7 +136,7 @@ struct ConfigSource {
 }
 
 /// Merges the sources over the defaults. `file` is the file's name and text.
-pub(super) fn combine(
+pub(super) fn merge_sources(
     file: Option<(String, String)>,
     variables: impl Iterator<Item = (String, String)>,
     overrides: &[Override],
@@ -198,7 +198,7 @@ fn unknown_key_message(key: &str, field: &str, valid_keys: &[&str]) -> String {
             let section = key.strip_suffix(field).unwrap_or_default();
             format!("unknown key `{key}`; did you mean `{section}{nearest}`?")
         }
-        Some(_) | None => format!("unknown key `{key}`; there are {}", valid_keys.join(", ")),
+        Some(_) | None => format!("unknown key `{key}`; the valid keys are {}", valid_keys.join(", ")),
     }
 }
 
@@ -212,7 +212,7 @@ fn flatten_to_one_line(text: &str) -> String {
 const PREFIX: &str = "BBQ_";
 /// Variables that correspond to CLI flags instead of settings.
 const FLAG_VARIABLES: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
-/// A variable name of at least this length that is the start of a key counts as a misspelling of that key.
+/// The minimum length of a variable name that counts as a misspelling because it is a prefix of a key.
 const TRUNCATED_LEN_MIN: usize = 3;
 
 /// All configuration keys, written as `section.key`.

@@ -229,7 +229,7 @@ impl Config {
         if self.data_dir.as_os_str().is_empty() {
             return Err(InvalidSetting {
                 key: "data_dir",
-                reason: "is empty; name a directory, or `.` for this one".into(),
+                reason: "is empty; specify a directory, or `.` for the current directory".into(),
             });
         }
         self.tls.check()?;
@@ -249,8 +249,10 @@ impl Quotas {
             ["", DEFAULT_QUOTA_KEY].contains(&name) || format!("{name}/a").parse::<QueueName>().is_ok()
         };
         let Some(name) = self.namespaces.keys().find(|name| !is_namespace(name)) else { return Ok(()) };
-        let reason =
-            format!("has {name:?}; use the part of a queue name before the `/`, or `*` for all others");
+        let reason = format!(
+            "has the invalid namespace {name:?}; use the part of a queue name before the `/`, or `*` for \
+                 all other namespaces"
+        );
         Err(InvalidSetting { key: "quotas.namespaces", reason })
     }
 }
@@ -265,11 +267,11 @@ impl Tls {
         match (&self.certificate, &self.key) {
             (Some(_), None) => Err(InvalidSetting {
                 key: "tls.key",
-                reason: "is missing; tls.certificate needs its key".into(),
+                reason: "is missing; it is required when tls.certificate is set".into(),
             }),
             (None, Some(_)) => Err(InvalidSetting {
                 key: "tls.certificate",
-                reason: "is missing; tls.key needs its certificate".into(),
+                reason: "is missing; it is required when tls.key is set".into(),
             }),
             (Some(_), Some(_)) | (None, None) => Ok(()),
         }

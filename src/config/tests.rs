@@ -1,4 +1,4 @@
-use super::load::combine;
+use super::load::merge_sources;
 use super::*;
 
 /// Loads a configuration from the text of a `bbq.toml`, variables and `--set` arguments.
@@ -6,7 +6,9 @@ fn loaded(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> Result<Confi
     let file = (!file.is_empty()).then(|| ("bbq.toml".to_owned(), file.to_owned()));
     let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
     let overrides = sets.iter().map(|set| Override::set(set)).collect::<Result<Vec<_>, _>>();
-    overrides.and_then(|overrides| combine(file, variables, &overrides)).map_err(|error| error.to_string())
+    overrides
+        .and_then(|overrides| merge_sources(file, variables, &overrides))
+        .map_err(|error| error.to_string())
 }
 
 fn rejected(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> String {
@@ -75,7 +77,7 @@ fn an_unknown_key_is_reported_with_its_source_and_a_suggestion() {
         ),
         (
             rejected("[log]\ncolour = 1", &[], &[]),
-            "bbq.toml: unknown key `log.colour`; there are level, format",
+            "bbq.toml: unknown key `log.colour`; the valid keys are level, format",
         ),
     ] {
         assert_eq!(error, expected);

@@ -157,7 +157,7 @@ mod tests {
     use http_body_util::BodyExt as _;
     use tokio::sync::oneshot;
 
-    use super::super::testing::{Owning, endless, ok, read};
+    use super::super::testing::{DropDetectingBody, endless, ok, read};
     use super::*;
 
     type Outcome = Result<Response<Body>, Infallible>;
@@ -179,7 +179,7 @@ mod tests {
     #[tokio::test]
     async fn an_aborted_stream_sends_trailers_and_drops_its_body() {
         let (signal, (alive, dropped)) = (AbortSignal::default(), oneshot::channel());
-        let response = Response::new(Body::new(Owning { _alive: alive }));
+        let response = Response::new(Body::new(DropDetectingBody { _alive: alive }));
         let response =
             Abortable::new(std::future::ready(Outcome::Ok(response)), Some(signal.clone())).await.unwrap();
         let mut body = response.into_body();

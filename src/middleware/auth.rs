@@ -79,9 +79,9 @@ where
         match self
             .layer
             .authenticator
-            .caller(request.headers(), peer.and_then(|peer| peer.certificate.as_ref()))
+            .identify_caller(request.headers(), peer.and_then(|peer| peer.certificate.as_ref()))
         {
-            Ok(Credentials::Known(identity)) => Either::Left(MaybeRejected::forwarded(
+            Ok(Credentials::Verified(identity)) => Either::Left(MaybeRejected::forwarded(
                 self.inner.call(attach_identity(request, Some(identity))),
             )),
             Ok(credentials @ Credentials::UnverifiedJwt(_)) => {
@@ -111,42 +111,43 @@ pub struct Authenticator {
 
 /// The result of the synchronous part of authentication.
 pub enum Credentials {
-    Known(Arc<Identity>),
+    /// The credentials are valid, and belong to this identity.
+    Verified(Arc<Identity>),
     /// A JWT that is not cached, and must be passed to [`Authenticator::verify`].
     UnverifiedJwt(String),
 }
 
 impl Authenticator {
     /// Identifies the caller from the headers or from the verified client certificate.
-    pub fn caller(
+    pub fn identify_caller(
         &self,
         headers: &HeaderMap,
         certificate: Option<&CertificateNames>,
     ) -> Result<Credentials, Rejection> {
         if headers.contains_key(AUTHORIZATION) {
-            return self.bearer(bearer_token(headers).ok_or(Rejection::NoToken)?);
+            return self.identify_bearer(bearer_token(headers).ok_or(Rejection::NoToken)?);
         }
         let names = certificate.ok_or(Rejection::NoToken)?;
         let identity = self.table.authenticate_certificate(names, (self.clock)());
-        identity.map(Credentials::Known).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
+        identity.map(Credentials::Verified).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
     }
 
     /// Identifies the caller from a secret or a JWT.
-    pub fn bearer(&self, token: &str) -> Result<Credentials, Rejection> {
+    pub fn identify_bearer(&self, token: &str) -> Result<Credentials, Rejection> {
         let now = (self.clock)();
         // JWTs contain dots, and secrets never do.
         match self.jwts.as_ref().filter(|_| token.contains('.')) {
             Some(jwts) => Ok(jwts
-                .cached(token, now)
-                .map_or_else(|| Credentials::UnverifiedJwt(token.to_owned()), Credentials::Known)),
-            None => self.table.authenticate(token, now).map(Credentials::Known).ok_or(Rejection::BadToken),
+                .cached_identity(token, now)
+                .map_or_else(|| Credentials::UnverifiedJwt(token.to_owned()), Credentials::Verified)),
+            None => self.table.authenticate(token, now).map(Credentials::Verified).ok_or(Rejection::BadToken),
         }
     }
 
     /// Completes authentication. A pending JWT verification counts against the fair share of `owner`.
     pub async fn verify(&self, credentials: Credentials, owner: &Owner) -> Result<Arc<Identity>, Rejection> {
         match credentials {
-            Credentials::Known(identity) => Ok(identity),
+            Credentials::Verified(identity) => Ok(identity),
             Credentials::UnverifiedJwt(jwt) => {
                 self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, owner, self.clock).await
             }

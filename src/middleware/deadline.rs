@@ -161,7 +161,7 @@ mod tests {
     use tonic::{Code, Status};
     use tower::{ServiceExt as _, service_fn};
 
-    use super::super::testing::{Alive, Owning, call, endless, ok, read, responding};
+    use super::super::testing::{Alive, DropDetectingBody, call, endless, ok, read, responding};
     use super::*;
 
     fn timeout_of(value: &str) -> Result<Option<Duration>, Rejection> {
@@ -226,7 +226,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_ends_at_its_deadline_with_trailers() {
         let (alive, mut dropped) = tokio::sync::oneshot::channel();
-        let body = Arc::new(Mutex::new(Some(Owning { _alive: alive })));
+        let body = Arc::new(Mutex::new(Some(DropDetectingBody { _alive: alive })));
         let service = layer().layer(responding(move |_| {
             Response::new(Body::new(body.lock().unwrap().take().expect("called once")))
         }));

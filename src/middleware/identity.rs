@@ -155,7 +155,7 @@ impl Identity {
 
     /// Whether the identity has `permission` on at least one queue.
     #[must_use]
-    pub fn has(&self, permission: Permission) -> bool {
+    pub fn allows_on_any_queue(&self, permission: Permission) -> bool {
         self.grants.iter().any(|grant| grant.permission.covers(permission))
     }
 

@@ -29,7 +29,7 @@ use super::peer::Peer;
 use crate::body;
 
 /// The name of the call duration histogram, for configuring its buckets.
-pub const DURATION: &str = "bbq_call_duration_seconds";
+pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
 
 const OTHER: &str = "other";
 const TRANSPORTS: [&str; 5] = ["h3", "h2", "h2c", "web", OTHER];
@@ -42,14 +42,14 @@ pub type OnEnd = Box<dyn FnOnce(CallOutcome) + Send>;
 /// Records the call metrics.
 #[derive(Clone)]
 pub struct MetricsLayer {
-    methods: Arc<Methods>,
+    methods: Arc<SeriesByMethod>,
     observers: Arc<[CallObserver]>,
 }
 
 #[derive(Clone)]
 pub struct Metrics<S> {
     inner: S,
-    methods: Arc<Methods>,
+    methods: Arc<SeriesByMethod>,
     observers: Arc<[CallObserver]>,
 }
 
@@ -58,10 +58,10 @@ pub struct Metrics<S> {
 pub fn layer(known_paths: &[&'static str]) -> MetricsLayer {
     ::metrics::describe_counter!("bbq_calls_total", "Completed calls, by status code");
     ::metrics::describe_gauge!("bbq_calls_in_flight", "Calls in flight, including streams");
-    ::metrics::describe_histogram!(DURATION, ::metrics::Unit::Seconds, "Duration of calls");
-    let known = known_paths.iter().map(|&path| (path, ByTransport::new(path))).collect();
+    ::metrics::describe_histogram!(DURATION_METRIC, ::metrics::Unit::Seconds, "Duration of calls");
+    let known = known_paths.iter().map(|&path| (path, SeriesByTransport::new(path))).collect();
     MetricsLayer {
-        methods: Arc::new(Methods { known, other: ByTransport::new(OTHER) }),
+        methods: Arc::new(SeriesByMethod { known, other: SeriesByTransport::new(OTHER) }),
         observers: Arc::default(),
     }
 }
@@ -74,12 +74,12 @@ impl MetricsLayer {
     }
 }
 
-struct Methods {
-    known: HashMap<&'static str, ByTransport>,
-    other: ByTransport,
+struct SeriesByMethod {
+    known: HashMap<&'static str, SeriesByTransport>,
+    other: SeriesByTransport,
 }
 
-struct ByTransport([Arc<Series>; TRANSPORTS.len()]);
+struct SeriesByTransport([Arc<Series>; TRANSPORTS.len()]);
 
 /// The metrics of one method on one transport. They are registered lazily, because most pairs never occur.
 struct Series {
@@ -89,16 +89,16 @@ struct Series {
     outcome_counters: [OnceLock<Counter>; CallOutcome::COUNT],
 }
 
-impl Methods {
+impl SeriesByMethod {
     fn series(&self, request: &Request<Body>) -> &Arc<Series> {
         let transport = request.extensions().get::<Peer>().map_or(OTHER, |peer| peer.transport);
-        let ByTransport(series) = self.known.get(request.uri().path()).unwrap_or(&self.other);
+        let SeriesByTransport(series) = self.known.get(request.uri().path()).unwrap_or(&self.other);
         let [.., other] = series;
         series.iter().find(|series| series.transport == transport).unwrap_or(other)
     }
 }
 
-impl ByTransport {
+impl SeriesByTransport {
     fn new(method: &'static str) -> Self {
         Self(TRANSPORTS.map(|transport| {
             let outcome_counters = [const { OnceLock::new() }; CallOutcome::COUNT];
@@ -112,7 +112,7 @@ impl Series {
         let Self { method, transport, .. } = *self;
         self.instruments.get_or_init(|| {
             let labels = [("method", method), ("transport", transport)];
-            (gauge!("bbq_calls_in_flight", &labels), histogram!(DURATION, &labels))
+            (gauge!("bbq_calls_in_flight", &labels), histogram!(DURATION_METRIC, &labels))
         })
     }
 
@@ -175,7 +175,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Measured<S::Future>;
+    type Future = MetricsFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -186,20 +186,20 @@ where
         let on_end_callbacks =
             self.observers.iter().filter_map(|observer| observer(series.method, &mut request)).collect();
         let open_call = OpenCall::new(series, on_end_callbacks);
-        Measured { future: self.inner.call(request), open_call: Some(open_call) }
+        MetricsFuture { future: self.inner.call(request), open_call: Some(open_call) }
     }
 }
 
 pin_project! {
     /// A response future that records the call's outcome.
-    pub struct Measured<F> {
+    pub struct MetricsFuture<F> {
         #[pin]
         future: F,
         open_call: Option<OpenCall>,
     }
 }
 
-impl<F, E> Future for Measured<F>
+impl<F, E> Future for MetricsFuture<F>
 where
     F: Future<Output = Result<Response<Body>, E>>,
 {
@@ -343,7 +343,7 @@ mod tests {
         assert!(in_flight().ends_with(" 1"), "{}", in_flight());
         drop(stream);
         assert!(in_flight().ends_with(" 0"), "{}", in_flight());
-        let counted = lines(&recorder.handle().render(), &format!("{DURATION}_count")).concat();
+        let counted = lines(&recorder.handle().render(), &format!("{DURATION_METRIC}_count")).concat();
         assert!(counted.ends_with(" 1"), "{counted}");
     }
 

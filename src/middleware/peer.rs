@@ -64,7 +64,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Traced<S::Future>;
+    type Future = TracedFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -82,20 +82,20 @@ where
             None => tracing::debug_span!("call", path),
         };
         let future = span.in_scope(|| self.inner.call(request));
-        Traced { future, span }
+        TracedFuture { future, span }
     }
 }
 
 pin_project! {
     /// A response future that runs inside the call's span.
-    pub struct Traced<F> {
+    pub struct TracedFuture<F> {
         #[pin]
         future: F,
         span: Span,
     }
 }
 
-impl<F, E> Future for Traced<F>
+impl<F, E> Future for TracedFuture<F>
 where
     F: Future<Output = Result<Response<Body>, E>>,
 {

@@ -36,10 +36,11 @@ pub fn layer(required: &[RequiredPermissions]) -> PermissionLayer {
 }
 
 impl PermissionLayer {
-    fn rejection(&self, request: &Request<Body>) -> Option<Rejection> {
+    fn find_rejection(&self, request: &Request<Body>) -> Option<Rejection> {
         let identity = request.extensions().get::<Arc<Identity>>()?;
         let any_of = *self.required.get(request.uri().path())?;
-        let allowed = any_of.is_empty() || any_of.iter().any(|&permission| identity.has(permission));
+        let allowed =
+            any_of.is_empty() || any_of.iter().any(|&permission| identity.allows_on_any_queue(permission));
         (!allowed).then(|| Rejection::NoPermission { name: identity.name.clone(), any_of })
     }
 }
@@ -65,7 +66,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match self.layer.rejection(&request) {
+        match self.layer.find_rejection(&request) {
             None => MaybeRejected::forwarded(self.inner.call(request)),
             Some(rejection) => MaybeRejected::rejected(rejection),
         }

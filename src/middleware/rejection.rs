@@ -72,9 +72,9 @@ pub enum Rejection {
     /// The JWT is invalid for the given reason.
     BadJwt(String),
     /// The JWT's `kid` is not among the issuer's keys.
-    UnknownKey,
+    UnknownJwtKey,
     /// The JWT's `kid` is unknown, and the issuer's keys cannot be fetched.
-    NoKeys,
+    JwtKeysUnavailable,
     /// The call carries no bearer token.
     NoToken,
     /// The token is malformed, unknown, expired or revoked. The caller is not told which.
@@ -108,7 +108,7 @@ impl SharedLimit {
             reason: Reason::TooManyConnections,
             resource: "connections",
             setting,
-            advice: "close some, or send more calls over each",
+            advice: "close some connections, or send more calls over each connection",
         }
     }
     /// Buffered request bytes.
@@ -116,7 +116,7 @@ impl SharedLimit {
         reason: Reason::TooManyUploads,
         resource: "request bytes in flight",
         setting: "limits.upload_bytes",
-        advice: "send less concurrently, or raise the limit",
+        advice: "send fewer or smaller requests at a time, or raise the limit",
     };
     /// Calls that are waiting for JWT verification.
     pub const NEW_JWTS: Self = Self {
@@ -140,11 +140,11 @@ impl Rejection {
             Self::UploadStalled { .. } => Reason::UploadStalled,
             Self::NoPermission { .. } => Reason::PermissionMissing,
             Self::NoToken | Self::UnknownCertificate(_) => Reason::NoToken,
-            Self::BadToken | Self::TokenRevoked { .. } | Self::BadJwt(_) | Self::UnknownKey => {
+            Self::BadToken | Self::TokenRevoked { .. } | Self::BadJwt(_) | Self::UnknownJwtKey => {
                 Reason::BadToken
             }
             Self::TokenExpired { .. } => Reason::TokenExpired,
-            Self::NoKeys => Reason::JwtKeysUnavailable,
+            Self::JwtKeysUnavailable => Reason::JwtKeysUnavailable,
         }
     }
 
@@ -185,7 +185,7 @@ impl Rejection {
                 )
             }
             Self::TokenRevoked { name } => {
-                format!("token {name} was revoked during this call; `bbq token create` makes a new one")
+                format!("token {name} was revoked during this call; create a new one with `bbq token create`")
             }
             Self::TokenExpired { name } => {
                 format!("token {name} has expired during this call; retry with a new one")
@@ -200,15 +200,15 @@ impl Rejection {
                     .to_owned(),
             },
             Self::BadJwt(problem) => format!("invalid JWT: {problem}"),
-            Self::UnknownKey => "invalid JWT: the issuer has no key with its `kid` (jwt.keys)".to_owned(),
-            Self::NoKeys => {
+            Self::UnknownJwtKey => "invalid JWT: the issuer has no key with its `kid` (jwt.keys)".to_owned(),
+            Self::JwtKeysUnavailable => {
                 "cannot fetch the key for this JWT (jwt.keys); retry, or check the server log".to_owned()
             }
             Self::NoToken => "no bearer token: send `authorization: Bearer <token>`; \
-                              `bbq token create` makes one"
+                              create a token with `bbq token create`"
                 .to_owned(),
             Self::BadToken => "the bearer token is unknown, expired or revoked; \
-                               `bbq token create` makes a new one"
+                               create a new one with `bbq token create`"
                 .to_owned(),
         }
     }

@@ -1,5 +1,5 @@
-//! Load shedding: limits the calls in flight. Tokens with the same name count as one caller, and a caller may
-//! hold at most as much of the limit as remains free (its *fair share*).
+//! Load shedding: limits the calls in flight. Tokens with the same name count as one caller. A caller may not
+//! hold more of the limit than is still free; this is its *fair share*.
 //!
 //! Excess calls are rejected immediately instead of being queued, which would only hide the overload. A
 //! stream counts until it ends. The layer must be inside the authentication layer; calls without a token are
@@ -22,7 +22,7 @@ use crate::limits::{FairSemaphore, Permit};
 #[derive(Clone, Debug)]
 pub struct ShedLayer {
     calls: FairSemaphore<Owner>,
-    /// A path prefix, and the reserve for admins' calls to it.
+    /// A path prefix, and the extra permits that are reserved for admins' calls to paths with that prefix.
     admin_reserve: Option<(&'static str, FairSemaphore<Owner>)>,
 }
 

@@ -74,11 +74,11 @@ pub(super) async fn read(response: Response<Body>) -> (Bytes, Option<Status>) {
 pub(super) type Alive = tokio::sync::oneshot::Sender<std::convert::Infallible>;
 
 /// A body that never yields.
-pub(super) struct Owning {
+pub(super) struct DropDetectingBody {
     pub _alive: Alive,
 }
 
-impl http_body::Body for Owning {
+impl http_body::Body for DropDetectingBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -21,7 +21,7 @@ use crate::limits::{Slot, Slots};
 /// Limits the unauthenticated calls in flight.
 #[derive(Clone, Debug)]
 pub struct UnauthenticatedCallsLayer {
-    slots: Slots<Owner, Evictable>,
+    slots: Slots<Owner, EvictableCall>,
 }
 
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct UnauthenticatedCalls<S> {
 
 /// A call that can be evicted from its slot.
 #[derive(Debug)]
-pub struct Evictable {
+pub struct EvictableCall {
     owner: Owner,
     signal: AbortSignal,
 }
@@ -48,13 +48,13 @@ impl UnauthenticatedCallsLayer {
     fn acquire_slot(
         &self,
         request: &Request<Body>,
-    ) -> Result<(Slot<Owner, Evictable>, AbortSignal), Rejection> {
+    ) -> Result<(Slot<Owner, EvictableCall>, AbortSignal), Rejection> {
         let owner = request.extensions().get::<Peer>().map_or(Owner::UnixSocket, |peer| peer.owner.clone());
         let signal = AbortSignal::default();
-        let call = Evictable { owner: owner.clone(), signal: signal.clone() };
+        let call = EvictableCall { owner: owner.clone(), signal: signal.clone() };
         match self.slots.admit(&owner, call) {
             Ok((slot, evicted)) => {
-                if let Some(Evictable { owner, signal }) = evicted {
+                if let Some(EvictableCall { owner, signal }) = evicted {
                     signal.abort(Rejection::Evicted { owner });
                 }
                 Ok((slot, signal))
@@ -80,7 +80,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = MaybeRejected<Guarded<Abortable<S::Future>, Slot<Owner, Evictable>>>;
+    type Future = MaybeRejected<Guarded<Abortable<S::Future>, Slot<Owner, EvictableCall>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     fn is_full(layer: &UnauthenticatedCallsLayer) -> bool {
-        let call = Evictable { owner: Owner::UnixSocket, signal: AbortSignal::default() };
+        let call = EvictableCall { owner: Owner::UnixSocket, signal: AbortSignal::default() };
         layer.slots.admit(&Owner::UnixSocket, call).unwrap().1.is_some()
     }
 

@@ -1,4 +1,4 @@
-//! Limits the request bytes in memory. A caller may hold at most as much of the limit as remains free.
+//! Limits the request bytes in memory. A caller may not hold more of the limit than is still free.
 //!
 //! Bytes count from their arrival until the response starts, because a request that waits for the broker
 //! still uses memory. A stalled upload is aborted, or it would hold its share forever.
@@ -56,7 +56,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Uploading<S::Future>;
+    type Future = UploadFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -64,24 +64,24 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if request.body().is_end_stream() {
-            return Uploading { call: self.inner.call(request), received_bytes: None };
+            return UploadFuture { call: self.inner.call(request), received_bytes: None };
         }
         let received_bytes = ReceivedBytes::new(&self.layer.bytes, request_owner(&request));
         let request = request.map(|inner| meter_upload(inner, received_bytes.clone(), self.layer.idle));
-        Uploading { call: self.inner.call(request), received_bytes: Some(received_bytes) }
+        UploadFuture { call: self.inner.call(request), received_bytes: Some(received_bytes) }
     }
 }
 
 pin_project! {
     /// A response future that releases the request's bytes when it completes.
-    pub struct Uploading<F> {
+    pub struct UploadFuture<F> {
         #[pin]
         call: F,
         received_bytes: Option<ReceivedBytes>,
     }
 }
 
-impl<F: Future> Future for Uploading<F> {
+impl<F: Future> Future for UploadFuture<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -110,7 +110,7 @@ impl ReceivedBytes {
         Self(Arc::new(Mutex::new(bytes.empty_permit(owner))))
     }
 
-    fn count(&self, bytes: usize) -> Result<(), Rejection> {
+    fn add(&self, bytes: usize) -> Result<(), Rejection> {
         let mut permit = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let result = permit.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
         result.map_err(|usage: ShareExhausted| Rejection::ShareExceeded {
@@ -134,7 +134,7 @@ fn meter_upload(request: Body, received_bytes: ReceivedBytes, idle: Duration) ->
         Poll::Ready(frame.map(|frame| {
             let frame = frame?;
             received_bytes
-                .count(frame.data_ref().map_or(0, Bytes::len))
+                .add(frame.data_ref().map_or(0, Bytes::len))
                 .map_err(|rejection| rejection.status())?;
             Ok(frame)
         }))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bbq_client::Profile;
 use bbq_store::check::{Finding, Report};
 
-use super::first_start::{PROFILE, TOKENS};
+use super::first_start::{PROFILE_FILE, TOKENS_FILE};
 use crate::middleware::tokens::{TokenFileError, TokenTable};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
@@ -20,7 +20,7 @@ pub fn check(directory: &Path, report: &mut Report) {
         };
         report.add(file_finding(file, problem, GENERATED_ADVICE));
     }
-    match TokenTable::open(&directory.join(TOKENS)) {
+    match TokenTable::open(&directory.join(TOKENS_FILE)) {
         Ok(_) => {}
         Err(TokenFileError::Corrupt { path, reason }) => {
             report.add(file_finding(path, reason, TokenFileError::ADVICE));
@@ -29,7 +29,7 @@ pub fn check(directory: &Path, report: &mut Report) {
             report.add(file_finding(path, error.to_string(), TokenFileError::ADVICE));
         }
     }
-    let profile = directory.join(PROFILE);
+    let profile = directory.join(PROFILE_FILE);
     if profile.exists()
         && let Err(error) = Profile::load(&profile)
     {

@@ -9,7 +9,8 @@ use crate::config::Config;
 use crate::transport::h2::H2Settings;
 use crate::transport::{Transport, TransportObserver, descriptors};
 
-struct Gauges;
+/// Records connection and stream events as metrics.
+struct MetricsObserver;
 
 /// Raises the process's file descriptor limit, and returns HTTP/2 settings that fit within it.
 ///
@@ -17,34 +18,35 @@ struct Gauges;
 /// If the limit is too low to serve any connection.
 pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
     let limit = descriptors::raise_limit();
-    let http2_listeners = 1 + usize::from(config.plaintext.listen.0.is_some());
-    let operations_connections =
+    let http2_listener_count = 1 + usize::from(config.plaintext.listen.0.is_some());
+    // The operations listener serves health checks and metrics.
+    let operations_connections_max =
         if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
-    let web_connections = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
+    let web_connections_max = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
     let per_listener_max = descriptors::connections_per_listener(
         limit,
-        operations_connections.saturating_add(web_connections),
-        http2_listeners,
+        operations_connections_max.saturating_add(web_connections_max),
+        http2_listener_count,
     )?;
     let configured_max = config.http2.connections_max;
     if configured_max > per_listener_max {
         tracing::warn!(
-            "http2.connections_max is {configured_max}, and is lowered to {per_listener_max} to fit the \
+            "http2.connections_max is {configured_max}, but was lowered to {per_listener_max} to fit the \
              limit of {limit} open files; raise the limit (ulimit -n, or LimitNOFILE= in systemd) to \
-             serve more"
+             accept more connections"
         );
     }
     Ok(H2Settings { connections_max: configured_max.min(per_listener_max), ..config.http2.clone() })
 }
 
-/// Records the listeners' connections and streams as gauges.
+/// Returns an observer that records the listeners' connections and streams as gauges.
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
     metrics::describe_gauge!("bbq_connections", "Open connections, by transport");
     metrics::describe_gauge!("bbq_streams", "Calls in flight, by transport");
-    Arc::new(Gauges)
+    Arc::new(MetricsObserver)
 }
 
-impl TransportObserver for Gauges {
+impl TransportObserver for MetricsObserver {
     fn connection_opened(&self, transport: Transport) {
         metrics::counter!("bbq_connections_total", "transport" => transport.as_str()).increment(1);
         metrics::gauge!("bbq_connections", "transport" => transport.as_str()).increment(1.0);

@@ -22,20 +22,20 @@ use crate::middleware::tokens::TokenTable;
 use crate::transport::tls::{CertificateFiles, ClientAuthConfig, ServerIdentity, generate_if_absent};
 
 /// The client profile, which the CLI reads by default.
-pub(super) const PROFILE: &str = "client.toml";
-pub(super) const TOKENS: &str = "tokens.json";
+pub(super) const PROFILE_FILE: &str = "client.toml";
+pub(super) const TOKENS_FILE: &str = "tokens.json";
 
 /// The file next to the profile that holds the URL of the web page.
-pub const PAGE: &str = "web.url";
+pub const WEB_URL_FILE: &str = "web.url";
 
 /// The private key of the generated certificate.
 const SERVER_KEY_FILE: &str = "server.key";
 
 /// Loads the TLS identity: the configured certificate, or else the generated one. In the second case it
 /// also returns the CA that clients must trust.
-pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
+pub(super) fn load_tls_identity(config: &Config) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
     let Tls { certificate, key, client_ca, client_crl, client_auth, names } = config.tls.clone();
-    permissions::restrict(&config.data_dir.join(SERVER_KEY_FILE))?;
+    permissions::restrict_to_owner(&config.data_dir.join(SERVER_KEY_FILE))?;
     // Generate a certificate even if one is configured, because cluster nodes use it to connect to each
     // other.
     let generated = generate_if_absent(&config.data_dir, &names)?;
@@ -43,7 +43,7 @@ pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Optio
     let (mut identity, mut ca) =
         (ServerIdentity::load(&generated.server_files())?, Some(Pem::File(generated.ca)));
     if let (Some(certificate), Some(key)) = (certificate, key) {
-        permissions::verify_key(&key)?;
+        permissions::verify_key_permissions(&key)?;
         (identity, ca) = (
             identity.with_public_certificate(&CertificateFiles { certificate, key, generated_ca: None })?,
             None,
@@ -59,18 +59,18 @@ pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Optio
 ///
 /// A missing profile is not recreated while an admin token exists, because each recreation would leave
 /// another valid admin token behind. A cluster member adopts `replicated_tokens` instead.
-pub(super) fn tokens(
+pub(super) fn open_token_table(
     config: &Config,
     address: SocketAddr,
     ca: Option<Pem>,
     replicated_tokens: Option<&Bytes>,
 ) -> anyhow::Result<Arc<TokenTable>> {
-    let (tokens_path, profile_path) = (config.data_dir.join(TOKENS), config.data_dir.join(PROFILE));
-    permissions::restrict(&tokens_path)?;
-    permissions::restrict(&profile_path)?;
+    let (tokens_path, profile_path) = (config.data_dir.join(TOKENS_FILE), config.data_dir.join(PROFILE_FILE));
+    permissions::restrict_to_owner(&tokens_path)?;
+    permissions::restrict_to_owner(&profile_path)?;
     let table = Arc::new(TokenTable::open(&tokens_path)?);
     if let Some(replicated_tokens) = replicated_tokens {
-        table.adopt(replicated_tokens)?;
+        table.apply_replicated(replicated_tokens)?;
         return Ok(table);
     }
     if !table.has_admin(now()) {
@@ -104,7 +104,7 @@ pub(super) fn tokens(
 
 /// Updates the profile, if there is one, with the addresses of all cluster nodes.
 pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
-    let path = config.data_dir.join(PROFILE);
+    let path = config.data_dir.join(PROFILE_FILE);
     let Ok(mut profile) = Profile::load(&path) else { return };
     let url = cluster::profile_url(addresses);
     if profile.url != url {
@@ -117,7 +117,7 @@ pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
 
 /// Writes the web page's URL for `bbq web`, or removes the file if the page is disabled.
 pub(super) fn write_page_url(config: &Config, page: Option<&str>) -> anyhow::Result<()> {
-    let path = config.data_dir.join(PAGE);
+    let path = config.data_dir.join(WEB_URL_FILE);
     let result = match page {
         Some(page) => std::fs::write(&path, page),
         None => std::fs::remove_file(&path).or_else(|error| match error.kind() {
@@ -133,11 +133,11 @@ fn save_profile(profile: &Profile, path: &Path) -> anyhow::Result<()> {
 }
 
 fn https_url(address: SocketAddr) -> String {
-    format!("https://{}", reachable(address))
+    format!("https://{}", replace_wildcard_address(address))
 }
 
 /// Replaces a wildcard address with loopback, so that a local client can connect to it.
-pub(super) fn reachable(address: SocketAddr) -> SocketAddr {
+pub(super) fn replace_wildcard_address(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(Ipv6Addr::LOCALHOST),

@@ -17,13 +17,13 @@ use crate::middleware::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 
 /// The minimum time between fetches. A key file is reread at this interval.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);
-/// The maximum time between fetches, and so the longest that a withdrawn key stays valid.
+/// The maximum time between fetches. A key that the issuer has withdrawn stays valid for at most this long.
 const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Checks the local files at startup. An unreachable issuer does not prevent the server from starting.
-pub(super) fn check(settings: &JwtSettings) -> anyhow::Result<()> {
+pub(super) fn check_local_files(settings: &JwtSettings) -> anyhow::Result<()> {
     if settings.has_key_file() {
         ensure!(
             !fetch(settings)?.is_empty(),

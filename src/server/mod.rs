@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use check::check;
-pub use first_start::PAGE;
+pub use first_start::WEB_URL_FILE;
 use signals::{SignalAction, Signals};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -39,12 +39,14 @@ use crate::middleware::metrics::CallObserver;
 use crate::middleware::tokens::TokenTable;
 use crate::service::{self, ClusterServer, Services};
 use crate::telemetry;
-use crate::telemetry::operations::{Exported, Operations, Phase, Readiness, router as operations_router};
+use crate::telemetry::operations::{
+    MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
+};
 use crate::transport::h2::{self, PlainListener};
 use crate::transport::nodes::Dialer;
 use crate::transport::tls::ServerIdentity;
 use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
-use crate::web::{Guard, Web};
+use crate::web::{OriginGuard, Web};
 
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;
@@ -85,8 +87,8 @@ pub async fn run(
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
     let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
-    let observers = stack::observers(spans, audit);
-    jwks::check(&config.jwt)?;
+    let observers = stack::call_observers(spans, audit);
+    jwks::check_local_files(&config.jwt)?;
 
     // Bind first, so that a port conflict is reported before a possibly long recovery.
     let membership = Membership::load(&config.data_dir)?;
@@ -99,7 +101,7 @@ pub async fn run(
     let per_queue = Arc::new(move || {
         lock_ignoring_poison(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default()
     });
-    let exported = Exported { recorded: metrics, per_queue };
+    let exported = MetricsSources { recorded: metrics, per_queue };
     let operations = start_operations_listener(&config, exported, &readiness, &mut tasks).await?;
 
     // A standalone server opens and locks the data directory before anything else touches it. A cluster
@@ -114,8 +116,8 @@ pub async fn run(
     }
     let is_member = join_token.is_some() || membership.is_some();
     let standalone = if is_member { None } else { Some(cluster::start(&context, &peers).await?) };
-    let stamps = renewal::stamps(&config.tls);
-    let (identity, ca) = first_start::identity(&config)?;
+    let stamps = renewal::read_file_stamps(&config.tls);
+    let (identity, ca) = first_start::load_tls_identity(&config)?;
     renewal::record_expiry(&identity);
     tasks.spawn(renewal::watch_files(config.tls.clone(), stamps, identity.clone()));
     tasks.spawn(renewal::renew_periodically(config.clone(), identity.clone()));
@@ -132,8 +134,8 @@ pub async fn run(
         },
     };
     let replicated = started.1.config.borrow().tokens.clone();
-    let tokens = first_start::tokens(&config, grpc_address, ca, is_member.then_some(&replicated))?;
-    let authenticator = tokens::authenticator(&config, Arc::clone(&tokens), &mut tasks);
+    let tokens = first_start::open_token_table(&config, grpc_address, ca, is_member.then_some(&replicated))?;
+    let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
     // The services and the middleware stack are built each time this node becomes leader.
     let health = Arc::new(Mutex::new(None));
@@ -151,7 +153,7 @@ pub async fn run(
         },
     };
     let cluster = Cluster::new(context, peers, authenticator, hooks);
-    tasks.spawn(tokens::save_uses_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
+    tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_frames = cluster.peer_connection_handler();
     let router = cluster.router();
     let mut route = cluster.route();
@@ -350,12 +352,12 @@ fn drain_timeout(config: &Config) -> Duration {
 
 async fn start_operations_listener(
     config: &Config,
-    metrics: Exported,
+    metrics: MetricsSources,
     readiness: &Readiness,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Option<SocketAddr>> {
     let Some(address) = config.operations_listen.0 else { return Ok(None) };
-    let operations = Operations::bind(address).await?;
+    let operations = OperationsListener::bind(address).await?;
     let address = operations.address();
     if !address.ip().is_loopback() {
         tracing::warn!(
@@ -391,12 +393,16 @@ fn start_web_listener(
     let address = listener.local_addr()?;
     // TLS is required everywhere except on loopback.
     let on_loopback = address.ip().is_loopback();
-    let guard = Guard::new(on_loopback, config.tls.names.clone());
+    let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
     let web = Web::new(router, guard, config.limits.request_bytes)?;
     let identity = (!on_loopback).then_some(identity);
     let connection_limits = (config.web.connections_max, config.http2.clone());
     tasks.spawn(browsers::serve((listener, identity), web, connection_limits, drain.clone(), observer)?);
-    Ok(format!("http{}://{}", if on_loopback { "" } else { "s" }, first_start::reachable(address)))
+    Ok(format!(
+        "http{}://{}",
+        if on_loopback { "" } else { "s" },
+        first_start::replace_wildcard_address(address)
+    ))
 }
 
 #[cfg(test)]

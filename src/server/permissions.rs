@@ -12,7 +12,7 @@ const GROUP_AND_OTHER_BITS: u32 = 0o077;
 const GROUP_AND_OTHER_WRITE_BITS: u32 = 0o022;
 
 /// Removes access for everyone but the file's owner, and logs a warning if others had any access.
-pub(super) fn restrict(path: &Path) -> anyhow::Result<()> {
+pub(super) fn restrict_to_owner(path: &Path) -> anyhow::Result<()> {
     let Some(mode) = file_mode(path) else { return Ok(()) };
     if mode & GROUP_AND_OTHER_BITS == 0 {
         return Ok(());
@@ -33,7 +33,7 @@ pub(super) fn restrict(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Rejects a configured key that other users can write.
-pub(super) fn verify_key(path: &Path) -> anyhow::Result<()> {
+pub(super) fn verify_key_permissions(path: &Path) -> anyhow::Result<()> {
     let shown_path = path.display();
     match file_mode(path) {
         Some(mode) if mode & GROUP_AND_OTHER_WRITE_BITS != 0 => {

@@ -14,7 +14,7 @@ use crate::transport::{BindError, BoundPair, bind_pair};
 const PORT_BLOCK_STRIDE: u16 = 10;
 /// The number of port blocks to try. If all are in use, the OS picks a port, which another process may hold
 /// at the next start.
-const NODES_MAX: u16 = 20;
+const PORT_BLOCKS_MAX: u16 = 20;
 
 /// Binds the gRPC port, and returns the configuration with the other addresses resolved.
 pub(super) fn bind(
@@ -36,8 +36,8 @@ pub(super) fn bind(
     let any_port = SocketAddr::new(config.listen.ip(), 0);
     let sockets = match bind_pair(config.listen) {
         Err(_) if is_joining && membership.is_none() && uses_default_listen => {
-            let candidates =
-                (1..=NODES_MAX).filter_map(|node| config.listen.port().checked_add(node * PORT_BLOCK_STRIDE));
+            let candidates = (1..=PORT_BLOCKS_MAX)
+                .filter_map(|node| config.listen.port().checked_add(node * PORT_BLOCK_STRIDE));
             let mut candidates = candidates.map(|port| bind_pair(SocketAddr::new(any_port.ip(), port)));
             candidates.find_map(Result::ok).map_or_else(|| bind_pair(any_port), Ok)?
         }

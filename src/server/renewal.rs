@@ -22,9 +22,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A file's inode, modification time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
 /// stamp changes whenever the file is written or replaced.
-type Stamp = Option<(u64, i64, i64, u64)>;
+type FileStamp = Option<(u64, i64, i64, u64)>;
 
-pub(super) fn stamps(tls: &Tls) -> Vec<Stamp> {
+pub(super) fn read_file_stamps(tls: &Tls) -> Vec<FileStamp> {
     let stamp = |file: &PathBuf| {
         let metadata = fs::metadata(file).ok()?;
         Some((metadata.ino(), metadata.mtime(), metadata.mtime_nsec(), metadata.size()))
@@ -33,12 +33,12 @@ pub(super) fn stamps(tls: &Tls) -> Vec<Stamp> {
 }
 
 /// Reloads whenever one of the configured files has changed. Never returns.
-pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<Stamp>, identity: ServerIdentity) {
+pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, identity: ServerIdentity) {
     loop {
         sleep(POLL_INTERVAL).await;
         let (tls, identity) = (tls.clone(), identity.clone());
         let poll_task = spawn_blocking(move || {
-            let current_stamps = stamps(&tls);
+            let current_stamps = read_file_stamps(&tls);
             // The certificate may be replaced just before its key. That reload fails, and the next poll
             // retries.
             if current_stamps != previous_stamps {

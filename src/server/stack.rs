@@ -17,7 +17,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
 use super::methods::{AUDITED, METHODS, STREAMING};
-use super::tokens::{Bearer, now};
+use super::tokens::{IdentityPrincipal, now};
 use crate::cluster::Stack;
 use crate::config::Config;
 use crate::middleware::auth::Authenticator;
@@ -43,10 +43,10 @@ const PUBLIC_PREFIXES: [&str; 4] = [
     "/grpc.reflection.v1alpha.ServerReflection/",
 ];
 
-/// Health and reflection requests hold only a name, so a small limit is enough.
+/// The maximum size of a health or reflection request. It is small because these requests hold only a name.
 const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 
-/// Admins' calls to this service have reserved capacity.
+/// The path prefix of `AdminService`. Capacity is reserved for admins' calls to this service.
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
 
 /// The number of concurrent calls that each token name is guaranteed under any load.
@@ -92,7 +92,7 @@ pub(super) fn build(
 }
 
 /// Returns the enabled call observers: tracing and the audit log.
-pub(super) fn observers(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<CallObserver> {
+pub(super) fn call_observers(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<CallObserver> {
     let span_observer = |spans: Spans| -> CallObserver {
         Arc::new(move |method, request| {
             let span = spans.begin(method, request.headers())?;
@@ -167,7 +167,7 @@ fn attach_caller(mut request: Request<Body>) -> Request<Body> {
     let extensions = request.extensions_mut();
     if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
         let caller = Caller {
-            principal: Arc::new(Bearer(Arc::clone(identity))),
+            principal: Arc::new(IdentityPrincipal(Arc::clone(identity))),
             peer: peer.address.clone(),
             transport: peer.transport,
             stream_ends_at: extensions.get::<PeerInfo>().and_then(|info| info.expires_at),

@@ -26,9 +26,9 @@ pub(super) struct TableTokenStore {
 }
 
 /// Presents a middleware identity to the service.
-pub(super) struct Bearer(pub(super) Arc<Identity>);
+pub(super) struct IdentityPrincipal(pub(super) Arc<Identity>);
 
-impl Principal for Bearer {
+impl Principal for IdentityPrincipal {
     fn allows(&self, permission: Permission, queue: Option<&str>) -> bool {
         queue.map_or_else(|| self.0.is_admin(), |queue| self.0.allows(permission, queue))
     }
@@ -57,7 +57,7 @@ const EXPIRY_INTERVAL: StdDuration = StdDuration::from_millis(500);
 const SAVE_LAST_USE_INTERVAL: StdDuration = StdDuration::from_secs(3600);
 
 /// Creates the authenticator, and spawns the tasks that refresh JWT keys and abort expired streams.
-pub(super) fn authenticator(
+pub(super) fn start_authenticator(
     config: &Config,
     table: Arc<TokenTable>,
     tasks: &mut JoinSet<()>,
@@ -78,7 +78,7 @@ pub(super) fn authenticator(
     authenticator
 }
 
-pub(super) async fn save_uses_hourly(table: Arc<TokenTable>, cluster: Arc<Cluster>) {
+pub(super) async fn save_last_use_hourly(table: Arc<TokenTable>, cluster: Arc<Cluster>) {
     loop {
         sleep(SAVE_LAST_USE_INTERVAL).await;
         save_last_use(&table, &cluster).await;
@@ -145,13 +145,13 @@ impl TokenStore for TableTokenStore {
         })
     }
 
-    fn bearer<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
+    fn authenticate<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
         Box::pin(async {
             let identity = self
                 .authenticator
-                .verify(self.authenticator.bearer(secret).ok()?, &Owner::Token("KEDA".into()))
+                .verify(self.authenticator.identify_bearer(secret).ok()?, &Owner::Token("KEDA".into()))
                 .await;
-            Some(Arc::new(Bearer(identity.ok()?)) as _)
+            Some(Arc::new(IdentityPrincipal(identity.ok()?)) as _)
         })
     }
 

@@ -13,8 +13,8 @@ use super::proto::admin_service_server::AdminService;
 use super::response::{Heartbeats, ResponseStream};
 use super::selection::{Filter, Selection};
 use super::status::InvalidField;
-use super::tokens::{blocking, grant_to_proto};
-use super::validate::{PAGE_DEFAULT, PAGE_MAX};
+use super::tokens::{grant_to_proto, run_blocking};
+use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, queue_settings, topics, validate, wire};
 use crate::broker::{BrokerError, PageRequest, Patch, RunMode};
 
@@ -24,12 +24,12 @@ const PEEK_PAGE_DEFAULT: u32 = 10;
 const LIST_BATCH_SIZE: usize = 1000;
 
 impl Services {
-    async fn list(
+    async fn list_visible_queues(
         &self,
         caller: &Caller,
         request: proto::ListQueuesRequest,
     ) -> Result<proto::ListQueuesResponse, Status> {
-        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
         if !request.page_token.is_empty() {
             validate::queue_name("page_token", &request.page_token)?;
         }
@@ -39,7 +39,7 @@ impl Services {
         let first_name =
             if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let mut queues: Vec<proto::Queue> = Vec::new();
-        for range in caller.visible(&request.prefix) {
+        for range in caller.visible_ranges(&request.prefix) {
             let mut from = Some(first_name.clone());
             while let Some(next) = from {
                 let page_request = PageRequest { from: next, count: LIST_BATCH_SIZE };
@@ -59,9 +59,9 @@ impl Services {
     }
 
     /// Returns a queue, including `oldest_published_at`.
-    async fn show(&self, name: QueueName) -> Result<proto::Queue, Status> {
+    async fn describe_queue(&self, name: QueueName) -> Result<proto::Queue, Status> {
         let view = self.broker.show(name.clone()).await?;
-        let oldest = self.oldest(name).await?;
+        let oldest = self.oldest_publish_time(name).await?;
         let mut queue = queue_settings::queue_to_proto(&view, self.broker.clock());
         if let Some(stats) = &mut queue.stats {
             stats.oldest_published_at = oldest.map(wire::timestamp);
@@ -70,7 +70,7 @@ impl Services {
     }
 
     /// The publish time of the oldest message that was never delivered. May read from disk.
-    pub(super) async fn oldest(&self, name: QueueName) -> Result<Option<WallTime>, BrokerError> {
+    pub(super) async fn oldest_publish_time(&self, name: QueueName) -> Result<Option<WallTime>, BrokerError> {
         let oldest = self.broker.oldest(name).await?;
         Ok(oldest.map(|at| self.broker.clock().wall(at)))
     }
@@ -81,11 +81,11 @@ impl Services {
         request: proto::PeekMessagesRequest,
     ) -> Result<proto::PeekMessagesResponse, Status> {
         let filter = Filter::new("", request.state, request.attributes)?;
-        let page_request = validate::window(&request.page_token, request.page_size, PEEK_PAGE_DEFAULT)?;
-        let page = self.matching(&queue, &filter, page_request).await?;
+        let page_request = validate::page_request(&request.page_token, request.page_size, PEEK_PAGE_DEFAULT)?;
+        let page = self.peek_matching(&queue, &filter, page_request).await?;
         let clock = self.broker.clock();
         Ok(proto::PeekMessagesResponse {
-            messages: page.items.into_iter().map(|item| wire::peeked(item, clock)).collect(),
+            messages: page.items.into_iter().map(|item| wire::peeked_message_to_proto(item, clock)).collect(),
             next_page_token: wire::page_token(page.next),
         })
     }
@@ -130,7 +130,7 @@ impl AdminService for Services {
         let (services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
         caller.authorize(&VIEW_PERMISSIONS, &name)?;
-        Ok(Response::new(proto::GetQueueResponse { queue: Some(services.show(name).await?) }))
+        Ok(Response::new(proto::GetQueueResponse { queue: Some(services.describe_queue(name).await?) }))
     }
 
     async fn list_queues(
@@ -138,7 +138,7 @@ impl AdminService for Services {
         request: Request<proto::ListQueuesRequest>,
     ) -> Result<Response<proto::ListQueuesResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.list(&caller, request.into_inner()).await.map(Response::new)
+        services.list_visible_queues(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_queue(
@@ -184,11 +184,11 @@ impl AdminService for Services {
         caller.authorize(&[Permission::Manage], &queue)?;
         let page = services
             .broker
-            .leases(queue, validate::window(&request.page_token, request.page_size, PAGE_DEFAULT)?)
+            .leases(queue, validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?)
             .await?;
         let clock = self.broker.clock();
         Ok(Response::new(proto::ListLeasesResponse {
-            leases: page.items.into_iter().map(|item| wire::lease(item, clock)).collect(),
+            leases: page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect(),
             next_page_token: wire::page_token(page.next),
         }))
     }
@@ -242,7 +242,7 @@ impl AdminService for Services {
         request: Request<proto::ListTokensRequest>,
     ) -> Result<Response<proto::ListTokensResponse>, Status> {
         Caller::from_request(&request)?.require_admin("")?;
-        self.tokens(request.get_ref()).map(Response::new)
+        self.token_page(request.get_ref()).map(Response::new)
     }
 
     async fn rotate_token(
@@ -260,7 +260,7 @@ impl AdminService for Services {
     ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
         Caller::from_request(&request)?.require_admin(&request.get_ref().id)?;
         let (tokens, id) = (self.tokens.clone(), request.into_inner().id);
-        blocking(move || tokens.revoke(&id)).await??;
+        run_blocking(move || tokens.revoke(&id)).await??;
         Ok(Response::new(proto::RevokeTokenResponse {}))
     }
 
@@ -295,7 +295,7 @@ impl AdminService for Services {
         request: Request<proto::ListTopicsRequest>,
     ) -> Result<Response<proto::ListTopicsResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.with_read_permit(&caller, services.topics(&caller, request.into_inner())).await
+        services.with_read_permit(&caller, services.list_visible_topics(&caller, request.into_inner())).await
     }
 
     async fn delete_topic(
@@ -335,7 +335,7 @@ impl AdminService for Services {
         request: Request<proto::WatchStatsRequest>,
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        let reports = services.watch(caller, request.into_inner()).await?;
+        let reports = services.stream_stats(caller, request.into_inner()).await?;
         Ok(Response::new(Box::pin(Heartbeats::new(reports, services.limits.stream_heartbeat_ms))))
     }
 
@@ -417,11 +417,12 @@ fn build_patch(
 ) -> Result<Patch, InvalidField> {
     let paths = mask.unwrap_or_default().paths;
     if paths.is_empty() {
-        let problem = "name the settings to change, such as \"paused\"";
+        let problem = "specify the settings to change, such as \"paused\"";
         return Err(InvalidField::new("update_mask", problem));
     }
     let fields = paths.iter().map(|path| path.parse().map(|MaskPath(field)| field));
     let fields = fields.collect::<Result<Vec<SettingsField>, InvalidField>>()?;
-    let settings = queue_settings::parse_fields(name, &queue_settings::masked(wire_settings, &fields))?;
+    let settings =
+        queue_settings::parse_fields(name, &queue_settings::copy_masked_fields(wire_settings, &fields))?;
     Ok(Patch { fields, settings })
 }

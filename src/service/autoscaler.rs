@@ -57,7 +57,7 @@ impl Services {
         let token = ["token", "tokenFromEnv"].iter().find_map(|name| metadata.get(*name));
         let principal = self
             .tokens
-            .bearer(token.map_or("", String::as_str))
+            .authenticate(token.map_or("", String::as_str))
             .await
             .ok_or_else(status::no_trigger_token)?;
         let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();

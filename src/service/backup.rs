@@ -1,7 +1,7 @@
 //! Streams a backup file at the pace of the client.
 //!
 //! A running backup keeps the store from deleting old data from disk, so the stream is aborted if the client
-//! reads nothing for `STALL_MAX`.
+//! reads nothing for `STALL_TIMEOUT`.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use super::{Services, proto};
 use crate::broker::{Backup, BrokerError, wall_clock};
 use crate::reason::Reason;
 
-const STALL_MAX: Duration = Duration::from_secs(60);
+/// How long the client may read nothing before the backup is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of chunks to read ahead, about 256 KiB each.
 const READ_AHEAD_CHUNKS: usize = 4;
 
@@ -79,7 +80,7 @@ async fn read_chunks(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
             BrokerError::BackupFailed
         });
         let is_last = !matches!(chunk, Ok(Some(_)));
-        match tokio::time::timeout(STALL_MAX, chunks.send(chunk)).await {
+        match tokio::time::timeout(STALL_TIMEOUT, chunks.send(chunk)).await {
             Ok(Ok(())) if !is_last => {}
             // The file is complete, or the client has disconnected.
             Ok(_) => return,

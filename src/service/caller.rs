@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 use super::status;
 use crate::broker::{BrokerError, Routed};
 
-/// Longer object names are truncated in the audit log.
+/// The maximum length of an object name in the audit log, in characters. Longer names are truncated.
 const NAME_CHARS_MAX: usize = 300;
 
 /// The length of the public prefix of a secret: `bbq_` and the token ID.
@@ -82,12 +82,12 @@ pub struct Caller {
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,
-    /// Set if the node that forwarded the call disconnects. This tells a node failure from a cancellation.
+    /// Set if the node that forwarded the call disconnects, which distinguishes its failure from a cancellation.
     pub forwarder_disconnected: Arc<AtomicBool>,
     pub audit: AuditContext,
 }
 
-/// Any one of these permissions allows a caller to see that a queue or topic exists.
+/// The permissions that allow a caller to see that a queue or topic exists. Any one of them suffices.
 pub(super) const VIEW_PERMISSIONS: [Permission; 3] =
     [Permission::Consume, Permission::Publish, Permission::Manage];
 
@@ -112,7 +112,7 @@ impl Caller {
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
-    pub(super) fn patterns(&self) -> Vec<String> {
+    pub(super) fn queue_patterns(&self) -> Vec<String> {
         let mut grants = self.principal.grants();
         if grants.iter().any(|grant| grant.permission == Permission::Admin) {
             return vec![String::new()];
@@ -256,12 +256,12 @@ impl NameRange {
 
 impl Caller {
     /// The names that start with `prefix` and that the caller may see, as sorted, disjoint ranges.
-    pub(super) fn visible(&self, prefix: &str) -> Vec<NameRange> {
-        visible(self.patterns().iter().map(String::as_str), prefix)
+    pub(super) fn visible_ranges(&self, prefix: &str) -> Vec<NameRange> {
+        visible_ranges(self.queue_patterns().iter().map(String::as_str), prefix)
     }
 }
 
-fn visible<'a>(patterns: impl Iterator<Item = &'a str>, prefix: &str) -> Vec<NameRange> {
+fn visible_ranges<'a>(patterns: impl Iterator<Item = &'a str>, prefix: &str) -> Vec<NameRange> {
     let mut ranges: Vec<_> =
         patterns.filter_map(|pattern| NameRange::parse(pattern).intersect_prefix(prefix)).collect();
     // For equal prefixes, sort the wider range first.
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     fn texts(patterns: &[&str], prefix: &str) -> Vec<String> {
-        let names = visible(patterns.iter().copied(), prefix);
+        let names = visible_ranges(patterns.iter().copied(), prefix);
         let to_pattern = |names: &NameRange| match names {
             NameRange::Exact(name) => name.clone(),
             NameRange::Prefix(prefix) => format!("{prefix}*"),
@@ -319,7 +319,7 @@ mod tests {
             for second in &patterns {
                 for prefix in words {
                     let both = [first.as_str(), second.as_str()];
-                    let ranges = visible(both.into_iter(), prefix);
+                    let ranges = visible_ranges(both.into_iter(), prefix);
                     for name in &words[1..] {
                         let matches_a_pattern =
                             both.iter().any(|pattern| NameRange::parse(pattern).contains(name));

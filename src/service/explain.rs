@@ -23,7 +23,7 @@ impl Services {
         let mut target = None;
         if sequence > 0 {
             let mut peeked = None;
-            self.find(&queue, vec![sequence], |found| peeked = Some(found)).await?;
+            self.find_messages(&queue, vec![sequence], |found| peeked = Some(found)).await?;
             let Some(peeked) = peeked else {
                 return Ok(self.explain_missing(&queue, sequence).await?.into());
             };
@@ -81,7 +81,7 @@ impl Subject<'_> {
                 String::new(),
             ),
             BlockedReason::NotBlocked { before } => {
-                let text = format!("{subject_text} is in line behind up to {before} messages.");
+                let text = format!("{subject_text} is waiting behind up to {before} other messages.");
                 (
                     proto::BlockedReason::Unspecified,
                     text,
@@ -100,7 +100,9 @@ impl Subject<'_> {
                 proto::BlockedReason::NoConsumer,
                 format!("Queue {queue} has no consumers."),
                 if *is_dead_letter_queue {
-                    format!("These are dead letters: `bbq redrive {queue}` puts them back.")
+                    format!(
+                        "These are dead letters: `bbq redrive {queue}` moves them back to their source queues."
+                    )
                 } else {
                     "Start a worker.".to_owned()
                 },
@@ -119,9 +121,13 @@ impl Subject<'_> {
                 format!(
                     "Queue {queue} has single_active_consumer set, and the active consumer has reached its \
                      in-flight limit of {leased}. {} on standby.",
-                    if *waiting == 1 { "1 other waits".to_owned() } else { format!("{waiting} others wait") },
+                    if *waiting == 1 {
+                        "1 other consumer is".to_owned()
+                    } else {
+                        format!("{waiting} other consumers are")
+                    },
                 ),
-                format!("See what it is processing: `bbq leases {queue}`. More workers don't help."),
+                format!("Run `bbq leases {queue}` to see what it is processing. More workers will not help."),
             ),
             BlockedReason::NoneReady(depth) => {
                 let counts = [
@@ -148,8 +154,8 @@ impl Subject<'_> {
                 proto::BlockedReason::Leased,
                 format!(
                     "{subject_text} is leased to {}, as attempt {attempt}. {}",
-                    self.lease_owner(lease),
-                    self.lease_expiry(lease)
+                    self.describe_lease_owner(lease),
+                    self.describe_lease_expiry(lease)
                 ),
                 match lease.lease_owner {
                     LeaseOwner::Stream(_) => {
@@ -200,12 +206,12 @@ impl Subject<'_> {
                 let (state, advice) = match to {
                     Some((dead_letter_queue, false)) => (
                         format!(
-                            "and waits for its dead-letter queue {dead_letter_queue}, which does not exist"
+                            "and is waiting for its dead-letter queue {dead_letter_queue}, which does not exist"
                         ),
                         format!("Create it: `bbq queue create {dead_letter_queue}`."),
                     ),
                     Some((dead_letter_queue, true)) => (
-                        format!("and will move to queue {dead_letter_queue} once that has capacity"),
+                        format!("and will move to queue {dead_letter_queue} when that queue has capacity"),
                         String::new(),
                     ),
                     None => ("and is about to be removed".to_owned(), String::new()),
@@ -229,13 +235,13 @@ impl Subject<'_> {
         Explanation { reason, explanation, advice }
     }
 
-    fn lease_owner(&self, lease: &Lease) -> String {
+    fn describe_lease_owner(&self, lease: &Lease) -> String {
         let name = if lease.consumer.name.is_empty() { "a consumer" } else { &lease.consumer.name };
         let held_for = self.clock.since(lease.granted_at);
         format!("{name} ({}), which has held it for {}", lease.consumer.peer, truncate_to_seconds(held_for))
     }
 
-    fn lease_expiry(&self, lease: &Lease) -> String {
+    fn describe_lease_expiry(&self, lease: &Lease) -> String {
         format!("The lease expires in {} unless it is extended.", self.remaining(lease.deadline))
     }
 
@@ -244,7 +250,7 @@ impl Subject<'_> {
     }
 
     fn format_time(&self, at: Timestamp) -> String {
-        super::wire::time_text(self.clock.wall(at))
+        super::wire::format_rfc3339(self.clock.wall(at))
     }
 }
 

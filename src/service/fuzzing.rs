@@ -62,10 +62,10 @@ const CALLS: [&str; 31] = [
     "AdminService/RotateToken",
 ];
 
-/// The caller has no permission on names with this prefix.
+/// The prefix of the names on which the test caller has no permission.
 const FORBIDDEN: &str = "no";
 
-/// Never dropped, so any thread can use it.
+/// The runtime for all fuzz inputs. It is never dropped, so any thread can use it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.expect("cannot build the runtime")
@@ -286,7 +286,7 @@ impl TokenStore for CountingTokenStore {
         Err(TokenError::NotFound(self.token().id))
     }
 
-    fn bearer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
+    fn authenticate<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
         Box::pin(async { None })
     }
 

@@ -53,7 +53,7 @@ use self::response::ReadPermit;
 use crate::broker::Handle;
 use crate::limits::FairSemaphore;
 
-/// The number of large responses in progress, shared by all callers. Each needs up to about 16 MiB.
+/// The maximum number of large responses in progress, for all callers together. Each needs up to about 16 MiB.
 const READS_MAX: u64 = 32;
 
 /// Implements `QueueService`, `AdminService` and the KEDA scaler on top of one broker.
@@ -62,7 +62,7 @@ pub struct Services {
     pub(crate) broker: Handle,
     pub(crate) limits: Arc<RequestLimits>,
     pub(crate) tokens: Arc<dyn TokenStore>,
-    reads: FairSemaphore<Arc<str>>,
+    read_permits: FairSemaphore<Arc<str>>,
 }
 
 impl Services {
@@ -72,7 +72,7 @@ impl Services {
             broker,
             limits: Arc::new(limits),
             tokens,
-            reads: FairSemaphore::new(FairShare::new(READS_MAX)),
+            read_permits: FairSemaphore::new(FairShare::new(READS_MAX)),
         }
     }
 
@@ -90,7 +90,7 @@ impl Services {
         build: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         let name: Arc<str> = caller.principal.name().into();
-        let permit = self.reads.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
+        let permit = self.read_permits.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
         let mut response = Response::new(build.await?);
         response.extensions_mut().insert::<ReadPermit>(Arc::new(permit));
         Ok(response)

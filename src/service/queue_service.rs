@@ -151,11 +151,11 @@ pub(super) fn parse_messages(
 /// The hash is stored on disk. Changing it would reject retries across an upgrade with `SEQUENCE_REUSED`.
 fn request_hasher(request: &PublishRequest) -> Xxh3 {
     let mut hasher = Xxh3::new();
-    digest_target(&mut hasher, request);
+    hash_target(&mut hasher, request);
     hasher
 }
 
-pub(super) fn digest_target(hasher: &mut Xxh3, request: &PublishRequest) {
+pub(super) fn hash_target(hasher: &mut Xxh3, request: &PublishRequest) {
     let (kind, name) = match &request.target {
         Some(WireTarget::Queue(queue)) => (1, queue.as_str()),
         Some(WireTarget::Topic(topic)) => (2, topic.as_str()),
@@ -325,7 +325,8 @@ impl Services {
         Arc::make_mut(&mut options.consumer).session = session;
         if !request.receipts.is_empty() {
             if session.is_none() {
-                let problem = "requires the session of the stream that delivered them; set session too";
+                let problem =
+                    "requires a session; set session to that of the stream that delivered the messages";
                 return Err(InvalidField::new("receipts", problem).into());
             }
             options.receipts = validate::receipts(&request.receipts, limits)?;

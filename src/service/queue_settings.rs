@@ -38,7 +38,7 @@ macro_rules! settings {
         }
 
         /// Copies only `fields`, and leaves the others unset.
-        pub(super) fn masked(from: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
+        pub(super) fn copy_masked_fields(from: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
             let mut wire = proto::QueueSettings::default();
             for field in fields {
                 match field {
@@ -205,7 +205,7 @@ pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queu
         name: record.name.to_string(),
         settings: Some(to_proto(&record.settings)),
         created_at: Some(wire::timestamp(clock.wall(record.created_at))),
-        stats: Some(wire::stats(*depth, *consumers)),
+        stats: Some(wire::queue_stats(*depth, *consumers)),
     }
 }
 

@@ -21,7 +21,9 @@ use crate::broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, dead_letter_source,
 };
 
+/// The maximum number of messages that one step moves.
 const STEP_MESSAGES_MAX: usize = 256;
+/// The maximum number of message bytes that one step reads.
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// The retry interval while the store applies backpressure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,7 +76,7 @@ impl Services {
         let selected = match request.sequences {
             sequences if sequences.is_empty() => None,
             mut selected => {
-                validate::count("sequences", selected.len(), self.limits.batch_items)?;
+                validate::item_count("sequences", selected.len(), self.limits.batch_items)?;
                 selected.sort_unstable_by(|a, b| b.cmp(a));
                 selected.dedup();
                 Some(selected)

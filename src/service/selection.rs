@@ -9,7 +9,7 @@ use bbq_types::{Attributes, QueueName, Sequence};
 use tonic::Status;
 
 use super::status::InvalidField;
-use super::validate::{PAGE_BYTES, PAGE_MAX};
+use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
 use crate::broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 
@@ -61,20 +61,20 @@ pub(super) struct Selection {
 
 impl Services {
     /// Returns a page of matching messages. The page can be empty without being the last.
-    pub(super) async fn matching(
+    pub(super) async fn peek_matching(
         &self,
         queue: &QueueName,
         filter: &Filter,
         page_request: PageRequest<Sequence>,
     ) -> Result<Page<PeekedMessage, Sequence>, Status> {
         if filter.attributes.is_empty() {
-            return Ok(self.broker.peek(queue.clone(), page_request, filter.state, PAGE_BYTES).await?);
+            return Ok(self.broker.peek(queue.clone(), page_request, filter.state, PAGE_BYTES_MAX).await?);
         }
         let mut page = Page { items: Vec::new(), next: Some(page_request.from) };
         for _ in 0..SCAN_PAGES_MAX {
             let Some(from) = page.next.filter(|_| page.items.is_empty()) else { break };
-            let scan_request = PageRequest { from, count: PAGE_MAX as usize };
-            let scanned = self.broker.peek(queue.clone(), scan_request, filter.state, PAGE_BYTES).await?;
+            let scan_request = PageRequest { from, count: PAGE_SIZE_MAX as usize };
+            let scanned = self.broker.peek(queue.clone(), scan_request, filter.state, PAGE_BYTES_MAX).await?;
             let mut matches = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
             page.items = matches.by_ref().take(page_request.count).collect();
             page.next = matches.next().map_or(scanned.next, |next_match| Some(next_match.message.sequence));
@@ -99,13 +99,18 @@ impl Services {
                     "set a state or attributes; PurgeQueue (`bbq queue purge`) deletes all messages";
                 return Err(InvalidField::new("filter", problem).into());
             }
-            let page =
-                self.matching(queue, &filter, validate::window(&page_token, PAGE_MAX, PAGE_MAX)?).await?;
+            let page = self
+                .peek_matching(
+                    queue,
+                    &filter,
+                    validate::page_request(&page_token, PAGE_SIZE_MAX, PAGE_SIZE_MAX)?,
+                )
+                .await?;
             return Ok((page.items.iter().map(to_selected_message).collect(), wire::page_token(page.next)));
         }
-        validate::count("sequences", sequences.len(), self.limits.batch_items)?;
+        validate::item_count("sequences", sequences.len(), self.limits.batch_items)?;
         let mut candidates = Vec::new();
-        self.find(queue, sequences, |peeked| candidates.push(to_selected_message(&peeked))).await?;
+        self.find_messages(queue, sequences, |peeked| candidates.push(to_selected_message(&peeked))).await?;
         Ok((candidates, String::new()))
     }
 
@@ -133,7 +138,7 @@ impl Services {
     }
 
     /// Calls `on_found` for each of `sequences` that is in the queue, in ascending order.
-    pub(super) async fn find(
+    pub(super) async fn find_messages(
         &self,
         queue: &QueueName,
         sequences: Vec<u64>,
@@ -143,7 +148,7 @@ impl Services {
         remaining.sort_unstable();
         remaining.dedup();
         while !remaining.is_empty() {
-            let page = self.broker.find(queue.clone(), remaining.clone(), PAGE_BYTES).await?;
+            let page = self.broker.find(queue.clone(), remaining.clone(), PAGE_BYTES_MAX).await?;
             page.items.into_iter().for_each(&mut on_found);
             remaining.retain(|&sequence| page.next.is_some_and(|next| sequence >= next));
         }

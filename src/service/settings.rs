@@ -1,7 +1,7 @@
 //! The `[limits]` section of the configuration.
 //!
 //! The services enforce the limits on a single request, and the middleware enforces those that span calls. A
-//! *shared* limit is divided between token names: each name may use at most as much as it leaves free.
+//! *shared* limit is divided between token names: no name may use more of the limit than is still free.
 
 use serde::{Deserialize, Serialize};
 

@@ -176,7 +176,7 @@ pub(super) fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure,
 }
 
 /// Adds `RetryInfo` to an error about a full queue, quota or disk.
-pub(super) fn retry_when_not_full(status: &Status) -> Status {
+pub(super) fn with_capacity_retry_delay(status: &Status) -> Status {
     reason::with_retry_delay(status, CAPACITY_RETRY_DELAY)
 }
 
@@ -204,7 +204,7 @@ pub(super) fn no_caller() -> Status {
 }
 
 pub(super) fn no_trigger_token() -> Status {
-    Reason::BadToken.status("the trigger's metadata has no valid token; `bbq token create` makes one")
+    Reason::BadToken.status("the trigger's metadata has no valid token; create one with `bbq token create`")
 }
 
 pub(super) fn max_connection_age() -> Status {

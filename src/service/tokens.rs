@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::caller::{Caller, Principal, TokenGrant};
 use super::status::InvalidField;
-use super::validate::{PAGE_DEFAULT, PAGE_MAX};
+use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::wire::timestamp;
 use super::{Services, proto, validate};
 use crate::reason::Reason;
@@ -44,7 +44,7 @@ pub struct NewToken {
 pub enum TokenError {
     #[error("there is no token {0}; ListTokens (`bbq token list`) lists the IDs")]
     NotFound(String),
-    #[error("token {0} is the last with admin permission; create another before you revoke it")]
+    #[error("token {0} is the last admin token; create another before you revoke it")]
     LastAdmin(String),
     #[error("grant {index}: {problem}")]
     Pattern {
@@ -84,7 +84,7 @@ pub trait TokenStore: Send + Sync {
     /// If the token does not exist, has no secret or was already rotated, or the change cannot be stored.
     fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError>;
     /// Authenticates a secret or JWT. Returns `None` if it is unknown, expired or revoked.
-    fn bearer<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>>;
+    fn authenticate<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>>;
     /// Returns all tokens, ordered by ID.
     fn list(&self) -> Vec<TokenRecord>;
     /// Revokes a token.
@@ -142,7 +142,7 @@ impl Services {
         let pattern =
             pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
         let tokens = self.tokens.clone();
-        let created = blocking(move || tokens.create(&name, &grants, time_to_live, pattern)).await??;
+        let created = run_blocking(move || tokens.create(&name, &grants, time_to_live, pattern)).await??;
         caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
@@ -155,16 +155,17 @@ impl Services {
         let overlap =
             request.overlap.map_or(Ok(OVERLAP_DEFAULT), |overlap| validate::duration("overlap", overlap))?;
         let tokens = self.tokens.clone();
-        let created = blocking(move || tokens.rotate(&request.id, overlap)).await??;
+        let created = run_blocking(move || tokens.rotate(&request.id, overlap)).await??;
         caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
 
-    pub(super) fn tokens(
+    /// Returns the page of tokens that `request` asks for.
+    pub(super) fn token_page(
         &self,
         request: &proto::ListTokensRequest,
     ) -> Result<proto::ListTokensResponse, Status> {
-        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
         let mut rest = self.tokens.list().into_iter().filter(|token| token.id >= request.page_token);
         let page_size = usize::try_from(page_size).unwrap_or(1);
         let tokens = rest.by_ref().take(page_size).map(token_to_proto).collect();
@@ -198,7 +199,7 @@ fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<TokenGrant, Inva
 }
 
 /// Runs file I/O on the blocking thread pool.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work)

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::caller::{Caller, Permission};
 use super::status::InvalidField;
-use super::validate::{PAGE_BYTES, PAGE_DEFAULT, PAGE_MAX};
+use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, validate, wire};
 use crate::broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
@@ -39,13 +39,13 @@ impl Services {
         Ok(proto::DeleteTopicResponse {})
     }
 
-    /// Returns a page of the topics that the caller may see, limited by `page_size` and `PAGE_BYTES`.
-    pub(super) async fn topics(
+    /// Returns a page of the topics that the caller may see, limited by `page_size` and `PAGE_BYTES_MAX`.
+    pub(super) async fn list_visible_topics(
         &self,
         caller: &Caller,
         request: proto::ListTopicsRequest,
     ) -> Result<proto::ListTopicsResponse, Status> {
-        let page_size = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
         let page_size = usize::try_from(page_size).unwrap_or(1);
         if !request.page_token.is_empty() {
             validate::topic_name("page_token", &request.page_token)?;
@@ -57,7 +57,7 @@ impl Services {
             for view in page.items.into_iter().filter(|view| caller.can_see_name(view.name.as_str())) {
                 let topic = topic_to_proto(caller, view, self.broker.clock());
                 bytes += topic.encoded_len();
-                if topics.len() == page_size || (bytes > PAGE_BYTES && !topics.is_empty()) {
+                if topics.len() == page_size || (bytes > PAGE_BYTES_MAX && !topics.is_empty()) {
                     let next_page_token = topics.last().map(|topic| topic.name.clone()).unwrap_or_default();
                     return Ok(proto::ListTopicsResponse { topics, next_page_token });
                 }

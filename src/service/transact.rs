@@ -74,7 +74,7 @@ impl Services {
         let (items, limit) = (receipts + messages, self.limits.batch_items);
         if items > limit {
             let problem = format!(
-                "{messages} messages and {receipts} receipts total {items}, the limit is {limit} \
+                "has {messages} messages and {receipts} receipts, {items} items in total; the limit is {limit} \
                  (limits.batch_items); send smaller transactions"
             );
             return Err(InvalidField::over_limit("publishes", problem));
@@ -114,7 +114,7 @@ impl Services {
         };
         namespace.require_same(target_namespace, name, &format!("publishes[{index}].{kind}"))?;
         queue_service::authorize_publish(caller, &target)?;
-        queue_service::digest_target(hasher, publish);
+        queue_service::hash_target(hasher, publish);
         let part = queue_service::parse_messages(target, publish, &self.limits, Some(hasher))
             .map_err(prefix_field)?;
         hasher.update(&[0]);
@@ -164,7 +164,7 @@ fn transact_error(caller: &Caller, error: BrokerError, acks: &[AckRequest]) -> S
         | BrokerError::ClusterFull
             if !acks.is_empty() =>
         {
-            status::retry_when_not_full(&caller.redact(error))
+            status::with_capacity_retry_delay(&caller.redact(error))
         }
         _ => caller.redact(error),
     }

@@ -32,11 +32,11 @@ use super::status::InvalidField;
 use crate::broker::PageRequest;
 
 /// The maximum number of items in a page.
-pub(super) const PAGE_MAX: u32 = 1000;
+pub(super) const PAGE_SIZE_MAX: u32 = 1000;
 /// The number of items in a page if the request does not set `page_size`.
-pub(super) const PAGE_DEFAULT: u32 = 100;
+pub(super) const PAGE_SIZE_DEFAULT: u32 = 100;
 /// The maximum size of a page in bytes. It stays below gRPC's default receive limit of 4 MiB.
-pub(super) const PAGE_BYTES: usize = (4 << 20) - (64 << 10);
+pub(super) const PAGE_BYTES_MAX: usize = (4 << 20) - (64 << 10);
 
 /// The maximum number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
@@ -85,7 +85,7 @@ pub(super) fn messages(
     limits: &RequestLimits,
     mut hasher: Option<&mut Xxh3>,
 ) -> Result<(Vec<Content>, Vec<Attributes>), InvalidField> {
-    count("messages", messages.len(), limits.batch_items)?;
+    item_count("messages", messages.len(), limits.batch_items)?;
     let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
     let mut rest = messages;
     // Each message is a slice of the request buffer and would keep that whole buffer alive, so copy runs
@@ -266,11 +266,12 @@ pub(super) fn receipts(
     receipts: &[String],
     limits: &RequestLimits,
 ) -> Result<Vec<Result<Receipt, ReceiptFailure>>, InvalidField> {
-    count("receipts", receipts.len(), limits.batch_items)?;
+    item_count("receipts", receipts.len(), limits.batch_items)?;
     Ok(receipts.iter().map(|receipt| receipt.parse()).collect())
 }
 
-pub(super) fn count(field: &str, count: usize, limit: usize) -> Result<(), InvalidField> {
+/// Checks that a repeated field has at least one item and at most `limit`.
+pub(super) fn item_count(field: &str, count: usize, limit: usize) -> Result<(), InvalidField> {
     match count {
         0 => Err(InvalidField::new(field, "must contain at least one item")),
         count if count > limit => {
@@ -319,12 +320,12 @@ pub(super) fn lease_duration(
 }
 
 /// Parses the paging fields of a listing that is ordered by sequence number.
-pub(super) fn window(
+pub(super) fn page_request(
     page_token: &str,
     page_size: u32,
     default: u32,
 ) -> Result<PageRequest<Sequence>, InvalidField> {
-    let count = bounded("page_size", page_size, default, PAGE_MAX)?;
+    let count = bounded("page_size", page_size, default, PAGE_SIZE_MAX)?;
     let from = match page_token {
         "" => 0,
         token => token.parse().map_err(|_| {
@@ -365,7 +366,8 @@ const FIELDS_MAX: usize = 1_001_000;
 /// The field limit of any other request, including nested fields.
 const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
 
-/// Decoding a request of this size or more takes long enough to delay other tasks on the same worker thread.
+/// The request size, in bytes, at which decoding switches to `block_in_place`. Decoding such a request takes
+/// long enough to delay other tasks on the same worker thread.
 const BLOCKING_DECODE_BYTES: usize = 1 << 20;
 
 /// A prost codec that rejects requests with too many fields. `build.rs` installs it in the server stubs.
@@ -449,7 +451,7 @@ impl FieldLimit {
     }
 }
 
-/// `block_in_place` panics on a current-thread runtime.
+/// Whether the current runtime is multi-threaded. `block_in_place` panics on a current-thread runtime.
 fn is_multi_threaded() -> bool {
     Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
 }

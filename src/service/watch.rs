@@ -51,7 +51,7 @@ struct PreviousReport {
 }
 
 impl Services {
-    pub(super) async fn watch(
+    pub(super) async fn stream_stats(
         &self,
         caller: Caller,
         request: proto::WatchStatsRequest,
@@ -64,7 +64,7 @@ impl Services {
             return Err(InvalidField::new("interval", problem).into());
         }
         let scope = if queue.is_empty() {
-            Scope::Several(caller.visible(&prefix))
+            Scope::Several(caller.visible_ranges(&prefix))
         } else {
             if !prefix.is_empty() {
                 return Err(InvalidField::new("prefix", "cannot be combined with queue").into());
@@ -80,14 +80,15 @@ impl Services {
         let watcher =
             Watcher { services, scope, interval, watch, ages, next_report_at: None, previous: None };
         Ok(try_unfold(watcher, async |mut watcher: Watcher| {
-            let report = watcher.report().await?;
+            let report = watcher.next_report().await?;
             Ok(Some((report, watcher)))
         }))
     }
 }
 
 impl Watcher {
-    async fn report(&mut self) -> Result<proto::WatchStatsResponse, Status> {
+    /// Waits until the next report is due, and builds it.
+    async fn next_report(&mut self) -> Result<proto::WatchStatsResponse, Status> {
         let mut oldest_acceptable = None;
         if let Some(next_report_at) = self.next_report_at {
             self.watch.until(next_report_at).await?;
@@ -98,7 +99,7 @@ impl Watcher {
         let stats = self.watch.stats(oldest_acceptable).await?;
         let next_at = next_report_time(stats.at, self.interval);
         self.next_report_at = Some(Instant::now() + self.services.broker.clock().until(next_at).into());
-        let (rows, truncated) = self.rows(&stats)?;
+        let (rows, truncated) = self.select_rows(&stats)?;
         let mut queues = Vec::with_capacity(rows.len());
         let clock = self.services.broker.clock();
         for row in &rows {
@@ -109,7 +110,7 @@ impl Watcher {
             && let Some(stats) = &mut report.stats
         {
             // The snapshot has no age if the oldest undelivered message is on disk, so read it.
-            let oldest = self.services.oldest(name.clone()).await?;
+            let oldest = self.services.oldest_publish_time(name.clone()).await?;
             stats.oldest_published_at = oldest.map(wire::timestamp);
         }
         let activities = rows.iter().map(|row| (row.id, row.activity)).collect();
@@ -118,7 +119,7 @@ impl Watcher {
     }
 
     /// Returns the rows for a report, and whether the list was truncated.
-    fn rows(&self, stats: &Arc<Stats>) -> Result<(Vec<StatsRow>, bool), BrokerError> {
+    fn select_rows(&self, stats: &Arc<Stats>) -> Result<(Vec<StatsRow>, bool), BrokerError> {
         match &self.scope {
             Scope::One(name) => {
                 let row = stats.find_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))?;
@@ -150,7 +151,7 @@ fn queue_report(
     at: Timestamp,
     clock: &ClockView,
 ) -> proto::QueueReport {
-    let mut stats = wire::stats(row.depth, row.consumers);
+    let mut stats = wire::queue_stats(row.depth, row.consumers);
     stats.oldest_published_at = row.oldest.map(|at| wire::timestamp(clock.wall(at)));
     let baseline = previous.and_then(|previous| {
         // The counters of a queue created since the previous report start at zero.

@@ -8,7 +8,8 @@ use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 use super::proto;
 use crate::broker::{ClockView, Depth, LeaseView, MessageState, PeekedMessage};
 
-pub(super) fn stats(depth: Depth, consumers: u64) -> proto::QueueStats {
+/// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
+pub(super) fn queue_stats(depth: Depth, consumers: u64) -> proto::QueueStats {
     proto::QueueStats {
         ready: depth.ready,
         delayed: depth.delayed,
@@ -21,7 +22,7 @@ pub(super) fn stats(depth: Depth, consumers: u64) -> proto::QueueStats {
     }
 }
 
-pub(super) fn peeked(peeked: PeekedMessage, clock: &ClockView) -> proto::PeekedMessage {
+pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) -> proto::PeekedMessage {
     let PeekedMessage { message, state, delivery_state, sub_queue: _ } = peeked;
     let state = match state {
         MessageState::Ready => proto::MessageState::Ready,
@@ -39,7 +40,7 @@ pub(super) fn peeked(peeked: PeekedMessage, clock: &ClockView) -> proto::PeekedM
     }
 }
 
-pub(super) fn lease(view: LeaseView, clock: &ClockView) -> proto::Lease {
+pub(super) fn lease_to_proto(view: LeaseView, clock: &ClockView) -> proto::Lease {
     let LeaseView { sequence, attempt, lease } = view;
     proto::Lease {
         sequence: sequence.0,
@@ -64,7 +65,7 @@ pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
 }
 
 /// Formats a time as RFC 3339, truncated to seconds.
-pub(super) fn time_text(at: WallTime) -> String {
+pub(super) fn format_rfc3339(at: WallTime) -> String {
     timestamp(WallTime(at.0 / 1000 * 1000)).to_string()
 }
 

@@ -16,7 +16,7 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuar
 
 /// The number of lines buffered for the writer thread.
 const LINES_MAX: usize = 10_000;
-/// The number of denied calls logged per second, so that guessing tokens cannot fill the disk.
+/// The maximum number of denied calls logged per second, so that guessing tokens cannot fill the disk.
 const DENIED_PER_SECOND_MAX: u64 = 10;
 
 const LINES_LOST_METRIC: &str = "bbq_audit_lines_lost_total";
@@ -66,13 +66,13 @@ struct AuditLine<'a> {
 
 /// The rate limiter state for the current second.
 #[derive(Default)]
-struct DeniedCalls {
+struct DeniedCallLimiter {
     window_start: Option<Instant>,
     written: u64,
     left_out: u64,
 }
 
-/// Reports write errors, which `tracing_appender`'s thread would swallow.
+/// The audit log's file. This wrapper reports write errors, which `tracing_appender`'s thread would swallow.
 struct AuditFile {
     file: File,
     is_failing: bool,
@@ -100,7 +100,7 @@ pub struct AuditLog {
     writer: NonBlocking,
     /// The rate limiters for unauthenticated and for authenticated callers. They are separate so that a flood
     /// of anonymous calls cannot suppress the lines about known tokens.
-    denied: [Mutex<DeniedCalls>; 2],
+    denied: [Mutex<DeniedCallLimiter>; 2],
 }
 
 impl AuditLog {

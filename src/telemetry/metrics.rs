@@ -7,12 +7,12 @@ use std::time::Duration;
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-/// The buckets range from a response served from memory to the longest long poll.
+/// The buckets for durations. They range from a response served from memory to the longest long poll.
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 20.0,
     60.0,
 ];
-/// The buckets range from one small message to the largest request.
+/// The buckets for sizes. They range from one small message to the largest request.
 const BYTES_BUCKETS: [f64; 10] = [
     256.0,
     1024.0,
@@ -25,7 +25,7 @@ const BYTES_BUCKETS: [f64; 10] = [
     16_777_216.0,
     67_108_864.0,
 ];
-/// The buckets range from one message to the largest batch.
+/// The buckets for message counts. They range from one message to the largest batch.
 const MESSAGES_BUCKETS: [f64; 9] = [1.0, 2.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1000.0, 10_000.0];
 
 /// How often buffered samples are folded into their histograms.

@@ -105,7 +105,7 @@ pub struct ListenError {
 
 /// The sources of `/metrics`.
 #[derive(Clone)]
-pub struct Exported {
+pub struct MetricsSources {
     pub recorded: PrometheusHandle,
     /// Renders the per-queue metrics. They bypass the recorder, which would keep deleted queues forever.
     pub per_queue: Arc<dyn Fn() -> String + Send + Sync>,
@@ -113,12 +113,12 @@ pub struct Exported {
 
 /// The listener, bound but not yet served.
 #[derive(Debug)]
-pub struct Operations {
+pub struct OperationsListener {
     listener: TcpListener,
     address: SocketAddr,
 }
 
-impl Operations {
+impl OperationsListener {
     pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
         let listen_error = |error| ListenError { address, error };
         let listener = TcpListener::bind(address).await.map_err(listen_error)?;
@@ -139,7 +139,7 @@ impl Operations {
     }
 }
 
-pub fn router(readiness: Readiness, metrics: Exported) -> Router {
+pub fn router(readiness: Readiness, metrics: MetricsSources) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(serve_readiness).with_state(readiness))
@@ -157,7 +157,7 @@ async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoRespons
     (code, format!("{}\n", phase.as_str()))
 }
 
-async fn serve_metrics(State(metrics): State<Exported>) -> impl IntoResponse {
+async fn serve_metrics(State(metrics): State<MetricsSources>) -> impl IntoResponse {
     let text = metrics.recorded.render() + &(metrics.per_queue)();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
@@ -186,7 +186,7 @@ mod tests {
         metrics::with_local_recorder(&recorder, || metrics::counter!("things_total").increment(3));
         let readiness = Readiness::new();
         let per_queue = Arc::new(|| "other_things 4\n".to_owned());
-        let exported = Exported { recorded: recorder.handle(), per_queue };
+        let exported = MetricsSources { recorded: recorder.handle(), per_queue };
         let router = router(readiness.clone(), exported);
 
         assert_eq!(fetch(&router, "/healthz").await, (200, "ok\n".into()));
@@ -210,8 +210,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_bind_error_names_the_address_and_the_setting() {
-        let taken = Operations::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let error = Operations::bind(taken.address()).await.unwrap_err().to_string();
+        let taken = OperationsListener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let error = OperationsListener::bind(taken.address()).await.unwrap_err().to_string();
         assert!(error.contains(&taken.address().to_string()), "{error}");
         assert!(error.contains("operations_listen"), "{error}");
     }

@@ -40,7 +40,8 @@ const BATCH_SPANS_MAX: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How long shutdown waits for the remaining spans to be exported.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest `tracestate` that is kept. W3C Trace Context asks vendors to propagate at least this much.
+/// The maximum length of a `tracestate` header that is kept, in bytes. W3C Trace Context asks vendors to
+/// propagate at least this much.
 const TRACESTATE_BYTES_MAX: usize = 512;
 /// The codes that OpenTelemetry's RPC conventions treat as server errors.
 const SERVER_ERRORS: [&str; 6] =

@@ -151,7 +151,7 @@ where
             peer.insert_into(request.extensions_mut());
             slot.insert_into(request.extensions_mut());
             let response = self.service.clone().oneshot(request);
-            response.map_ok(|response| response.map(|body| crate::body::keeping(body, stream_guard)))
+            response.map_ok(|response| response.map(|body| crate::body::guard_until_drop(body, stream_guard)))
         });
         let mut builder = http1::Builder::new();
         builder

@@ -20,10 +20,12 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::response::{Envelopes, WebResponse, end_of_stream_envelope, error_json, error_response};
+use super::response::{
+    EnvelopeCache, GrpcResponseReader, end_of_stream_envelope, error_json, error_response,
+};
 use super::schema;
 use super::schema::Schema;
-use super::upload::{ErrorSlot, Framing, upload};
+use super::upload::{ErrorSlot, Framing, json_to_grpc_body};
 use crate::reason::Reason;
 use crate::service::status::{InvalidField, leader_lost};
 
@@ -34,14 +36,14 @@ const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 /// The state shared by all translated calls.
 pub(super) struct Translator {
     pub(super) schema: Schema,
-    envelopes: Envelopes,
+    envelopes: EnvelopeCache,
     request_bytes: usize,
 }
 
 impl Translator {
     /// `request_bytes` limits the size of a JSON request.
     pub(super) fn new(request_bytes: usize) -> Result<Self, DescriptorError> {
-        Ok(Self { schema: Schema::new()?, envelopes: Envelopes::default(), request_bytes })
+        Ok(Self { schema: Schema::new()?, envelopes: EnvelopeCache::default(), request_bytes })
     }
 
     /// Translates `request`, sends it to `grpc_service`, and translates the response.
@@ -70,7 +72,8 @@ impl Translator {
                 let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
                 // Prefer the local conversion error. If the call was forwarded, the leader only reports that
                 // the upload was aborted.
-                WebResponse::new(response).map_err(|status| error_slot.get().cloned().unwrap_or(status))
+                GrpcResponseReader::new(response)
+                    .map_err(|status| error_slot.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
         };
@@ -122,7 +125,10 @@ fn to_grpc_request(
     }
     head.headers = headers;
     head.version = Version::HTTP_2;
-    Ok(Request::from_parts(head, upload(body, (framing, method.input()), limit, Arc::clone(error_slot))))
+    Ok(Request::from_parts(
+        head,
+        json_to_grpc_body(body, (framing, method.input()), limit, Arc::clone(error_slot)),
+    ))
 }
 
 /// Converts `connect-timeout-ms` to `grpc-timeout`, which allows at most 8 digits.
@@ -138,13 +144,14 @@ fn to_grpc_timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
 
 /// Reads a unary response and converts it to JSON.
 async fn unary_json(
-    reply: Result<WebResponse, Status>,
+    reply: Result<GrpcResponseReader, Status>,
     descriptor: MessageDescriptor,
 ) -> Result<Vec<u8>, Status> {
     let mut reply = reply?;
     let first = reply.next().await?;
-    let json =
-        first.and_then(|first| schema::json(descriptor, &first, 0)).ok_or_else(undecodable_response)?;
+    let json = first
+        .and_then(|first| schema::protobuf_to_json(descriptor, &first, 0))
+        .ok_or_else(undecodable_response)?;
     // The status follows the message and can still be an error.
     reply.next().await?;
     Ok(json)
@@ -156,7 +163,7 @@ fn undecodable_response() -> Status {
 
 /// Converts a streaming response to one envelope per message, followed by the end-of-stream envelope.
 fn stream_envelopes(
-    reply: Result<WebResponse, Status>,
+    reply: Result<GrpcResponseReader, Status>,
     descriptor: MessageDescriptor,
     translator: Arc<Translator>,
 ) -> Body {
@@ -179,10 +186,10 @@ fn stream_envelopes(
 
 /// Returns the next envelope and the rest of the response, or `None` at the end.
 async fn next_envelope(
-    reply: Result<WebResponse, Status>,
+    reply: Result<GrpcResponseReader, Status>,
     descriptor: &MessageDescriptor,
-    envelopes: &Envelopes,
-) -> Result<Option<(Bytes, WebResponse)>, Status> {
+    envelopes: &EnvelopeCache,
+) -> Result<Option<(Bytes, GrpcResponseReader)>, Status> {
     let mut reply = reply?;
     let Some(bytes) = reply.next().await? else { return Ok(None) };
     let envelope = envelopes.get_or_build(descriptor, bytes).ok_or_else(undecodable_response)?;

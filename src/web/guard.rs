@@ -13,12 +13,12 @@ use crate::reason::Reason;
 
 /// The host names and origins that the web listener accepts.
 #[derive(Clone, Debug)]
-pub struct Guard {
+pub struct OriginGuard {
     on_loopback: bool,
     names: Vec<String>,
 }
 
-impl Guard {
+impl OriginGuard {
     /// Besides `names`, the guard accepts loopback names as hosts, and the request's own host as an origin.
     #[must_use]
     pub fn new(on_loopback: bool, names: Vec<String>) -> Self {
@@ -79,7 +79,7 @@ fn strip_brackets(host: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn admits(guard: &Guard, host: &str, origin: Option<&str>) -> bool {
+    fn admits(guard: &OriginGuard, host: &str, origin: Option<&str>) -> bool {
         let mut request = Request::post("/bbq.v1.AdminService/ListQueues").header(HOST, host);
         if let Some(origin) = origin {
             request = request.header(ORIGIN, origin);
@@ -89,19 +89,19 @@ mod tests {
 
     #[test]
     fn a_name_that_points_to_loopback_is_not_enough() {
-        let guard = Guard::new(true, vec!["queue.example".to_owned()]);
+        let guard = OriginGuard::new(true, vec!["queue.example".to_owned()]);
         for host in ["localhost:6791", "127.0.0.1:6791", "[::1]:6791", "queue.example"] {
             assert!(admits(&guard, host, None), "{host}");
         }
         for host in ["evil.example:6791", "localhost.evil.example", "10.0.0.1", ""] {
             assert!(!admits(&guard, host, None), "{host}");
         }
-        assert!(admits(&Guard::new(false, Vec::new()), "10.0.0.1:6791", None), "TLS verifies the name");
+        assert!(admits(&OriginGuard::new(false, Vec::new()), "10.0.0.1:6791", None), "TLS verifies the name");
     }
 
     #[test]
     fn only_the_servers_own_page_may_call_it() {
-        let guard = Guard::new(true, vec!["queue.example".to_owned()]);
+        let guard = OriginGuard::new(true, vec!["queue.example".to_owned()]);
         let host = "localhost:6791";
         assert!(admits(&guard, host, Some("http://localhost:6791")));
         assert!(admits(&guard, host, Some("https://queue.example")), "a proxy may rewrite the host");

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use call::Translator;
-pub use guard::Guard;
+pub use guard::OriginGuard;
 use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
@@ -50,7 +50,7 @@ pub struct Web<S> {
 }
 
 struct WebContext {
-    guard: Guard,
+    guard: OriginGuard,
     translator: Arc<Translator>,
 }
 
@@ -61,7 +61,7 @@ impl<S> Web<S> {
     /// If the built-in protobuf descriptors cannot be decoded.
     pub fn new(
         grpc_service: S,
-        guard: Guard,
+        guard: OriginGuard,
         request_bytes: usize,
     ) -> Result<Self, prost_reflect::DescriptorError> {
         let translator = Arc::new(Translator::new(request_bytes)?);

@@ -18,27 +18,28 @@ use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::schema::{PREFIX_LEN, Schema, json};
+use super::schema::{PREFIX_LEN, Schema, protobuf_to_json};
 use crate::service::status::leader_lost;
 
 const END_OF_STREAM_FLAG: u8 = 2;
 /// The maximum number of cached envelopes.
 const CACHE_ENTRIES_MAX: usize = 8;
-/// An envelope is cached only if the size of its protobuf message, in bytes, is in this range.
+/// The sizes of the protobuf messages, in bytes, whose envelopes are cached.
 const CACHEABLE_SIZES: std::ops::Range<usize> = 4 << 10..1 << 20;
 
 /// Builds envelopes, and caches the most recent large ones.
 #[derive(Default)]
-pub(super) struct Envelopes {
+pub(super) struct EnvelopeCache {
     /// The message type, the protobuf bytes and the envelope, newest first.
     cache: Mutex<VecDeque<(MessageDescriptor, Bytes, Bytes)>>,
 }
 
-impl Envelopes {
+impl EnvelopeCache {
     /// Returns the envelope for a message, or `None` if the message cannot be decoded.
     pub(super) fn get_or_build(&self, descriptor: &MessageDescriptor, bytes: Bytes) -> Option<Bytes> {
         if !CACHEABLE_SIZES.contains(&bytes.len()) {
-            return json(descriptor.clone(), &bytes, PREFIX_LEN).map(|json| finish_envelope(0, json));
+            return protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)
+                .map(|json| finish_envelope(0, json));
         }
         let is_match = |(cached_descriptor, cached_bytes, _): &&(_, Bytes, _)| {
             cached_descriptor == descriptor && *cached_bytes == bytes
@@ -48,7 +49,7 @@ impl Envelopes {
         if cached_envelope.is_some() {
             return cached_envelope;
         }
-        let envelope = finish_envelope(0, json(descriptor.clone(), &bytes, PREFIX_LEN)?);
+        let envelope = finish_envelope(0, protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)?);
         let mut cache = lock_cache();
         cache.truncate(CACHE_ENTRIES_MAX - 1);
         cache.push_front((descriptor.clone(), bytes, envelope.clone()));
@@ -72,12 +73,12 @@ fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
 }
 
 /// Reads the messages and the final status of a gRPC response.
-pub(super) struct WebResponse {
+pub(super) struct GrpcResponseReader {
     body: Body,
     buffer: BytesMut,
 }
 
-impl WebResponse {
+impl GrpcResponseReader {
     /// Fails if the response is trailers-only with an error status.
     pub(super) fn new(response: Response<Body>) -> Result<Self, Status> {
         if let Some(status) = Status::from_header_map(response.headers())
@@ -138,7 +139,7 @@ pub(super) fn error_json(status: &Status, schema: &Schema) -> Value {
     let details = details.iter().map(|detail| {
         let name = detail.type_url.rsplit('/').next().unwrap_or_default();
         let value = STANDARD_NO_PAD.encode(&detail.value);
-        json!({ "type": name, "value": value, "debug": schema.detail(name, &detail.value) })
+        json!({ "type": name, "value": value, "debug": schema.error_detail_to_json(name, &detail.value) })
     });
     let details: Vec<_> = details.collect();
     json!({ "code": connect_code(status.code()).0, "message": status.message(), "details": details })
@@ -183,7 +184,7 @@ mod tests {
             let queues = vec![queue(name); 1000];
             Bytes::from(proto::WatchStatsResponse { queues, ..Default::default() }.encode_to_vec())
         };
-        let envelopes = Envelopes::default();
+        let envelopes = EnvelopeCache::default();
         let first = envelopes.get_or_build(&report, bytes("a")).unwrap();
         assert_eq!(envelopes.get_or_build(&report, bytes("a")).unwrap().as_ptr(), first.as_ptr());
         assert_ne!(envelopes.get_or_build(&report, bytes("b")).unwrap(), first);

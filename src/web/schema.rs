@@ -39,14 +39,14 @@ impl Schema {
     }
 
     /// Converts an error detail to JSON, if its type is known.
-    pub(super) fn detail(&self, name: &str, bytes: &[u8]) -> Option<Value> {
+    pub(super) fn error_detail_to_json(&self, name: &str, bytes: &[u8]) -> Option<Value> {
         let message = DynamicMessage::decode(self.details.get_message_by_name(name)?, bytes).ok()?;
         serde_json::to_value(&message).ok()
     }
 }
 
 /// Converts a JSON request to a length-prefixed gRPC message.
-pub(super) fn framed(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
+pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let name = descriptor.full_name().to_owned();
     let invalid = |error: serde_json::Error| {
         let problem = format!("not valid JSON for {name}: {error}");
@@ -56,17 +56,21 @@ pub(super) fn framed(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes
     let message = DynamicMessage::deserialize(descriptor, &mut json).map_err(invalid)?;
     json.end().map_err(invalid)?;
     let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
-    framed.put_u8(0);
-    framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    framed.put_slice(&message.encode_to_vec());
-    Ok(framed.freeze())
+    let mut grpc_message = BytesMut::with_capacity(PREFIX_LEN + length);
+    grpc_message.put_u8(0);
+    grpc_message.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    grpc_message.put_slice(&message.encode_to_vec());
+    Ok(grpc_message.freeze())
 }
 
-/// Converts a response to JSON, after `prefix_len` zero bytes that the caller fills in.
+/// Converts a response message to JSON. The result starts with `prefix_len` zero bytes for the caller to fill.
 ///
-/// Returns `None` if it does not match the descriptor, which can happen if the leader runs another version.
-pub(super) fn json(descriptor: MessageDescriptor, bytes: &[u8], prefix_len: usize) -> Option<Vec<u8>> {
+/// Returns `None` if `bytes` does not match the descriptor, as can happen if the leader runs another version.
+pub(super) fn protobuf_to_json(
+    descriptor: MessageDescriptor,
+    bytes: &[u8],
+    prefix_len: usize,
+) -> Option<Vec<u8>> {
     let message = DynamicMessage::decode(descriptor, bytes).ok()?;
     let mut json = vec![0; prefix_len];
     message

@@ -14,16 +14,17 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::schema::{PREFIX_LEN, framed};
+use super::schema::{PREFIX_LEN, json_to_grpc_message};
 use crate::service::status::{InvalidField, oversize, too_many_fields};
 
 /// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
 /// in memory.
 const VALUES_MAX: usize = 100_000;
-/// Converting a larger request on the async runtime would delay other tasks, including Raft heartbeats.
+/// The size of the largest request that is converted directly on the async runtime, in bytes. Converting a
+/// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
-/// Large requests are converted one at a time, on the blocking thread pool.
+/// Ensures that only one large request at a time is converted on the blocking thread pool.
 static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// Records a conversion error for the response. If the call is forwarded, the leader sees only an aborted
@@ -39,7 +40,7 @@ pub(super) enum Framing {
     Envelope,
 }
 
-struct UploadReader {
+struct JsonBodyReader {
     body: Body,
     buffer: BytesMut,
     limit: usize,
@@ -47,30 +48,31 @@ struct UploadReader {
     descriptor: MessageDescriptor,
 }
 
-/// Wraps `body` so that it yields one gRPC message.
-pub(super) fn upload(
+/// Wraps a JSON request body in a body that yields the equivalent gRPC message.
+pub(super) fn json_to_grpc_body(
     body: Body,
     (framing, descriptor): (Framing, MessageDescriptor),
     limit: usize,
     error_slot: ErrorSlot,
 ) -> Body {
-    let reader = UploadReader { body, buffer: BytesMut::new(), limit, framing, descriptor };
+    let reader = JsonBodyReader { body, buffer: BytesMut::new(), limit, framing, descriptor };
     let frames = try_unfold(Some(reader), move |reader| {
         let error_slot = Arc::clone(&error_slot);
         async move {
             let Some(reader) = reader else { return Ok(None) };
-            let next = reader.next().await;
+            let next = reader.next_frame().await;
             next.map(Some).inspect_err(|status| _ = error_slot.set(status.clone()))
         }
     });
     Body::new(StreamBody::new(frames))
 }
 
-impl UploadReader {
-    /// Yields an empty frame per chunk, which resets the upload idle timer, and finally the whole message.
-    async fn next(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
+impl JsonBodyReader {
+    /// Reads one chunk of the JSON, and returns a frame and the reader for the rest. The frame is empty until the
+    /// JSON is complete, and then holds the whole gRPC message. The empty frames reset the upload idle timer.
+    async fn next_frame(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
         let Some(frame) = self.body.frame().await else {
-            return Ok((Frame::data(self.finish().await?), None));
+            return Ok((Frame::data(self.into_grpc_message().await?), None));
         };
         if let Ok(data) = frame?.into_data() {
             if self.buffer.len() + data.len() > self.limit {
@@ -81,7 +83,7 @@ impl UploadReader {
         Ok((Frame::data(Bytes::new()), Some(self)))
     }
 
-    async fn finish(self) -> Result<Bytes, Status> {
+    async fn into_grpc_message(self) -> Result<Bytes, Status> {
         if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
             return self.convert();
         }
@@ -101,7 +103,7 @@ impl UploadReader {
         if estimate_value_count(json) > VALUES_MAX {
             return Err(too_many_fields(VALUES_MAX));
         }
-        framed(self.descriptor.clone(), json)
+        json_to_grpc_message(self.descriptor.clone(), json)
     }
 }
 

@@ -315,7 +315,7 @@ async fn a_token_is_created_listed_and_revoked() {
     assert!(error.contains("unknown, expired or revoked"), "{error}");
     let admin = list.iter().find(|token| token["name"] == "admin").unwrap()["id"].as_str().unwrap();
     let error = server.run(&["token", "revoke", admin]).await.error_line();
-    assert!(error.contains("last with admin permission"), "{error}");
+    assert!(error.contains("is the last admin token"), "{error}");
     let error = server.run(&["token", "revoke", "nobody"]).await.error_line();
     assert!(error.contains("nobody") && error.contains("token list"), "{error}");
 }

@@ -133,7 +133,10 @@ async fn one_active_worker_with_a_count_keeps_the_others_waiting() {
     })
     .await;
     let printed = server.run(&["explain", "q"]).await.ok();
-    assert!(printed.contains("1 other waits") && printed.contains("More workers don't help"), "{printed}");
+    assert!(
+        printed.contains("1 other consumer is on standby") && printed.contains("More workers will not help"),
+        "{printed}"
+    );
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(0));
     assert_eq!(started_count(&worker), 3, "the first worker got every message");

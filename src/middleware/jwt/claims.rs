@@ -14,7 +14,7 @@ use super::keys::IssuerKey;
 use super::settings::JwtSettings;
 
 pub(super) const MALFORMED: &str = "it is malformed, or not signed with RSA, ES256, ES384 or EdDSA";
-/// The limit on `sub` in OpenID Connect Core, section 2.
+/// The maximum length of the caller's name, in bytes. OpenID Connect Core, section 2, sets it for `sub`.
 const NAME_BYTES_MAX: usize = 255;
 
 /// Returns the identity and its expiry time including leeway, or the reason the JWT is invalid.
@@ -25,8 +25,8 @@ pub(super) fn verify(
     settings: &JwtSettings,
     now: SystemTime,
 ) -> Result<(Identity, SystemTime), String> {
-    if !key.signs_with(algorithm) {
-        return Err(format!("its key is not for {algorithm:?}"));
+    if !key.allows_algorithm(algorithm) {
+        return Err(format!("its key is not for the algorithm {algorithm:?}"));
     }
     let mut validation = Validation::new(algorithm);
     validation.set_issuer(&[&settings.issuer]);

@@ -61,7 +61,7 @@ impl IssuerKey {
     }
 
     /// Checks the JWT's `alg` against the key, which prevents algorithm confusion attacks.
-    pub(super) fn signs_with(&self, algorithm: Algorithm) -> bool {
+    pub(super) fn allows_algorithm(&self, algorithm: Algorithm) -> bool {
         let declared_algorithm = self.jwk.common.key_algorithm.as_ref();
         self.decoding_key.family().algorithms().contains(&algorithm)
             && declared_algorithm.is_none_or(|declared| declared.to_string().parse().ok() == Some(algorithm))
@@ -82,7 +82,7 @@ static RING_PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 /// Installs ring as `jsonwebtoken`'s crypto provider.
-pub(super) fn install() {
+pub(super) fn install_crypto_provider() {
     // This fails only if a provider is already installed.
     _ = RING_PROVIDER.install_default();
 }

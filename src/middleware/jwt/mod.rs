@@ -40,7 +40,7 @@ pub struct JwtVerifier {
     cache: Mutex<JwtCache>,
     waiting_calls: FairSemaphore<Owner>,
     verification_lock: Semaphore,
-    requests: mpsc::Sender<oneshot::Sender<()>>,
+    key_requests: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ struct JwtCache {
     keys: KeySet,
     by_hash: HashMap<[u8; 32], VerifiedJwt>,
     /// The number of entries that survived the last eviction because they were in use.
-    in_use: usize,
+    in_use_after_eviction: usize,
 }
 
 struct VerifiedJwt {
@@ -61,8 +61,8 @@ impl JwtVerifier {
     /// Creates a verifier without keys; see [`Self::set_keys`].
     #[must_use]
     pub fn new(settings: JwtSettings) -> (Self, KeyRequests) {
-        keys::install();
-        let (requests, receiver) = mpsc::channel(WAITING_MAX);
+        keys::install_crypto_provider();
+        let (key_requests, receiver) = mpsc::channel(WAITING_MAX);
         let waiting_calls = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
         (
             Self {
@@ -70,7 +70,7 @@ impl JwtVerifier {
                 cache: Mutex::default(),
                 waiting_calls,
                 verification_lock: Semaphore::new(1),
-                requests,
+                key_requests,
             },
             receiver,
         )
@@ -86,7 +86,7 @@ impl JwtVerifier {
     }
 
     /// Returns the identity of a JWT that is cached and has not expired.
-    pub(super) fn cached(&self, jwt: &str, now: SystemTime) -> Option<Arc<Identity>> {
+    pub(super) fn cached_identity(&self, jwt: &str, now: SystemTime) -> Option<Arc<Identity>> {
         let hash: [u8; 32] = Sha256::digest(jwt).into();
         self.cache()
             .by_hash
@@ -106,10 +106,10 @@ impl JwtVerifier {
             |usage| Rejection::ShareExceeded { limit: SharedLimit::NEW_JWTS, owner: owner.clone(), usage };
         let permit = self.waiting_calls.try_acquire(owner, 1).map_err(share_exceeded)?;
         match self.verify_serially(jwt, clock).await {
-            Err(Rejection::UnknownKey) => drop(permit),
+            Err(Rejection::UnknownJwtKey) => drop(permit),
             result => return result,
         }
-        // Fetching can take seconds, and the `requests` channel limits how many calls wait for it. The permit
+        // Fetching can take seconds, and the `key_requests` channel limits how many calls wait for it. The permit
         // was released above, so that JWTs with made-up key IDs cannot lock out valid ones.
         self.fetch_keys().await?;
         self.verify_serially(jwt, clock).await
@@ -126,24 +126,24 @@ impl JwtVerifier {
     }
 
     fn authenticate(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Rejection> {
-        if let Some(identity) = self.cached(jwt, now) {
+        if let Some(identity) = self.cached_identity(jwt, now) {
             return Ok(identity);
         }
         let header =
             jsonwebtoken::decode_header(jwt).map_err(|_| Rejection::BadJwt(claims::MALFORMED.to_owned()))?;
-        let key = self.cache().keys.find(header.kid.as_deref()).ok_or(Rejection::UnknownKey)?;
+        let key = self.cache().keys.find(header.kid.as_deref()).ok_or(Rejection::UnknownJwtKey)?;
         let (identity, expires_at) =
             claims::verify(jwt, &key, header.alg, &self.settings, now).map_err(Rejection::BadJwt)?;
 
         let mut cache = self.cache();
         // The key may have been withdrawn during verification.
         if !cache.keys.contains(&key) {
-            return Err(Rejection::UnknownKey);
+            return Err(Rejection::UnknownJwtKey);
         }
-        if cache.by_hash.len() >= cache.in_use + CACHE_MAX {
+        if cache.by_hash.len() >= cache.in_use_after_eviction + CACHE_MAX {
             cache
                 .evict(|jwt| Arc::strong_count(&jwt.identity) == 1 && !jwt.identity.abort_signal.is_in_use());
-            cache.in_use = cache.by_hash.len();
+            cache.in_use_after_eviction = cache.by_hash.len();
         }
         let verified = VerifiedJwt { identity: Arc::new(identity), expires_at, key };
         Ok(Arc::clone(&cache.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).identity))
@@ -152,8 +152,8 @@ impl JwtVerifier {
     /// Requests a key refresh and waits for it.
     async fn fetch_keys(&self) -> Result<(), Rejection> {
         let (request, fetched) = oneshot::channel();
-        self.requests.try_send(request).map_err(|_| Rejection::NoKeys)?;
-        fetched.await.map_err(|_| Rejection::NoKeys)
+        self.key_requests.try_send(request).map_err(|_| Rejection::JwtKeysUnavailable)?;
+        fetched.await.map_err(|_| Rejection::JwtKeysUnavailable)
     }
 
     pub(super) fn abort_expired(&self, now: SystemTime) {

@@ -54,9 +54,9 @@ impl TokenEntry {
         self.token.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 
-    /// Whether this is a valid admin token with a secret. A certificate token does not count, because nobody
-    /// may hold a certificate that matches it.
-    pub(super) fn is_admin(&self, now: SystemTime) -> bool {
+    /// Whether this is a valid admin token with a secret. A certificate token does not count, because it is
+    /// possible that no client has a matching certificate.
+    pub(super) fn is_usable_admin(&self, now: SystemTime) -> bool {
         self.identity.is_admin() && self.hash.is_some() && self.is_valid(now)
     }
 
@@ -123,7 +123,7 @@ impl SecretHash {
 }
 
 /// Extracts the token ID from a well-formed secret.
-pub(super) fn id_of(secret: &str) -> Option<&str> {
+pub(super) fn token_id_of(secret: &str) -> Option<&str> {
     let (id, random) = secret.strip_prefix(PREFIX)?.split_once('_')?;
     (is_id(id) && random.len() == RANDOM_CHARACTERS).then_some(id)
 }

@@ -133,7 +133,7 @@ impl TokenRow {
 }
 
 /// Serializes the tokens for the file.
-pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
+pub(super) fn serialize(tokens: &TokensById) -> io::Result<Vec<u8>> {
     let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::from_entry(entry)).collect();
     let contents = Contents { version: VERSION, xxh3: checksum(&rows)?, tokens: rows };
     let mut text = serde_json::to_vec_pretty(&contents)?;
@@ -143,7 +143,7 @@ pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
 
 /// Replaces the file atomically.
 pub(super) fn write(path: &Path, tokens: &TokensById) -> io::Result<()> {
-    let text = contents(tokens)?;
+    let text = serialize(tokens)?;
     let temporary = path.with_extension("json.new");
     // A crash may have left this file behind, and reopening it would not reset its mode.
     match fs::remove_file(&temporary) {
@@ -171,7 +171,7 @@ fn from_unix_ms(milliseconds: u64) -> Option<SystemTime> {
 }
 
 /// Truncates a time to the file's precision.
-pub(super) fn whole_milliseconds(at: SystemTime) -> SystemTime {
+pub(super) fn truncate_to_milliseconds(at: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(to_unix_ms(at))
 }
 

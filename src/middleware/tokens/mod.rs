@@ -105,12 +105,12 @@ impl TokenTable {
     ///
     /// # Errors
     /// If serializing fails.
-    pub fn contents(&self) -> io::Result<Vec<u8>> {
-        file::contents(&self.snapshot())
+    pub fn serialize(&self) -> io::Result<Vec<u8>> {
+        file::serialize(&self.snapshot())
     }
 
     /// Applies contents that were replicated from the leader. They take effect even if the write fails.
-    pub fn adopt(&self, contents: &[u8]) -> Result<(), TokenFileError> {
+    pub fn apply_replicated(&self, contents: &[u8]) -> Result<(), TokenFileError> {
         let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
         let mut tokens = file::parse(contents).map_err(corrupt)?;
         let (_change_guard, old_tokens) = self.begin_change();
@@ -133,7 +133,7 @@ impl TokenTable {
     /// Finds the identity for a secret, if its token is valid at `now`.
     #[must_use]
     pub fn authenticate(&self, secret: &str, now: SystemTime) -> Option<Arc<Identity>> {
-        let entry = Arc::clone(self.read().by_id.get(entry::id_of(secret)?)?);
+        let entry = Arc::clone(self.read().by_id.get(entry::token_id_of(secret)?)?);
         (entry.hash.as_ref()?.verify(secret) && entry.is_valid(now)).then(|| entry.record_use(now))
     }
 
@@ -217,7 +217,7 @@ impl TokenTable {
         let ttl_max = ttl_max.filter(|_| !is_last_admin(&tokens, &old, now));
         let (token, secret) =
             new_token(&mut tokens, name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
-        let overlap_end = now.checked_add(overlap).map(file::whole_milliseconds);
+        let overlap_end = now.checked_add(overlap).map(file::truncate_to_milliseconds);
         let (expires_at, replaced_by) =
             (overlap_end.into_iter().chain(*expires_at).min(), Some(token.id.clone()));
         tokens.insert(id.to_owned(), old.with_token(Token { expires_at, replaced_by, ..old.token.clone() }));
@@ -266,7 +266,7 @@ impl TokenTable {
     /// Whether a valid admin token with a secret exists.
     #[must_use]
     pub fn has_admin(&self, now: SystemTime) -> bool {
-        self.read().by_id.values().any(|entry| entry.is_admin(now))
+        self.read().by_id.values().any(|entry| entry.is_usable_admin(now))
     }
 
     fn read(&self) -> RwLockReadGuard<'_, TokenLookup> {
@@ -289,7 +289,7 @@ impl TokenTable {
 
     fn commit(&self, tokens: TokensById) -> io::Result<()> {
         if let Some(Replicate(replicate)) = self.replicate.get() {
-            replicate(&file::contents(&tokens)?)?;
+            replicate(&file::serialize(&tokens)?)?;
         }
         file::write(&self.path, &tokens)?;
         self.set_lookup(tokens);
@@ -316,7 +316,7 @@ fn new_token(
     if grants.is_empty() || grants.len() > GRANTS_MAX {
         return Err(CreateError::Grants { count: grants.len() });
     }
-    let created_at = file::whole_milliseconds(now);
+    let created_at = file::truncate_to_milliseconds(now);
     let expiry_after = |time_to_live| {
         file::expiry_time(created_at, time_to_live).ok_or(CreateError::TimeToLive { time_to_live })
     };
@@ -344,9 +344,10 @@ fn new_token(
 
 /// Whether removing `entry` would leave no admin token, now or once the others expire.
 fn is_last_admin(tokens: &TokensById, entry: &TokenEntry, now: SystemTime) -> bool {
-    let mut others = tokens.values().filter(|other| other.token.id != entry.token.id && other.is_admin(now));
+    let mut others =
+        tokens.values().filter(|other| other.token.id != entry.token.id && other.is_usable_admin(now));
     // A token that never expires can only be replaced by another that never expires.
-    entry.is_admin(now)
+    entry.is_usable_admin(now)
         && !others.any(|other| entry.token.expires_at.is_some() || other.token.expires_at.is_none())
 }
 
@@ -384,7 +385,7 @@ pub enum CreateError {
 /// An error revoking a token.
 #[derive(Debug, thiserror::Error)]
 pub enum RevokeError {
-    #[error("no token {id:?}; `bbq token list` shows them")]
+    #[error("no token {id:?}; `bbq token list` shows the token IDs")]
     NotFound { id: String },
     /// Without this token, nobody could create tokens any more.
     #[error("token {id} is the last ADMIN token that never expires; create another before revoking it")]
@@ -396,11 +397,11 @@ pub enum RevokeError {
 /// An error rotating a token.
 #[derive(Debug, thiserror::Error)]
 pub enum RotateError {
-    #[error("there is no such token; `bbq token list` shows them")]
+    #[error("there is no such token; `bbq token list` shows the token IDs")]
     NotFound,
     #[error("this token is for client certificates and has no secret; renew the certificates instead")]
     NoSecret,
-    #[error("token {0} has replaced this one; rotate that one")]
+    #[error("this token was already replaced by token {0}; rotate the replacement instead")]
     Replaced(String),
     /// The replacement cannot be created.
     #[error(transparent)]

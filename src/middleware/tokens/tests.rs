@@ -274,14 +274,14 @@ fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
     let seconds = Duration::from_secs;
     let (first, old) =
         leader.table.create("a", grant(Permission::Publish, ""), Some(seconds(100)), at(0)).unwrap();
-    follower.table.adopt(&leader.table.contents().unwrap()).unwrap();
+    follower.table.apply_replicated(&leader.table.serialize().unwrap()).unwrap();
     let stream = follower.table.authenticate(old.expose(), at(1)).unwrap();
     let (second, new) = leader.table.rotate(&first.id, seconds(10), None, at(50)).unwrap();
     assert_eq!(
         (&second.name, &second.grants, second.expires_at),
         (&first.name, &first.grants, Some(at(150)))
     );
-    follower.table.adopt(&leader.table.contents().unwrap()).unwrap();
+    follower.table.apply_replicated(&leader.table.serialize().unwrap()).unwrap();
     for Fixture { table, .. } in [&leader, &follower] {
         let valid = |now| [&old, &new].map(|secret| table.authenticate(secret.expose(), at(now)).is_some());
         assert_eq!((valid(59), valid(60)), ([true, true], [false, true]));

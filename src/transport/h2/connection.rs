@@ -298,7 +298,7 @@ where
                 response.headers_mut().insert(ALT_SVC, alt_svc);
             }
             pending.disarm();
-            Ok(response.map(|body| crate::body::keeping(body, stream_guard)))
+            Ok(response.map(|body| crate::body::guard_until_drop(body, stream_guard)))
         })
     }
 }
