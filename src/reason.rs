@@ -156,8 +156,6 @@ reasons! {
         "Another backup is in progress." => "Retry after it ends.";
     ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, None, [],
         "The cluster's state does not allow this change." => "Follow the error message.";
-    UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
-        "Reserved for rolling upgrades: a node runs a version that does not support the call." => "Upgrade all nodes.";
     StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
         "A receipt in the transaction is no longer valid. Nothing was applied."
             => "Discard the result of that work.";
