@@ -118,7 +118,7 @@ impl Listener {
         self.request_count += 1;
         match request {
             Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => {
-                self.check_topic(&topic)
+                self.check_topic(&topic);
             }
             Request::Bind { topic, binding, .. } | Request::Unbind { topic, binding, .. } => {
                 self.check_binding(&topic, &binding);

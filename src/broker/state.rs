@@ -101,7 +101,7 @@ impl State {
                 }
             }
             Change::Settled { queue, .. } | Change::Deleted { queue } => {
-                self.on_message_removed_or_dead(*queue)
+                self.on_message_removed_or_dead(*queue);
             }
             Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
         }

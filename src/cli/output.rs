@@ -281,7 +281,7 @@ mod tests {
     fn json_has_no_table_around_it() {
         let rows = [(["a".to_owned()], json!({"name": "a"})), (["b".to_owned()], json!({"name": "b"}))];
         let print = |output: &mut Output<Vec<u8>>| {
-            output.print_table([Column::Text("NAME")], &rows, "no queues").unwrap()
+            output.print_table([Column::Text("NAME")], &rows, "no queues").unwrap();
         };
         assert_eq!(printed(Format::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
         assert_eq!(printed(Format::Text, print), "NAME\na\nb\n");

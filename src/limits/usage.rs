@@ -42,7 +42,7 @@ impl CallerUsage {
                 }
             }
             Change::DeduplicationIdAdded { queue, sequence, .. } => {
-                self.deduplication_ids.add(*queue, publisher, *sequence, 1)
+                self.deduplication_ids.add(*queue, publisher, *sequence, 1);
             }
             Change::Settled { queue, sub_queue, sequence } if sub_queue.is_delayed() => {
                 self.scheduled.remove(*queue, *sequence);

@@ -219,8 +219,8 @@ impl Rejection {
             Self::ShareExceeded { limit, owner, usage } => error
                 .with("key", limit.setting)
                 .with("caller", owner)
-                .with("held", &usage.held)
-                .with("limit", &usage.limit),
+                .with("held", usage.held)
+                .with("limit", usage.limit),
             Self::OverQuota { limit, .. } => error.with("key", "quotas.tokens").with("limit", limit),
             Self::NoPermission { any_of, .. } => {
                 error.with("permission", any_of.first().map_or("", |permission| permission.as_str()))

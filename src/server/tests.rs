@@ -37,7 +37,7 @@ impl Rig {
         let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };
         let (_, secret) = table.create("test", vec![all], None, tokens::now()).unwrap();
         let authenticator =
-            tokens::authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
+            tokens::start_authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
         let shared = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let (_, health) = tonic_health::server::health_reporter();

@@ -25,7 +25,7 @@ async fn every_client_passes_every_scenario_over_every_transport() {
         .iter()
         .filter(|language| !super::chosen().iter().any(|one| one.name == language.name));
     excluded.for_each(|language| {
-        report_skipped(&format!("clients: {}: BBQ_CLIENTS_ONLY excludes it", language.name))
+        report_skipped(&format!("clients: {}: BBQ_CLIENTS_ONLY excludes it", language.name));
     });
     let run_language = |language: &'static Language| async move {
         if language.prepare().await.is_err() {

@@ -159,7 +159,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         0..45 => {
             let message = |_| {
                 let deduplication = (draw(3) == 0).then(|| DeduplicationId([0, draw(30)]));
-                content(id, size(queue_id), &Envelope { deduplication: deduplication, ..Envelope::default() })
+                content(id, size(queue_id), &Envelope { deduplication, ..Envelope::default() })
             };
             Command::Publish(Publication::to(queue_id, (0..=draw(6)).map(message).collect()))
         }

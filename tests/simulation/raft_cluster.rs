@@ -179,7 +179,7 @@ impl World {
             }
             match &mut incarnations[node] {
                 None if healed || self.rng.random_ratio(1, 30) => {
-                    incarnations[node] = self.start(node, healed)?
+                    incarnations[node] = self.start(node, healed)?;
                 }
                 None => {}
                 Some(incarnation) => {

@@ -204,7 +204,7 @@ impl Subscription {
         while let Ok(item) = self.deliveries.try_recv() {
             match item {
                 ReaderEvent::Delivery(delivery) if delivery.receipt().is_empty() => {
-                    at_most_once.push(delivery)
+                    at_most_once.push(delivery);
                 }
                 ReaderEvent::Delivery(_) | ReaderEvent::End(_) => {}
             }

@@ -402,7 +402,11 @@ mod tests {
     fn a_request_confirmed_between_two_checkpoints_is_never_written() {
         let mut producers = Producers::default();
         (1..=1000).for_each(|request_sequence| {
-            _ = publish(&mut producers, request("a", 1, request_sequence, request_sequence), request_sequence)
+            _ = publish(
+                &mut producers,
+                request("a", 1, request_sequence, request_sequence),
+                request_sequence,
+            );
         });
         let mut dirty = DirtyRecords::default();
         producers.take_dirty(&mut dirty);

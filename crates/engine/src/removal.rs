@@ -203,7 +203,7 @@ impl Engine {
                     self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
                 None => {
-                    effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence })
+                    effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
                 }
             }
         }

@@ -89,7 +89,7 @@ pub fn chunks(bytes: &[u8]) {
         for slot in &decoded.slots {
             match &slot.location {
                 chunk::ContentLocation::Inline(range) => {
-                    assert!(range.start <= range.end && range.end <= data_length)
+                    assert!(range.start <= range.end && range.end <= data_length);
                 }
                 chunk::ContentLocation::Parts { .. } => {}
             }

@@ -304,10 +304,10 @@ impl Consumers {
         self.unsent_batches.withdraw_all(id);
         match self.unregister(id).map(|consumer| consumer.channel) {
             Some(DeliveryChannel::Stream(stream)) => {
-                batch.send_after_commit(Outgoing::ToStream(stream, StreamEvent::End(error)))
+                batch.send_after_commit(Outgoing::ToStream(stream, StreamEvent::End(error)));
             }
             Some(DeliveryChannel::Receive { reply }) => {
-                batch.send_after_commit(prepare_response(reply, Err(error)))
+                batch.send_after_commit(prepare_response(reply, Err(error)));
             }
             None => {}
         }

@@ -39,10 +39,10 @@ struct KeyedPass<'a, S> {
 
 /// Plans one pass over a BY_KEY queue.
 pub(super) fn plan_pass(
-    input: PassInput<'_, impl MessageSource>,
+    input: &PassInput<'_, impl MessageSource>,
     queue_consumers: &mut QueueConsumers,
 ) -> PassPlan {
-    let PassInput { store, queue, epoch, now, capacity } = input;
+    let PassInput { store, queue, epoch, now, capacity } = *input;
     let (selector, assigned, pass) =
         (ConsumerSelector::new(queue, epoch), HashMap::new(), PassPlan::default());
     let may_expire = queue.may_expire();

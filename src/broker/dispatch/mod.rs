@@ -161,7 +161,7 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
         queue_consumers.ring.keep_session_active(replica.engine.any_session_owner(id), epoch);
     }
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
-    let mut pass = plan_pass(input, queue_consumers);
+    let mut pass = plan_pass(&input, queue_consumers);
     let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
     if pass.candidates.len() >= PASS_MESSAGES_MAX {
         state.schedule_mut().schedule_dispatch(id);
@@ -420,11 +420,14 @@ impl MessageSource for Store {
 
 /// Decides which messages of a queue to expire, lease and block next, and charges the consumers' credit.
 /// The caller applies the result as an `Expire` command followed by a `Lease` command.
-pub fn plan_pass(input: PassInput<'_, impl MessageSource>, queue_consumers: &mut QueueConsumers) -> PassPlan {
+pub fn plan_pass(
+    input: &PassInput<'_, impl MessageSource>,
+    queue_consumers: &mut QueueConsumers,
+) -> PassPlan {
     if input.queue.is_by_key() {
         return keyed::plan_pass(input, queue_consumers);
     }
-    let PassInput { store, queue, epoch, now, capacity } = input;
+    let PassInput { store, queue, epoch, now, capacity } = *input;
     let mut pass = PassPlan::default();
     let has_leases = !queue.at_most_once();
     let QueueConsumers { ring, read_ahead, .. } = queue_consumers;

@@ -168,7 +168,7 @@ pub(crate) fn start_trim_or_read(state: &mut State, batch: &mut Batch, queue: Qu
             batch.post_event(BrokerEvent::Trimmed(queue));
         }
         DropPlan::ReadSizes(sub_queue, from, count) => {
-            batch.start_read(DiskRead::Sizes { sub_queue, from, count })
+            batch.start_read(DiskRead::Sizes { sub_queue, from, count });
         }
     }
 }

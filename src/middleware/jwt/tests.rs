@@ -100,7 +100,7 @@ fn the_cache_is_bounded_and_keeps_jwts_in_use() {
 async fn unknown_key_ids_do_not_block_valid_jwts() {
     let (issuer, from) = (JwtIssuer::new("1"), Owner::from_address(None));
     let (requests, mut received) = mpsc::channel(WAITING_MAX);
-    let jwts = Arc::new(JwtVerifier { requests, ..trusting(&issuer.jwks()) });
+    let jwts = Arc::new(JwtVerifier { key_requests: requests, ..trusting(&issuer.jwks()) });
     let mut waiting = Vec::new();
     for _ in 0..WAITING_MAX / 2 {
         let (jwts, from, made_up) = (Arc::clone(&jwts), from.clone(), JwtIssuer::new("2").sign(&json!({})));

@@ -120,7 +120,7 @@ impl TokenTable {
         for (id, entry) in &old_tokens {
             match tokens.get_mut(id) {
                 Some(new_entry) if new_entry.hash == entry.hash => {
-                    *new_entry = entry.with_token(new_entry.token.clone())
+                    *new_entry = entry.with_token(new_entry.token.clone());
                 }
                 Some(_) | None => entry.identity.revoke(),
             }

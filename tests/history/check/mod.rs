@@ -121,12 +121,12 @@ impl Checker {
                 }
             }
             Event::Atomic { publishes, acks } => {
-                self.atomic_operations.push((publishes.clone(), acks.clone()))
+                self.atomic_operations.push((publishes.clone(), acks.clone()));
             }
             Event::Confirmed { queue, id, sequence } => self.confirmed(index, queue, *id, *sequence),
             Event::PublishFailed { .. } => {}
             Event::Opened { call, queue, kind, lease } => {
-                self.calls.opened(index, *call, queue, *kind, *lease)
+                self.calls.opened(index, *call, queue, *kind, *lease);
             }
             Event::Ended { call } => self.calls.ended(index, *call),
             Event::Returned { call } => self.calls.finished(index, *call),
@@ -137,7 +137,7 @@ impl Checker {
                 self.settled(index, *lease, *verdict, *outcome, *when);
             }
             Event::Extending { lease, until } => {
-                self.update_lease(*lease, |observed| observed.extending(*until))
+                self.update_lease(*lease, |observed| observed.extending(*until));
             }
             Event::Extended { lease, until } => self.update_lease(*lease, |observed| observed.until = *until),
             Event::Draining { queue, depth } => {
@@ -320,7 +320,7 @@ impl Checker {
             }
             (Verdict::Nack, Outcome::Ok) => {
                 self.update_lease(lease, |observed| {
-                    (observed.nacked_by, observed.requeued) = (Some(when), Some(index))
+                    (observed.nacked_by, observed.requeued) = (Some(when), Some(index));
                 });
                 if stale {
                     self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);

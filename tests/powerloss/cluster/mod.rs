@@ -218,7 +218,7 @@ async fn repair(cluster: &mut Cluster, fault: ClusterFault, node: usize, rng: &m
         ClusterFault::Killed | ClusterFault::TwoKilled => cluster.restart(node).await,
         ClusterFault::Paused => cluster.server(node).signal(Signal::CONT),
         ClusterFault::Isolated | ClusterFault::InboundDropped | ClusterFault::OutboundDropped => {
-            cluster.namespaces.as_ref().unwrap().heal()
+            cluster.namespaces.as_ref().unwrap().heal();
         }
         ClusterFault::IsolatedThenKilled => {
             cluster.namespaces.as_ref().unwrap().heal();

@@ -56,7 +56,7 @@ impl Cluster {
             let warn = |message| {
                 report_skipped(&format!(
                     "partitions: cannot create network namespaces ({message}); run as root"
-                ))
+                ));
             };
             namespaces.map_err(warn).ok()
         });

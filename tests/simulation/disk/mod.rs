@@ -239,10 +239,10 @@ impl State {
         }
         match &mut self.crash_after {
             Some((CrashPoint::Any(remaining) | CrashPoint::Some(_, 0, remaining), _)) => {
-                *remaining = remaining.saturating_sub(1)
+                *remaining = remaining.saturating_sub(1);
             }
             Some((CrashPoint::Some(of, remaining, _), _)) if *of == kind => {
-                *remaining = remaining.saturating_sub(1)
+                *remaining = remaining.saturating_sub(1);
             }
             Some((CrashPoint::Some(..), _)) | None => {}
         }

@@ -336,7 +336,7 @@ impl Queue {
         match (&state.status, state.key) {
             (DeliveryStatus::Blocked, Some(key)) => self.block(sequence, state.size, key),
             (DeliveryStatus::Deleted, _) => {
-                self.insert_tombstone(state.sub_queue.priority(), sequence, state.size)
+                self.insert_tombstone(state.sub_queue.priority(), sequence, state.size);
             }
             _ => self.set_delivery_state(sequence, state),
         }

@@ -3,6 +3,8 @@
 //! It logs every operation, so that tests can assert the order of writes and fsyncs, and it can fail one
 //! chosen operation.
 
+#![allow(clippy::unwrap_used, reason = "test support: a poisoned lock means that the test has failed")]
+
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

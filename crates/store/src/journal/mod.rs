@@ -213,10 +213,10 @@ impl Journal {
                 }
             }
             StoreEvent::Written { index } if self.pending_truncations == 0 => {
-                self.written = self.written.max(*index)
+                self.written = self.written.max(*index);
             }
             StoreEvent::Durable { index, .. } if self.pending_truncations == 0 => {
-                self.durable = self.durable.max(*index)
+                self.durable = self.durable.max(*index);
             }
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }

@@ -146,7 +146,7 @@ impl<S: ScriptStore> Script<S> {
         let Some(queue) = self.engine.queue(id) else { return false };
         let capacity = Capacity { tracked: u64::MAX, blocked: u64::MAX };
         let (store, epoch) = (self.store.messages(), self.engine.record().epoch);
-        let pass = plan_pass(PassInput { store, queue, epoch, now: self.now, capacity }, group);
+        let pass = plan_pass(&PassInput { store, queue, epoch, now: self.now, capacity }, group);
         if !pass.expired.is_empty() {
             // The list also has the tombstones at the front, which the command only cleans up.
             let expired =
