@@ -223,6 +223,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
 }
 
 /// Checks only the rows of an open state database.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn check_rows(state: &StateDb) -> Result<Report, ReadError> {
     let mut report = Report::default();
     let mut progress = CheckProgress { read_bytes: 0, total_bytes: 0, callback: &mut |_, _| {} };

@@ -99,6 +99,7 @@ impl Checksums {
 }
 
 /// Whether a key of `meta` belongs to a checksum.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn is_checksum_key(key: &[u8]) -> bool {
     key.starts_with(SUM_KEY) || key.starts_with(IDS_KEY)
 }
