@@ -84,7 +84,7 @@ fn a_harness_failure_is_not_a_finding() {
         format!("the server does not start: {damaged}"),
         "the server does not start: error: state in /a: no such row".to_owned(),
         "a replay differs: \"entry 5 left a, its replay b\"".to_owned(),
-        "deleted, and there again: [Queue { name: \"scratch\" }]".to_owned(),
+        "a deleted queue reappeared: [Queue { name: \"scratch\" }]".to_owned(),
         "2 violations, the first of them:\nNothingIsLost".to_owned(),
     ];
     assert!(found.iter().all(|text| is_a_finding(text)));

@@ -131,7 +131,7 @@ async fn an_inconsistent_file_is_rejected_as_a_whole() {
     for (text, fragment) in [
         ("[queues.a]\ndead_letter_queue = \"there\"", "a -> there -> a"),
         ("[queues.a]\ndead_letter_queue = \"a\"", "a -> a"),
-        ("[queues.a]\ndead_letter_queue = \"team/b\"", "team/b is in another namespace"),
+        ("[queues.a]\ndead_letter_queue = \"team/b\"", "team/b must be in the same namespace as a"),
         ("[topics.t]\nbindings = [{ queue = \"nobody\" }]", "add [queues.\"nobody\"]"),
         ("[topics.\"team/t\"]\nbindings = [{ queue = \"made\" }]", "in the same namespace"),
         ("[topics.t]\nbindings = [{ queue = \"made\", pattern = \"x..y\" }]", "it contains an empty word"),

@@ -120,7 +120,7 @@ async fn the_number_of_delayed_messages_is_limited() {
     ] {
         let (code, reason, _, text) = expect_status(outcome);
         assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"));
-        assert!(text.contains("hold 2 messages") && text.contains("broker.delayed_messages_max"), "{text}");
+        assert!(text.contains("2 are yours") && text.contains("broker.delayed_messages_max"), "{text}");
     }
     assert_eq!(counts(&server, "p").await, (0.into(), 0.into()));
     assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "a\n");

@@ -112,7 +112,7 @@ async fn a_fifo_nack_revokes_later_deliveries() {
     first.ack().await.unwrap();
     second.nack_with(Nack::new()).await.unwrap();
     let late = third.ack().await.unwrap_err();
-    assert!(late.to_string().contains("later attempt"), "{late}");
+    assert!(late.to_string().contains("redelivered with a newer receipt"), "{late}");
     let again = [next(&mut stream).await, next(&mut stream).await];
     assert_eq!(again.each_ref().map(number), [1, 2]);
 }

@@ -374,7 +374,7 @@ async fn an_error_names_nothing_that_the_caller_may_not_see() {
         (
             "QUEUE_FULL",
             client.publish_to_topic("a-topic", "k", "x").await.map(drop),
-            "a queue that you may not see",
+            "a bound queue that you may not see",
         ),
     ] {
         let error = outcome.unwrap_err();
