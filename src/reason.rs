@@ -94,7 +94,8 @@ reasons! {
     OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, None, [],
         "A web request has an unknown `Host` or `Origin`." => "Add the name to `tls.names`.";
     LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, None, ["field"],
-        "A message is too large, or the request has too many items." => "Send smaller messages, or fewer per request.";
+        "A message is too large, or the request has too many items."
+        => "Send smaller messages, or fewer per request.";
     RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, None, [],
         "The request has too many bytes or fields." => "Split the request.";
     QueueFull = "QUEUE_FULL", ResourceExhausted, None, ["queue"],
@@ -110,7 +111,8 @@ reasons! {
         ["queue", "limit", "key"],
         "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
     TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
-        "The server cannot track more deletions of messages that are still in the backlog." => "Consume or purge the queue.";
+        "The server cannot track more deletions of messages that are still in the backlog."
+        => "Consume or purge the queue.";
     TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
         "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
     TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
@@ -135,7 +137,8 @@ reasons! {
     OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
         "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
     DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
-        "The message has a `deduplication_id`, but the queue has no deduplication window." => "Set `deduplication_window`.";
+        "The message has a `deduplication_id`, but the queue has no deduplication window."
+        => "Set `deduplication_window`.";
     SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, None, [],
         "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
             => "Use a new sequence number.";

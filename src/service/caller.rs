@@ -82,7 +82,8 @@ pub struct Caller {
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,
-    /// Set if the node that forwarded the call disconnects, which distinguishes its failure from a cancellation.
+    /// Set if the node that forwarded the call disconnects. This distinguishes a node failure from a
+    /// cancellation by the client.
     pub forwarder_disconnected: Arc<AtomicBool>,
     pub audit: AuditContext,
 }

@@ -101,7 +101,7 @@ impl Subject<'_> {
                 format!("Queue {queue} has no consumers."),
                 if *is_dead_letter_queue {
                     format!(
-                        "These are dead letters: `bbq redrive {queue}` moves them back to their source queues."
+                        "These are dead letters: `bbq redrive {queue}` returns them to their source queues."
                     )
                 } else {
                     "Start a worker.".to_owned()
@@ -206,7 +206,8 @@ impl Subject<'_> {
                 let (state, advice) = match to {
                     Some((dead_letter_queue, false)) => (
                         format!(
-                            "and is waiting for its dead-letter queue {dead_letter_queue}, which does not exist"
+                            "and is waiting for its dead-letter queue {dead_letter_queue}, which does not \
+                             exist"
                         ),
                         format!("Create it: `bbq queue create {dead_letter_queue}`."),
                     ),

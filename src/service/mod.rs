@@ -53,7 +53,7 @@ use self::response::ReadPermit;
 use crate::broker::Handle;
 use crate::limits::FairSemaphore;
 
-/// The maximum number of large responses in progress, for all callers together. Each needs up to about 16 MiB.
+/// The maximum number of large responses in progress, across all callers. Each needs up to about 16 MiB.
 const READS_MAX: u64 = 32;
 
 /// Implements `QueueService`, `AdminService` and the KEDA scaler on top of one broker.

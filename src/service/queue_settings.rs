@@ -38,7 +38,10 @@ macro_rules! settings {
         }
 
         /// Copies only `fields`, and leaves the others unset.
-        pub(super) fn copy_masked_fields(from: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
+        pub(super) fn copy_masked_fields(
+            from: &proto::QueueSettings,
+            fields: &[SettingsField],
+        ) -> proto::QueueSettings {
             let mut wire = proto::QueueSettings::default();
             for field in fields {
                 match field {

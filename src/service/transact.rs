@@ -74,8 +74,8 @@ impl Services {
         let (items, limit) = (receipts + messages, self.limits.batch_items);
         if items > limit {
             let problem = format!(
-                "has {messages} messages and {receipts} receipts, {items} items in total; the limit is {limit} \
-                 (limits.batch_items); send smaller transactions"
+                "has {messages} messages and {receipts} receipts, {items} items in total; the limit is \
+                 {limit} (limits.batch_items); send smaller transactions"
             );
             return Err(InvalidField::over_limit("publishes", problem));
         }

@@ -63,7 +63,7 @@ pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -
     Ok(grpc_message.freeze())
 }
 
-/// Converts a response message to JSON. The result starts with `prefix_len` zero bytes for the caller to fill.
+/// Converts a response to JSON. The result starts with `prefix_len` zero bytes that the caller fills in.
 ///
 /// Returns `None` if `bytes` does not match the descriptor, as can happen if the leader runs another version.
 pub(super) fn protobuf_to_json(

@@ -68,8 +68,8 @@ pub(super) fn json_to_grpc_body(
 }
 
 impl JsonBodyReader {
-    /// Reads one chunk of the JSON, and returns a frame and the reader for the rest. The frame is empty until the
-    /// JSON is complete, and then holds the whole gRPC message. The empty frames reset the upload idle timer.
+    /// Reads one chunk of the JSON, and returns a frame and the reader for the rest. The frame is empty until
+    /// the JSON is complete, and then holds the whole gRPC message. Empty frames reset the upload idle timer.
     async fn next_frame(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
         let Some(frame) = self.body.frame().await else {
             return Ok((Frame::data(self.into_grpc_message().await?), None));

@@ -109,8 +109,8 @@ impl JwtVerifier {
             Err(Rejection::UnknownJwtKey) => drop(permit),
             result => return result,
         }
-        // Fetching can take seconds, and the `key_requests` channel limits how many calls wait for it. The permit
-        // was released above, so that JWTs with made-up key IDs cannot lock out valid ones.
+        // Fetching can take seconds, and the `key_requests` channel limits how many calls wait for it. The
+        // permit was released above, so that JWTs with made-up key IDs cannot lock out valid ones.
         self.fetch_keys().await?;
         self.verify_serially(jwt, clock).await
     }
