@@ -59,12 +59,12 @@ impl Apply {
         let declaration = Declaration::read(&self.file)?;
         with_client(global, async |client| {
             let mut output = Output::new(global);
-            let mut differs = false;
+            let mut has_changes = false;
             // Plan all steps before changing anything.
             let steps = plan(&client, declaration).await?;
             let count = steps.len();
             for (done, step) in steps.into_iter().enumerate() {
-                differs |= !matches!(step.operation, Operation::Nothing);
+                has_changes |= !matches!(step.operation, Operation::Nothing);
                 if !self.dry_run {
                     let error_context = || {
                         let left = count - done;
@@ -78,7 +78,7 @@ impl Apply {
                 }
                 output.print_result(step.text(), &step.json(self.dry_run))?;
             }
-            if self.dry_run && differs { Err(DryRunFoundChanges.into()) } else { Ok(()) }
+            if self.dry_run && has_changes { Err(DryRunFoundChanges.into()) } else { Ok(()) }
         })
         .await
     }

@@ -1,8 +1,8 @@
 //! `bbq backup`, `bbq restore` and `bbq check`.
 //!
 //! `backup` streams a running server's state into a file, and `restore` creates a data directory from that
-//! file. `check` verifies a stopped server's data directory. It fails if it finds damage, but only reports
-//! harmless leftovers.
+//! file. `check` verifies a stopped server's data directory. Damage makes it fail. Harmless leftovers are
+//! reported, but are not a failure.
 //!
 //! Invariant: a backup is written to `FILE.partial`, and renamed only after it is synced and verified.
 
@@ -92,7 +92,8 @@ impl BackupArgs {
             file.write_all(&chunk.data).with_context(|| error_context("write"))?;
         }
         file.sync_all().with_context(|| error_context("sync"))?;
-        // Verify the file itself: a proxy may have ended the stream early, or the disk corrupted the data.
+        // Verify the file itself: a proxy may have ended the stream early, or the disk may have corrupted the
+        // data.
         let backup =
             verify(&partial.path, |_, _| {}).context("the received backup is incomplete or corrupt")?;
         bar.finish_and_clear();
@@ -141,7 +142,7 @@ impl Drop for PartialFile {
 fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY_MODE).open(path)?;
-    // A file left by an earlier attempt would keep its old mode.
+    // If an earlier attempt left the file behind, `open` has kept its old mode, so set the mode again.
     file.set_permissions(Permissions::from_mode(OWNER_ONLY_MODE))?;
     Ok(file)
 }

@@ -22,11 +22,11 @@ use crate::server;
 
 /// How often `status --wait` polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the cluster must stay healthy for `--wait`, because a node that was just killed can still look
-/// reachable.
-const STABLE_FOR: Duration = Duration::from_secs(1);
+/// How long the cluster must stay healthy before `--wait` returns. One check is not enough, because a node
+/// that was just killed can still look reachable.
+const HEALTHY_DURATION_MIN: Duration = Duration::from_secs(1);
 /// How long a node must be unreachable before `--wait` suggests removing it.
-const REMOVAL_HINT_AFTER: Duration = Duration::from_secs(10);
+const REMOVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of entries by which a healthy node may lag behind the commit index.
 const LAG_MAX: u64 = 1000;
 /// The deadline of a status call. It is short because there is no response without a leader, and the user
@@ -155,7 +155,7 @@ fn suggest_data_dir(node: u64) -> String {
 
 /// Waits until all nodes are healthy and the cluster tolerates a failure, printing what it is waiting for.
 async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
-    let (mut reported, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
+    let (mut reported_condition, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
     loop {
         let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
             Ok(status) => {
@@ -168,17 +168,17 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
             }
             Err(error) => return Err(error.into()),
         };
-        if pending != reported {
-            (reported, unchanged_since, is_hint_shown) = (pending, Instant::now(), false);
-            if let Some(pending) = &reported {
+        if pending != reported_condition {
+            (reported_condition, unchanged_since, is_hint_shown) = (pending, Instant::now(), false);
+            if let Some(pending) = &reported_condition {
                 print_stderr(format_args!("waiting for {pending}"));
             }
         }
-        if reported.is_none() && unchanged_since.elapsed() >= STABLE_FOR {
+        if reported_condition.is_none() && unchanged_since.elapsed() >= HEALTHY_DURATION_MIN {
             return Ok(status);
         }
         if let Some(node) = status.nodes.iter().find(|node| !node.reachable)
-            && unchanged_since.elapsed() >= REMOVAL_HINT_AFTER
+            && unchanged_since.elapsed() >= REMOVAL_HINT_DELAY
             && !is_hint_shown
         {
             is_hint_shown = true;

@@ -44,8 +44,8 @@ pub(super) async fn with_client(
     outcome
 }
 
-/// Loads the profile from `explicit_path`, else from `BBQ_PROFILE`, else from the default path. Returns the
-/// path and the profile.
+/// Loads the profile from `explicit_path` if given, otherwise from the path in `$BBQ_PROFILE`, otherwise from
+/// the default path. Returns the path and the profile.
 pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Profile)> {
     let path_from_env = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
     let (path, origin) = match explicit_path.or(path_from_env.as_deref()) {
@@ -56,7 +56,7 @@ pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Pro
     Ok((path.to_owned(), Profile::find(explicit_path)?))
 }
 
-/// Returns a token that the first SIGINT or SIGTERM cancels. A second signal exits immediately.
+/// Returns a token that is cancelled on the first SIGINT or SIGTERM. A second signal exits immediately.
 pub(super) fn cancel_on_signal() -> Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;

@@ -112,7 +112,7 @@ fn dead_letter_queues_first(mut unsorted: Vec<DeclaredQueue>) -> Result<Vec<Decl
             *target == queue.name || unsorted.iter().all(|other| other.name != *target)
         };
         let Some(next) = unsorted.iter().position(has_no_dependency) else {
-            // The server cannot detect this cycle, because its queues may not exist yet.
+            // The server cannot detect this cycle, because the queues in it may not exist yet.
             let edges = unsorted
                 .iter()
                 .map(|queue| format!("{} -> {}", queue.name, queue.settings.dead_letter_queue));

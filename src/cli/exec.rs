@@ -68,21 +68,22 @@ async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8])
         .arg(command)
         .envs(variables)
         .stdin(Stdio::piped())
-        // Its own process group shields the command from Ctrl-C, and lets us kill its children with it.
+        // A separate process group shields the command from Ctrl-C, and lets us kill its children too.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .context("cannot run sh")?;
     let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let input = child.stdin.take();
-    let feed = async move {
+    let write_body = async move {
         if let Some(mut input) = input
             && let Err(error) = input.write_all(body).await
             && error.kind() != io::ErrorKind::BrokenPipe
         {
             return error;
         }
-        // The body is written, or the command closed its input. Either way its exit status decides.
+        // Either the whole body was written, or the command closed its input. In both cases, only the exit
+        // status matters now.
         std::future::pending().await
     };
     tokio::select! {
@@ -91,7 +92,7 @@ async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8])
             group.0 = None;
             status.context("cannot wait for the command")
         }
-        error = feed => Err(error).context("cannot write the body to the command"),
+        error = write_body => Err(error).context("cannot write the body to the command"),
     }
 }
 
@@ -125,8 +126,8 @@ pub(super) struct CommandRunner {
     command: String,
     /// How many more commands to start; `None` means no limit.
     remaining: Mutex<Option<u64>>,
-    /// The signal to stop fetching messages. It is cancelled when `--count` commands have started, or
-    /// after an error.
+    /// Cancelling this token stops the fetching of messages. That happens when `--count` commands have
+    /// started, or after an error.
     pub(super) stop_fetching: CancellationToken,
     results: Mutex<ResultRecorder>,
 }
@@ -149,7 +150,7 @@ impl CommandRunner {
         })
     }
 
-    /// Counts a message towards `--count`. The returned future runs its command and then settles it.
+    /// Counts a message towards `--count`. The returned future runs the command and then settles the message.
     pub(super) fn start(
         self: &Arc<Self>,
         delivery: Delivery,
@@ -176,14 +177,14 @@ impl CommandRunner {
     /// Waits for all settlements, and returns the first error.
     pub(super) async fn finish(&self) -> Result<()> {
         let tracker = self.lock_results().tracker.take();
-        let unsettled = match tracker {
+        let failed_settlements = match tracker {
             Some(tracker) => tracker.finish().await,
             None => 0,
         };
         std::mem::replace(&mut self.lock_results().first_error, Ok(()))?;
-        let has_count = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        if has_count && unsettled > 0 {
-            bail!("{} not settled and will be redelivered", count_with_verb(unsettled, "message"));
+        let has_count_limit = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        if has_count_limit && failed_settlements > 0 {
+            bail!("{} not settled and will be redelivered", count_with_verb(failed_settlements, "message"));
         }
         Ok(())
     }

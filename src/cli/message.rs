@@ -50,7 +50,7 @@ pub(super) struct SelectionArgs {
 
 /// The result of acting on one page of the queue's messages.
 struct PageResult {
-    messages: u64,
+    affected_count: u64,
     next_page_token: String,
 }
 
@@ -110,10 +110,10 @@ pub(super) fn warn_if_incomplete(queue: &str, listed: &[u64], affected: u64) {
 }
 
 impl SelectionArgs {
-    /// Calls `act` for each page of the selection, and returns the number of affected messages.
+    /// Calls `process_page` for each page of the selection, and returns the number of affected messages.
     async fn for_each_page(
         &self,
-        act: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<PageResult>,
+        process_page: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<PageResult>,
     ) -> Result<u64> {
         let by_filter = self.messages.is_empty();
         let mut request = proto::DeleteMessagesRequest {
@@ -124,7 +124,7 @@ impl SelectionArgs {
         };
         let mut affected = 0;
         loop {
-            let page = act(request.clone()).await;
+            let page = process_page(request.clone()).await;
             let page = if affected == 0 {
                 page?
             } else {
@@ -132,7 +132,7 @@ impl SelectionArgs {
                     format!("{} processed before this error", count_with_verb(affected, "message"))
                 })?
             };
-            affected += page.messages;
+            affected += page.affected_count;
             request.page_token = page.next_page_token;
             if request.page_token.is_empty() {
                 return Ok(affected);
@@ -143,7 +143,7 @@ impl SelectionArgs {
 
 async fn delete(client: &Client, request: proto::DeleteMessagesRequest) -> Result<PageResult> {
     let proto::DeleteMessagesResponse { deleted, next_page_token } = client.delete_messages(request).await?;
-    Ok(PageResult { messages: deleted, next_page_token })
+    Ok(PageResult { affected_count: deleted, next_page_token })
 }
 
 async fn promote(client: &Client, request: proto::DeleteMessagesRequest) -> Result<PageResult> {
@@ -151,5 +151,5 @@ async fn promote(client: &Client, request: proto::DeleteMessagesRequest) -> Resu
     let request = proto::PromoteMessagesRequest { queue, sequences, filter, page_token };
     let proto::PromoteMessagesResponse { promoted, next_page_token } =
         client.promote_messages(request).await?;
-    Ok(PageResult { messages: promoted, next_page_token })
+    Ok(PageResult { affected_count: promoted, next_page_token })
 }

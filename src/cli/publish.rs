@@ -219,7 +219,7 @@ impl Publish {
         progress.set_style(progress_style(&progress));
         let publisher = client.publisher(self.queue_name());
         let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
-        let feed = async move {
+        let send = async move {
             while let Some(body) = next().await? {
                 let confirmation = publisher.publish(self.properties.build_message(body)).await;
                 if confirmations.send(confirmation).await.is_err() {
@@ -229,14 +229,14 @@ impl Publish {
             Ok::<(), anyhow::Error>(())
         };
         let mut tally = PublishTally::default();
-        let collect = async {
+        let confirm = async {
             while let Some(confirmation) = unconfirmed.recv().await {
                 tally.add(confirmation.await)?;
                 progress.set_position(tally.published);
             }
             Ok::<(), anyhow::Error>(())
         };
-        let outcome = feed_and_collect(feed, collect).await;
+        let outcome = send_and_confirm(send, confirm).await;
         progress.finish_and_clear();
         outcome.map_err(|error| {
             anyhow!("{error:#}; {} published before this error", count_with_verb(tally.published, "message"))
@@ -255,17 +255,18 @@ fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
     }
 }
 
-/// Runs both futures. If `feed` ends first, even with an error, `collect` still drains what was fed. If
-/// `collect` fails, this returns immediately.
-async fn feed_and_collect(
-    feed: impl Future<Output = Result<()>>,
-    collect: impl Future<Output = Result<()>>,
+/// Runs `send`, which publishes messages, together with `confirm`, which awaits their confirmations. If
+/// `send` ends first, even with an error, `confirm` still runs to its end. If `confirm` fails, this function
+/// returns immediately.
+async fn send_and_confirm(
+    send: impl Future<Output = Result<()>>,
+    confirm: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    tokio::pin!(feed, collect);
+    tokio::pin!(send, confirm);
     tokio::select! {
         biased;
-        collected = &mut collect => collected,
-        fed = &mut feed => collect.await.and(fed),
+        confirm_result = &mut confirm => confirm_result,
+        send_result = &mut send => confirm.await.and(send_result),
     }
 }
 

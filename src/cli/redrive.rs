@@ -46,7 +46,7 @@ struct RemainingMessages {
     ready: u64,
     /// The number of messages that are leased, delayed, or waiting for an earlier message with the same
     /// ordering key.
-    not_ready: u64,
+    not_ready_count: u64,
     /// The sampled messages by source queue; `None` for those published directly to this queue.
     by_source: BTreeMap<Option<String>, SourceSample>,
 }
@@ -110,8 +110,9 @@ impl Redrive {
 
     async fn inspect_remaining(&self, client: &Client) -> Result<RemainingMessages> {
         let stats = client.get_queue(&self.queue).await?.stats.unwrap_or_default();
-        let not_ready = stats.leased + stats.delayed + stats.blocked;
-        let mut remaining = RemainingMessages { ready: stats.ready, not_ready, by_source: BTreeMap::new() };
+        let not_ready_count = stats.leased + stats.delayed + stats.blocked;
+        let mut remaining =
+            RemainingMessages { ready: stats.ready, not_ready_count, by_source: BTreeMap::new() };
         if remaining.ready == 0 {
             return Ok(remaining);
         }
@@ -122,7 +123,8 @@ impl Redrive {
         }
         for (source, sample) in &mut remaining.by_source {
             if let Some(source) = source {
-                // Only NOT_FOUND proves that the queue is gone; the token may merely lack permission.
+                // Only NOT_FOUND proves that the queue is gone. Another error may just mean that the token
+                // lacks permission.
                 sample.is_source_deleted = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
             }
         }
@@ -132,7 +134,7 @@ impl Redrive {
 
 impl RemainingMessages {
     fn total(&self) -> u64 {
-        self.ready + self.not_ready
+        self.ready + self.not_ready_count
     }
     /// Returns a heading and one line per reason, or nothing if the queue is empty.
     fn reasons(&self, source_filter: &str, target: &str) -> Vec<String> {
@@ -144,8 +146,11 @@ impl RemainingMessages {
             if sampled < self.ready { format!("; of the first {sampled}") } else { String::new() };
         let mut lines =
             vec![format!("{} left there{sample_note}:", count_with_verb(self.total(), "message"))];
-        if self.not_ready > 0 {
-            lines.push(format!("  {} leased or delayed; redrive again when they are ready", self.not_ready));
+        if self.not_ready_count > 0 {
+            lines.push(format!(
+                "  {} leased or delayed; redrive again when they are ready",
+                self.not_ready_count
+            ));
         }
         for (source, SourceSample { count, is_source_deleted }) in &self.by_source {
             let reason = match source {
@@ -189,7 +194,7 @@ mod tests {
             (Some("gone".to_owned()), sample(2, true)),
             (Some("jobs".to_owned()), sample(3, false)),
         ];
-        let remaining = RemainingMessages { ready: 6, not_ready: 4, by_source: by_source.into() };
+        let remaining = RemainingMessages { ready: 6, not_ready_count: 4, by_source: by_source.into() };
         let expected = [
             "10 messages were left there:",
             "  4 leased or delayed; redrive again when they are ready",

@@ -1,9 +1,9 @@
 //! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
 //!
-//! Messages normally come from a Subscribe stream, which prefetches them. The command polls with Receive
-//! instead in two cases. When printing with `--count`, a stream would lease more messages than are needed.
-//! With `--exec` on an at-most-once queue, prefetched messages would be lost at exit. `--no-ack` and queues
-//! with a single active consumer work only with a stream.
+//! Messages normally come from a Subscribe stream, which prefetches them. In two cases, the command polls
+//! with Receive instead. The first is printing with `--count`, where a stream would lease more messages than
+//! are needed. The second is `--exec` on an at-most-once queue, where prefetched messages would be lost at
+//! exit. `--no-ack` and queues with a single active consumer work only with a stream.
 //!
 //! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
 //! exited. `bbq subscribe` exits only after all settlements have completed.
@@ -192,10 +192,11 @@ impl Subscribe {
                 buffered_deliveries: VecDeque::new(),
             }));
         }
-        // With --no-ack, no message ever leaves the in-flight window, so the window must fit the whole count.
-        let window_for_count = self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
+        // With --no-ack, every message stays in flight, so the in-flight limit must be as large as --count.
+        let in_flight_limit_for_count =
+            self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
         let mut builder = client.subscribe(&self.queue);
-        if let Some(in_flight) = self.max_in_flight.or(window_for_count) {
+        if let Some(in_flight) = self.max_in_flight.or(in_flight_limit_for_count) {
             builder = builder.max_in_flight(in_flight);
         }
         if let Some(lease_duration) = self.lease_duration {

@@ -37,7 +37,8 @@ impl WebArgs {
         let (path, profile) = load_profile(global.profile.as_deref())?;
         let page_url = match fs::read_to_string(path.with_file_name(WEB_URL_FILE)) {
             Ok(page_url) => page_url.trim().to_owned(),
-            // The server writes that file next to the profile, so this profile was probably copied here.
+            // The server writes the URL file next to the profile. If the file is missing, the profile was
+            // probably copied from elsewhere.
             Err(_) => guess_address(&profile.url).ok_or_else(|| {
                 anyhow!(
                     "cannot determine the web page's address from {}; open the page in a browser and log in \

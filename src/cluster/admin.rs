@@ -26,8 +26,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// Keeps concurrent joins from getting the same node id.
 #[derive(Default)]
 pub(super) struct JoinState {
-    /// The highest node id that an invitation has predicted for its node. The prediction is only a hint,
-    /// because the real id is assigned when the node joins.
+    /// The highest node id that was returned with an invitation. Such an id is only a prediction, because the
+    /// real id is assigned when the node joins.
     last_invited_id: AtomicU64,
     /// Serializes bootstrapping and joins.
     mutex: tokio::sync::Mutex<()>,
@@ -45,7 +45,7 @@ impl ClusterAdmin {
         if config.cluster_id != 0 {
             return self.update_address(&config).await;
         }
-        let not_ready = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
+        let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         if !cluster.data_dir().join("ca.key").exists() {
             return Err(ClusterError::NotReady(
                 "this server has no ca.key, so it cannot issue certificates for other nodes. If it was \
@@ -55,14 +55,14 @@ impl ClusterAdmin {
                     .into(),
             ));
         }
-        let address = cluster.context.advertised_address().map_err(|error| not_ready(&error))?;
+        let address = cluster.context.advertised_address().map_err(|error| not_ready_error(&error))?;
         let id = super::new_cluster_id();
         let membership = Membership::new(id, FIRST_NODE_ID, address, cluster.context.listen, Vec::new());
         let directory = cluster.data_dir();
         let saved = membership.clone();
         let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
-        saved.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))?;
-        let tokens = cluster.authenticator.table.serialize().map_err(|error| not_ready(&error))?;
+        saved.map_err(|error| not_ready_error(&error))?.map_err(|error| not_ready_error(&error))?;
+        let tokens = cluster.authenticator.table.serialize().map_err(|error| not_ready_error(&error))?;
         cluster.peers.set_identity(id, FIRST_NODE_ID);
         let (reply, bootstrapped) = oneshot::channel();
         cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, tokens), reply));
@@ -71,7 +71,7 @@ impl ClusterAdmin {
                 let directory = cluster.data_dir();
                 let marked =
                     tokio::task::spawn_blocking(move || membership.mark_initialized(&directory)).await;
-                marked.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))
+                marked.map_err(|error| not_ready_error(&error))?.map_err(|error| not_ready_error(&error))
             }
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
             Err(_) => Err(ClusterError::Unavailable("the server is shutting down".into())),
@@ -97,19 +97,22 @@ impl ClusterAdmin {
     async fn create_join_token(&self) -> Result<proto::InviteNodeResponse, ClusterError> {
         let cluster = &self.0;
         self.bootstrap().await?;
-        let not_ready = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
+        let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         let (tokens, now) =
             (Arc::clone(&cluster.authenticator.table), std::time::SystemTime::UNIX_EPOCH + unix_time());
         let admin_grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
         let created = tokio::task::spawn_blocking(move || {
             tokens.create("invited node", vec![admin_grant], Some(JOIN_TOKEN_TTL), now)
         });
-        let (_, secret) =
-            created.await.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))?;
+        let (_, secret) = created
+            .await
+            .map_err(|error| not_ready_error(&error))?
+            .map_err(|error| not_ready_error(&error))?;
         let config = cluster.config();
+        let ca = std::fs::read_to_string(cluster.data_dir().join("ca.pem"))
+            .map_err(|error| not_ready_error(&error))?;
         let ca =
-            std::fs::read_to_string(cluster.data_dir().join("ca.pem")).map_err(|error| not_ready(&error))?;
-        let ca = JoinToken::ca_from_pem(&ca).ok_or_else(|| not_ready(&"ca.pem contains no certificate"))?;
+            JoinToken::ca_from_pem(&ca).ok_or_else(|| not_ready_error(&"ca.pem contains no certificate"))?;
         let addresses = config.nodes.iter().map(|node| node.address.clone()).collect();
         let join_token =
             JoinToken { cluster: config.cluster_id, addresses, ca, token: secret.expose().to_owned() };

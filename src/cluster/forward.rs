@@ -35,7 +35,7 @@ pub struct Forwarder {
     dialer: Dialer,
     address: String,
     pool: ConnectionPool,
-    /// The signal that fails all open calls. It is cancelled after a leader change or at shutdown.
+    /// Cancelling this token fails all open calls. That happens after a leader change and at shutdown.
     abort_signal: CancellationToken,
 }
 
@@ -133,7 +133,7 @@ fn relay_body(upstream: Body, abort_signal: CancellationToken) -> Body {
             Poll::Pending => {
                 ready!(abort_signal.as_mut().poll(context));
                 // Dropping the body now would look like a cancellation by the client, and the leader would
-                // requeue its messages. Keep it until the connection has closed.
+                // requeue its messages. Keep the body until the connection has closed.
                 let upstream = std::mem::take(upstream);
                 tokio::spawn(async move {
                     tokio::time::sleep(ABORT_GRACE).await;

@@ -53,7 +53,8 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
     let clock = prost_types::Timestamp { seconds: i64::try_from(unix_time().as_secs())?, nanos: 0 };
     let request =
         JoinClusterRequest { address: address.clone(), names: config.tls.names.clone(), clock: Some(clock) };
-    // Check the directory first. Failing after the join would leave a dead member in the cluster.
+    // Initialize the directory before joining. If that failed after the join, the cluster would be left with
+    // a member that never starts.
     let (path, options) = (directory.clone(), config.store.clone());
     tokio::task::spawn_blocking(move || store::init_directory(&path, &options)).await??;
     let response = client.join_cluster(request).await.map_err(|error| match error {

@@ -28,7 +28,7 @@ pub struct Membership {
     pub node: u64,
     /// The `host:port` at which the other nodes reach this one.
     pub address: String,
-    /// The default listen address after a restart.
+    /// The address to listen on after a restart, unless another one is configured.
     pub listen: SocketAddr,
     /// The members' addresses when this node joined, used to fetch the first snapshot. Empty on the node that
     /// created the cluster.
@@ -38,7 +38,8 @@ pub struct Membership {
     /// this node's journal.
     #[serde(default, rename = "is_settled")]
     pub is_initialized: bool,
-    /// Whether the node lost acknowledged entries. Its vote could then elect a leader that lacks them.
+    /// Whether the node lost acknowledged entries. If so, it must not start again, because its vote could
+    /// elect a leader that lacks those entries.
     #[serde(default, rename = "has_forgotten", skip_serializing_if = "std::ops::Not::not")]
     pub lost_entries: bool,
     /// The id of the cluster that this node left by [`force_new_cluster`].

@@ -208,7 +208,7 @@ impl Cluster {
         self.send_command(NodeCommand::Stop);
     }
 
-    /// Runs the node until [`Cluster::stop`]. If it falls too far behind, restarts it from a snapshot.
+    /// Runs the node until [`Cluster::stop`]. If the node falls too far behind, restarts it from a snapshot.
     ///
     /// # Errors
     /// If the store or Raft fails, or the node was removed from the cluster.
@@ -328,8 +328,9 @@ impl Cluster {
                 self.peers.set_config(current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
                 (self.hooks.on_addresses)(&addresses);
-                let adopted = tokio::task::spawn_blocking(move || tokens.apply_replicated(&contents)).await;
-                if let Ok(Err(error)) = adopted {
+                let apply_result =
+                    tokio::task::spawn_blocking(move || tokens.apply_replicated(&contents)).await;
+                if let Ok(Err(error)) = apply_result {
                     tracing::error!(%error, "cannot apply the cluster's token table");
                 }
             }

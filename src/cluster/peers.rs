@@ -50,12 +50,12 @@ type ConnectionKey = (u64, bool);
 pub struct PeerConnections {
     dialer: OnceLock<Dialer>,
     /// The cluster id and this node's id; zeros on a standalone server.
-    identity: watch::Sender<(u64, u64)>,
+    cluster_and_node_id: watch::Sender<(u64, u64)>,
     config: watch::Sender<ClusterConfig>,
     outbound_queues: Mutex<HashMap<ConnectionKey, mpsc::Sender<RaftMessage>>>,
     /// When a misdirected connection was last logged.
     last_warning: Mutex<Option<Instant>>,
-    /// The signal that is cancelled when a peer reports that this node was removed.
+    /// Signalled (by cancelling it) when a peer reports that this node was removed from the cluster.
     removal_signal: CancellationToken,
     /// Delivers inbound messages to the running node.
     inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
@@ -70,7 +70,7 @@ impl PeerConnections {
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             dialer: OnceLock::new(),
-            identity: watch::Sender::default(),
+            cluster_and_node_id: watch::Sender::default(),
             config: watch::Sender::default(),
             outbound_queues: Mutex::default(),
             last_warning: Mutex::default(),
@@ -89,7 +89,7 @@ impl PeerConnections {
     }
 
     pub(super) fn set_identity(&self, cluster: u64, node: u64) {
-        self.identity.send_replace((cluster, node));
+        self.cluster_and_node_id.send_replace((cluster, node));
     }
 
     /// Updates the peers' addresses.
@@ -117,9 +117,11 @@ impl PeerConnections {
     pub(super) async fn serve_inbound(&self, mut connection: FramedConnection) -> Option<FramedConnection> {
         let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, connection.next()).await else { return None };
         let Hello { cluster, from, to, wants_snapshot } = Hello::decode(hello).ok()?;
-        let identity = *self.identity.borrow();
+        let cluster_and_node_id = *self.cluster_and_node_id.borrow();
         // A new node does not know its peers' ids yet, so its snapshot request has 0 as the recipient.
-        if (cluster, to) != identity && !(wants_snapshot && (cluster, to) == (identity.0, 0)) {
+        if (cluster, to) != cluster_and_node_id
+            && !(wants_snapshot && (cluster, to) == (cluster_and_node_id.0, 0))
+        {
             let mut last_warning = lock(&self.last_warning);
             if last_warning.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
                 return None;
@@ -140,13 +142,14 @@ impl PeerConnections {
         loop {
             if self.is_removed(from) {
                 _ = connection.send(Bytes::from_static(REMOVED_FRAME)).await;
-                // Closing with unread data would reset the connection and could discard the reply.
+                // Drain the connection first. Closing it with unread data would reset it, and the peer could
+                // miss the reply.
                 _ = timeout(HANDSHAKE_TIMEOUT, async { while let Some(Ok(_)) = connection.next().await {} })
                     .await;
                 return None;
             }
             let Some(Ok(frame)) = connection.next().await else {
-                // A network failure is usually silent, so this most likely means that the peer stopped.
+                // A network failure rarely closes the connection, so the peer has most likely stopped.
                 self.deliver_to_inbox(RaftMessage::disconnected(from)).await;
                 return None;
             };
@@ -169,19 +172,19 @@ impl PeerConnections {
     async fn deliver_to_inbox(&self, message: RaftMessage) {
         let inbox = lock(&self.inbox).clone();
         if let Some(inbox) = inbox {
-            // While the node restarts from a snapshot, messages are dropped.
+            // If the node is restarting from a snapshot, the send fails and the message is dropped.
             _ = inbox.send(message).await;
         }
     }
 
     /// The outbound queue for `key`. The first call starts its sender task.
     fn outbound_queue(self: &Arc<Self>, key: ConnectionKey) -> mpsc::Sender<RaftMessage> {
-        let start_sender = || {
+        let spawn_sender_task = || {
             let (sender, messages) = mpsc::channel(QUEUE_CAPACITY);
             tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
             sender
         };
-        lock(&self.outbound_queues).entry(key).or_insert_with(start_sender).clone()
+        lock(&self.outbound_queues).entry(key).or_insert_with(spawn_sender_task).clone()
     }
 
     /// Sends queued messages to node `to`, reconnecting after each failure.
@@ -204,14 +207,14 @@ impl PeerConnections {
     ) -> std::io::Result<FramedConnection> {
         let no_dialer = || std::io::Error::other("this server's certificate is not from the cluster's CA");
         let mut connection = self.dialer().ok_or_else(no_dialer)?.connect_framed(address).await?;
-        let (cluster, from) = *self.identity.borrow();
+        let (cluster, from) = *self.cluster_and_node_id.borrow();
         connection.send(Bytes::from(Hello { cluster, from, to, wants_snapshot }.encode_to_vec())).await?;
         Ok(connection)
     }
 
     /// Asks each peer whether this node is still a member. A peer replies only if this node was removed.
     pub(super) async fn check_membership(&self) {
-        let own_id = self.identity.borrow().1;
+        let own_id = self.cluster_and_node_id.borrow().1;
         let nodes = self.config.borrow().nodes.clone();
         for node in nodes.iter().filter(|node| node.id != own_id) {
             let Ok(mut connection) = self.connect((node.id, &node.address), false).await else { continue };
@@ -231,7 +234,7 @@ impl PeerConnections {
         self.connect((node, address), true).await
     }
 
-    /// Opens one connection, and sends `first` and all following messages until it fails.
+    /// Opens one connection, and sends `first` and all following messages until the connection fails.
     async fn connect_and_send(
         &self,
         to: u64,

@@ -25,7 +25,7 @@ use crate::transport::{PeerInfo, Transport, origin};
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
 /// off from the others, so its clients should try another node soon.
-const LEADER_WAIT_DEPOSED: Duration = Duration::from_millis(300);
+const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
 
 /// Response header with the addresses of all nodes. Clients fail over to them.
 const NODES_HEADER: HeaderName = HeaderName::from_static("bbq-nodes");
@@ -69,12 +69,14 @@ impl Router {
         let started = Instant::now();
         loop {
             let route = self.route.borrow_and_update().clone();
-            let wait = if matches!(route, Route::Deposed) { LEADER_WAIT_DEPOSED } else { LEADER_WAIT };
+            let wait =
+                if matches!(route, Route::Deposed) { LEADER_WAIT_AFTER_STEP_DOWN } else { LEADER_WAIT };
             match route {
                 Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
-                // Never forward twice. The forwarding node will learn of the new leader itself.
+                // Forward a call only if no other node has forwarded it already. Such a node will learn of
+                // the new leader by itself.
                 Route::Forward(forwarder) if !is_forwarded => {
                     return forwarder.send(&self.cluster.authenticator, request).await;
                 }

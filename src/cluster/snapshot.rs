@@ -1,9 +1,10 @@
 //! Snapshot transfer (Raft paper, §7): a node that is new or too far behind downloads the leader's latest
 //! checkpoint, and then catches up from the log.
 //!
-//! The follower downloads the snapshot over a dedicated connection. It keeps voting meanwhile, because the
-//! cluster may need its vote for a quorum. While that connection is open, the leader does not purge the log
-//! entries that follow the snapshot, so the follower closes the connection only when it has caught up.
+//! The follower downloads the snapshot over a dedicated connection. The follower still votes during the
+//! download, because the cluster may need its vote for a quorum. While the connection is open, the leader
+//! does not purge the log entries that follow the snapshot, so the follower closes the connection only when
+//! it has caught up.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -28,11 +29,11 @@ use crate::transport::nodes::FramedConnection;
 /// The temporary file in the data directory that receives the download.
 const DOWNLOAD_FILE: &str = "install.backup";
 
-/// The delay after the other node failed to provide a snapshot.
+/// The delay before retrying when the other node did not provide a snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a local failure, typically a full disk. It is longer than [`RETRY_DELAY`], because each
 /// attempt downloads the whole snapshot again.
-const RETRY_DELAY_LOCAL_ERROR: Duration = Duration::from_secs(15);
+const LOCAL_ERROR_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// How often a new node warns that it is still waiting for a snapshot.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -73,7 +74,7 @@ pub(super) async fn serve(cluster: &Cluster, mut connection: FramedConnection) -
     }));
     let Ok(exported) = exported.await else { return Ok(()) };
     let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
-    // Read after the checkpoint was taken, so it includes every configuration change up to that point.
+    // Read the configuration only now, so that it includes every change that the checkpoint covers.
     let cluster_config = cluster.status().await?.config;
     connection.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
     while let Some(chunk) = chunks.next().await {
@@ -105,7 +106,7 @@ async fn try_fetch(
         }
         Err(FetchError::Local(error)) => {
             tracing::warn!(address, "cannot store the snapshot: {error:#}");
-            Err(RETRY_DELAY_LOCAL_ERROR)
+            Err(LOCAL_ERROR_RETRY_DELAY)
         }
     }
 }
@@ -211,7 +212,7 @@ pub(super) async fn fetch_when_needed(
     }
 }
 
-/// Installs the snapshot and starts a node on it.
+/// Installs the snapshot and starts a node from the installed state.
 ///
 /// `last_index` is the last index in the stopped node's journal, or `None` for a new node. If the journal
 /// already reaches the snapshot's index, the snapshot is not installed, because the node would lose entries

@@ -1,7 +1,7 @@
 //! Keeps the committed [`ClusterConfig`] in a file next to the journal.
 //!
-//! Checkpoints do not contain the configuration, so the file must be written before the journal may purge
-//! the entry that changed it.
+//! Checkpoints do not contain the configuration, so the file must be written before the journal may purge the
+//! entry that changed the configuration.
 //!
 //! Invariant: the file reflects exactly the configuration changes up to [`ClusterConfig::index`].
 

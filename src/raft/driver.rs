@@ -1,11 +1,11 @@
 //! Connects a [`RaftNode`] to tokio: its timer, the network, the store's events and operator commands.
 //!
-//! The driver has no task of its own. It is owned by the broker's loop (which serves clients) on a leader,
-//! and by the node task's loop on a follower. That loop awaits [`RaftDriver::next`], handles the event, and
+//! The driver has no task of its own. On a leader, the broker's loop (which serves clients) owns it. On a
+//! follower, the node task's loop does. The owning loop awaits [`RaftDriver::next`], handles the event, and
 //! then calls [`RaftDriver::advance`].
 //!
-//! A standalone server has a driver without a `RaftNode`. It is always the leader, and an entry is committed
-//! as soon as it is durable.
+//! A standalone server has a driver without a `RaftNode`. Such a server is always the leader, and an entry is
+//! committed as soon as it is durable.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -46,8 +46,9 @@ pub enum NodeCommand {
     ProposeConfChange(ConfChange, oneshot::Sender<Result<(), ProposeError>>),
     /// Transfers leadership to the given node or, with `None`, to the best candidate.
     TransferLeader(Option<u64>),
-    /// Exports the latest checkpoint for another node. Only the leader does so, even before it serves
-    /// clients: the cluster may be unable to commit anything until that node has its snapshot.
+    /// Exports the latest checkpoint for another node. Only the leader handles this command. It does so even
+    /// before it serves clients, because the cluster may be unable to commit anything until the other node
+    /// has its snapshot.
     Snapshot(BackupRequest),
     /// Reports the state of the cluster as this node sees it.
     Status(oneshot::Sender<ClusterStatus>),
@@ -225,7 +226,7 @@ impl RaftDriver {
                 let durable_index = replica.journal.durable_index();
                 let created = RaftNode::new(options, replica, durable_index);
                 let result = created.map(|node| self.enable_raft(node)).map_err(|error| error.to_string());
-                // The send fails if the caller has stopped waiting. The cluster is created regardless.
+                // If the caller has stopped waiting, the send fails, but the cluster is still created.
                 _ = reply.send(result);
             }
             (NodeCommand::Bootstrap(_, reply), Some(_)) => {

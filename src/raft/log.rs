@@ -104,7 +104,8 @@ impl Cursor {
 impl Log {
     pub(super) fn new(journal: &Journal, vote: Vote, committed: u64, conf_state: ConfState) -> Self {
         let (first_index, last_uncached) = (journal.first_index(), journal.last_id());
-        // A formerly standalone node has never voted, but its term must not be below that of its log.
+        // A node's term must be at least the term of its last entry. The stored term can be lower if the node
+        // has never voted, for example because it was standalone.
         let vote =
             if vote.term < last_uncached.term { Vote { term: last_uncached.term, node: 0 } } else { vote };
         let hard_state =
@@ -171,8 +172,9 @@ impl Log {
     fn read_from_journal(&self, from: u64, until: u64, max_bytes: usize) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let is_next = |cursor: &Cursor| cursor.next.as_ref().is_some_and(|(id, _)| id.index == from);
-        let mut cursor = match self.cursor.take().filter(is_next) {
+        let is_at_requested_index =
+            |cursor: &Cursor| cursor.next.as_ref().is_some_and(|(id, _)| id.index == from);
+        let mut cursor = match self.cursor.take().filter(is_at_requested_index) {
             Some(cursor) => cursor,
             None => Cursor::open(&self.journal, from, self.last_uncached.index + 1)?,
         };

@@ -2,7 +2,8 @@
 //!
 //! raft-rs logs every vote and state change at info level, which would flood the log during a network
 //! partition. Its info records therefore become debug events, and its debug records become trace events.
-//! `log.level = "info,raft=debug"` shows the former. Records are formatted only if their level is enabled.
+//! `log.level = "info,raft=debug"` shows raft-rs's info records. Records are formatted only if their level is
+//! enabled.
 
 use std::fmt;
 

@@ -131,8 +131,8 @@ impl RaftNode {
             MessageType::MsgSnapshot => {
                 let snapshot = message.get_snapshot().get_metadata();
                 if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
-                    // The message carries no state, so raft-rs must not restore from it. The node downloads
-                    // the snapshot separately.
+                    // The message carries no snapshot data, so raft-rs must not restore from it. The node
+                    // downloads the snapshot separately.
                     return self.peers.on_snapshot();
                 }
             }
@@ -310,9 +310,9 @@ impl RaftNode {
 
     /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.
     ///
-    /// The result of a read that was made before this call may be sent once [`RaftNode::confirmed_read_id`]
-    /// reaches the returned id and the entries that the read saw are committed. A request can get lost, but
-    /// the confirmation of a later request also confirms all earlier ones.
+    /// Read the state before this call. Send the result only when [`RaftNode::confirmed_read_id`] has reached
+    /// the returned id, and all entries that the read saw are committed. A request can get lost, but the
+    /// confirmation of a later request also confirms all earlier ones.
     pub fn read_index(&mut self) -> u64 {
         self.last_read_id += 1;
         self.raft.read_index(self.last_read_id.to_be_bytes().to_vec());
@@ -357,7 +357,7 @@ impl RaftNode {
         self.raft.store().take_read_error()?;
         let committed_entries = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
-            // The term and vote must be durable before any message is sent.
+            // Save the term and vote first, because they must be durable before any message is sent.
             let vote = Vote { term: state.term, node: state.vote };
             self.vote_file.save(vote).map_err(RaftError::Disk)?;
         }
@@ -386,8 +386,8 @@ impl RaftNode {
         self.config_store.apply(&committed_entries, &mut self.raft)?;
         self.raft.advance_apply();
         for node in snapshot_recipients {
-            // A `MsgSnapshot` carries no state. Reporting a failure makes raft-rs resend the message until
-            // the follower has downloaded a snapshot.
+            // A `MsgSnapshot` carries no snapshot data. Reporting a failure makes raft-rs resend the message
+            // until the follower has downloaded a snapshot.
             self.raft.report_snapshot(node, SnapshotStatus::Failure);
         }
         Ok(())
@@ -409,8 +409,8 @@ impl RaftNode {
 
     /// Takes the messages that are ready to send.
     ///
-    /// Entries for a node with a nearly full disk are dropped while a quorum can store them without it,
-    /// because that node would exit if its disk filled up.
+    /// A node exits if its disk fills up. Entries for a node with a nearly full disk are therefore dropped,
+    /// as long as the other nodes can form a quorum.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let report = self.report;
         let mut messages: Vec<_> =

@@ -21,7 +21,7 @@ pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
 /// The maximum number of entries by which a node may lag behind the commit index and count as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 1000;
 
-/// The number of heartbeats without an append beyond which a node also counts as caught up.
+/// A node also counts as caught up after more than this many consecutive heartbeats without an append.
 const IDLE_HEARTBEATS_MIN: u32 = 5;
 
 /// How far a node is behind the leader.
@@ -45,7 +45,7 @@ pub(super) struct PeerTracker {
     /// Heartbeats since the last append from the leader.
     idle_heartbeats: u32,
     /// The tick until which the node stays out of elections, unless it catches up earlier.
-    abstains_until: u64,
+    abstain_until_tick: u64,
 }
 
 impl PeerTracker {
@@ -56,7 +56,7 @@ impl PeerTracker {
             reports: BTreeMap::new(),
             sync_state: SyncState::CatchingUp,
             idle_heartbeats: 0,
-            abstains_until: if torn_tail.is_some() { ABSTAIN_TICKS } else { 0 },
+            abstain_until_tick: if torn_tail.is_some() { ABSTAIN_TICKS } else { 0 },
         }
     }
 
@@ -98,7 +98,7 @@ impl PeerTracker {
 
     /// Whether the node must neither vote nor campaign; see [`ABSTAIN_TICKS`].
     pub(super) fn must_abstain(&self) -> bool {
-        self.ticks < self.abstains_until && self.sync_state != SyncState::CaughtUp
+        self.ticks < self.abstain_until_tick && self.sync_state != SyncState::CaughtUp
     }
 
     /// Whether `node` sent a message in the last `window_ticks` ticks.

@@ -11,8 +11,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::{RaftError, log};
 use crate::raft::replica::Replica;
 
-/// Tracks the entries on which the Raft log and the replica differ. A leader applies an entry before raft-rs
-/// returns it in a `Ready`, whereas a follower applies it afterwards.
+/// Tracks the entries that are in the Raft log but not yet applied to the replica, and the reverse. A leader
+/// applies an entry before raft-rs returns it in a `Ready`, whereas a follower applies it afterwards.
 #[derive(Default)]
 pub(super) struct ApplyQueue {
     /// Entries that this leader has applied and proposed, but not yet seen in a `Ready`.
@@ -34,9 +34,10 @@ impl ApplyQueue {
 
     /// Removes from `entries` those that this leader has already applied.
     pub(super) fn filter_unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
-        let is_own =
-            |entry: &Entry| self.already_applied.pop_front_if(|own| *own == log::entry_id(entry)).is_some();
-        entries.into_iter().skip_while(is_own).collect()
+        let is_already_applied = |entry: &Entry| {
+            self.already_applied.pop_front_if(|applied_id| *applied_id == log::entry_id(entry)).is_some()
+        };
+        entries.into_iter().skip_while(is_already_applied).collect()
     }
 
     /// Queues `entries`, replacing any queued entries at or after the first one's index.

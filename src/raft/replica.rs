@@ -147,8 +147,8 @@ impl Replica {
         self.append(id, builder, NotifyOn::Durable)
     }
 
-    /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest
-    /// checkpoint and the journal. Nothing may be applied until [`Replica::is_ready`] returns true.
+    /// Discards the entries after `last`. They have already been applied, so the state is rebuilt from the
+    /// latest checkpoint and the journal. Nothing may be applied until [`Replica::is_ready`] returns true.
     pub fn truncate(&mut self, last: LogId) {
         self.rebuild_from = None;
         self.journal.truncate(last);

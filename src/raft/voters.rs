@@ -12,7 +12,7 @@ pub(crate) enum PeerDiskSpace {
     NoAlternative,
     /// Another voter has free space and could become the leader.
     Available,
-    /// A disk is nearly full, and the reachable voters with free space are not a majority.
+    /// Some voter's disk is nearly full, and too few reachable voters have free space to form a quorum.
     Exhausted,
 }
 

@@ -207,7 +207,8 @@ async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: 
         let offset = random.random_range(0..RANDOM_BUFFER_BYTES);
         body.put_slice(&run.random_bytes[offset..offset + size - TIMESTAMP_BYTES]);
         unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
-        // The publisher enforces the window. Awaiting here only ends the run at the first error.
+        // The publisher already enforces the window. Confirmations are awaited here only so that the run
+        // stops at the first error.
         if unconfirmed.len() > window
             && let Some(oldest) = unconfirmed.pop_front()
         {
