@@ -29,7 +29,7 @@ pub struct FdLimitTooLow {
 pub fn raise_limit() -> usize {
     let original = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: original.maximum, maximum: original.maximum };
-    // Some systems report a hard limit that they do not grant. The old soft limit then stays.
+    // Some systems report a hard limit that they do not grant. In that case, the old soft limit remains.
     let granted =
         if setrlimit(Resource::Nofile, raised).is_ok() { original.maximum } else { original.current };
     granted.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)

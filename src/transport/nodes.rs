@@ -1,4 +1,4 @@
-//! Connections between the nodes of a cluster. They use the clients' TCP port, and are told apart by ALPN.
+//! Connections between the nodes of a cluster. They use the same TCP port as clients; ALPN tells them apart.
 //! Both ends present a certificate signed by the cluster's CA.
 //!
 //! Invariant: if a peer disappears without closing its connection, the connection fails within a few seconds.

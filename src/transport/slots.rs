@@ -3,7 +3,8 @@
 //!
 //! At first, a slot counts against the peer's address, and its connection can be evicted. The first
 //! authenticated call pins the slot: it then counts against the name of the call's access token, and is
-//! exempt from eviction. The address or token name is the slot's owner. `crate::limits` chooses the victim.
+//! exempt from eviction. The address or token name is called the slot's owner. `crate::limits` chooses which
+//! connection to evict.
 //!
 //! Invariant: the limit is never exceeded. A new connection waits until the evicted one has closed.
 
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::{ShareExhausted, Slot, Slots};
 
-/// The number of connections that each token name may always pin, regardless of its fair share.
+/// The number of connections that each token name may always pin, even beyond its fair share of the slots.
 const MIN_PER_OWNER: u64 = 4;
 
 /// The slots for a listener's connections, or for its handshakes.
@@ -40,12 +41,12 @@ pub struct ConnectionSlot {
 /// Whether a slot is pinned, and until when.
 #[derive(Default)]
 struct PinState {
-    /// Whether the slot is pinned. This is an atomic, so that each call can check it without locking `until`.
+    /// Whether the slot is pinned. This is an atomic, so that each call can check it without taking a lock.
     is_pinned: AtomicBool,
     /// Notified when the slot is pinned.
     pinned: Notify,
-    /// Cancelled when the access token that pinned the slot expires or is revoked.
-    until: Mutex<Option<CancellationToken>>,
+    /// Signalled (by cancelling it) when the access token that pinned the slot expires or is revoked.
+    unpin_signal: Mutex<Option<CancellationToken>>,
 }
 
 impl ConnectionSlots {
@@ -112,19 +113,19 @@ impl ConnectionSlot {
         }
     }
 
-    /// Exempts the slot from eviction and charges it to `owner`, until `until` is cancelled. Does nothing if
-    /// it is already pinned.
+    /// Exempts the slot from eviction and counts it against `owner`, until `unpin_signal` is cancelled. Does
+    /// nothing if the slot is already pinned.
     ///
     /// # Errors
-    /// If `owner` has used up its share. The connection stays open, but can still be evicted.
-    pub fn pin(&self, owner: &Owner, until: CancellationToken) -> Result<(), ShareExhausted> {
+    /// If `owner` already holds its fair share of the slots. The connection stays open, but can be evicted.
+    pub fn pin(&self, owner: &Owner, unpin_signal: CancellationToken) -> Result<(), ShareExhausted> {
         if self.is_pinned() {
             return Ok(());
         }
         if let Some(victim) = self.slot.pin(owner)? {
             victim.cancel();
         }
-        *self.pin.until.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+        *self.pin.unpin_signal.lock().unwrap_or_else(PoisonError::into_inner) = Some(unpin_signal);
         self.pin.is_pinned.store(true, Ordering::Relaxed);
         self.pin.pinned.notify_one();
         Ok(())
@@ -141,10 +142,10 @@ impl PinState {
     /// Resolves when the access token that pinned the slot expires or is revoked. Cancel safe.
     async fn expired(&self) {
         loop {
-            let until = self.until.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            if let Some(until) = until {
-                until.cancelled().await;
-                *self.until.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            let unpin_signal = self.unpin_signal.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            if let Some(unpin_signal) = unpin_signal {
+                unpin_signal.cancelled().await;
+                *self.unpin_signal.lock().unwrap_or_else(PoisonError::into_inner) = None;
                 return;
             }
             self.pinned.notified().await;

@@ -150,10 +150,10 @@ impl Client {
     }
 
     /// Like [`Client::close`], with your own timeouts for unconfirmed publishes and for pending settlements.
-    pub async fn close_within(&self, publishers: Duration, settlements: Duration) {
+    pub async fn close_within(&self, publish_timeout: Duration, settle_timeout: Duration) {
         let _: (Result<(), _>, Result<(), _>) = tokio::join!(
-            tokio::time::timeout(publishers, wait_until_empty(&self.unconfirmed)),
-            tokio::time::timeout(settlements, wait_until_empty(&self.settlers.pending)),
+            tokio::time::timeout(publish_timeout, wait_until_empty(&self.unconfirmed)),
+            tokio::time::timeout(settle_timeout, wait_until_empty(&self.settlers.pending)),
         );
         self.rpc.channel.close().await;
     }

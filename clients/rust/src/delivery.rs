@@ -78,11 +78,11 @@ impl Delivery {
             leases.track(Arc::clone(&receipt), remaining)
         });
         let message: Message = delivery.message.unwrap_or_default().into();
-        let is_at_risk = delivery.attempt > 1 || delivery.last_attempt;
+        let is_redelivery_or_last_attempt = delivery.attempt > 1 || delivery.last_attempt;
         let trace = MessageTrace::new(delivery.sequence, &message.attributes);
         Self {
             source,
-            handle: Arc::new(AckHandle::new(receipt, trace, lease, is_at_risk)),
+            handle: Arc::new(AckHandle::new(receipt, trace, lease, is_redelivery_or_last_attempt)),
             sequence: delivery.sequence,
             attempt: delivery.attempt,
             last_attempt: delivery.last_attempt,

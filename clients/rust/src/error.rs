@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Error reasons which mean that a publish failed because of individual messages or the size of its batch.
-/// The status code INVALID_ARGUMENT always means that, so only reasons with other codes are listed.
+/// The error reasons that blame a failed publish on individual messages or on the size of the batch. Reasons
+/// with the status code INVALID_ARGUMENT are not listed, because that code always has this meaning.
 const MESSAGE_SPECIFIC_REASONS: [&str; 7] = [
     "PRIORITY_NOT_SUPPORTED",
     "ORDERING_KEY_NOT_SUPPORTED",

@@ -58,7 +58,7 @@ pub(crate) struct LeaseGuard {
     /// The lease's deadline at the time of delivery. Until that time, `is_expired` does not need to lock the
     /// table.
     expires_at: Instant,
-    /// Cancelled when the server reports the lease as lost.
+    /// Signalled (by cancelling it) when the server reports the lease as lost.
     pub(crate) lost: CancellationToken,
 }
 
@@ -70,7 +70,7 @@ impl LeaseTracker {
         Self { table: Arc::new(Mutex::new(table)), rescheduled: Arc::default(), emptied: Arc::default() }
     }
 
-    /// Tracks a lease with `remaining` time left; `None` assumes the usual duration.
+    /// Tracks a lease with `remaining` time left. `None` assumes the table's `lease_duration`.
     pub(crate) fn track(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
         let mut table = self.table();
         let remaining = remaining.unwrap_or(table.lease_duration);
@@ -261,7 +261,7 @@ impl LeaseGuard {
     }
 
     /// Whether the stream has reported the lease as lost, or the subscription has ended.
-    pub(crate) fn is_revoked(&self) -> bool {
+    pub(crate) fn is_reported_lost(&self) -> bool {
         self.lost.is_cancelled() && !self.leases.table().by_id.contains_key(&self.id)
     }
 

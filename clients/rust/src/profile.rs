@@ -109,13 +109,13 @@ impl Profile {
         Ok(profile)
     }
 
-    /// Loads the profile at `explicit`, else the file in `BBQ_PROFILE`, else `./bbq-data/client.toml`.
-    /// `BBQ_TOKEN_FILE` replaces its token.
+    /// Loads the profile from `path` if given, otherwise from the path in `$BBQ_PROFILE`, otherwise from
+    /// `./bbq-data/client.toml`. If `$BBQ_TOKEN_FILE` is set, the token in that file replaces the profile's.
     ///
     /// # Errors
     /// [`Error::Profile`] if no profile is found, or if it is invalid.
-    pub fn find(explicit: Option<&Path>) -> Result<Self, Error> {
-        let profile = Self::find_and_load(explicit)?;
+    pub fn find(path: Option<&Path>) -> Result<Self, Error> {
+        let profile = Self::find_and_load(path)?;
         Ok(match std::env::var_os(TOKEN_FILE_VARIABLE).filter(|path| !path.is_empty()) {
             Some(file) => Self { token: None, token_file: Some(file.into()), ..profile },
             None => profile,
@@ -131,8 +131,8 @@ impl Profile {
         files.chain(&mut self.token_file)
     }
 
-    fn find_and_load(explicit: Option<&Path>) -> Result<Self, Error> {
-        if let Some(path) = explicit {
+    fn find_and_load(path: Option<&Path>) -> Result<Self, Error> {
+        if let Some(path) = path {
             return Self::load(path);
         }
         if let Some(path) = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()) {
@@ -188,15 +188,19 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl Pem {
-    /// The PEM text, read from the file if necessary. `key` is the profile key to name in an error.
+    /// The PEM text, read from the file if necessary. `field_name` is the profile field to mention in an
+    /// error, such as `ca`.
     ///
     /// # Errors
     /// [`Error::Profile`] if the file cannot be read.
-    pub fn text(&self, key: &str) -> Result<String, Error> {
+    pub fn text(&self, field_name: &str) -> Result<String, Error> {
         match self {
             Self::Inline(text) => Ok(text.clone()),
             Self::File(path) => fs::read_to_string(path).map_err(|error| {
-                Error::Profile(format!("cannot read the profile's `{key}` from {}: {error}", path.display()))
+                Error::Profile(format!(
+                    "cannot read the profile's `{field_name}` from {}: {error}",
+                    path.display()
+                ))
             }),
         }
     }

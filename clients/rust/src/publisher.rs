@@ -48,7 +48,7 @@ pub struct PublisherOptions {
 pub struct Publisher {
     queue: Arc<str>,
     inbox: mpsc::UnboundedSender<QueuedMessage>,
-    window: Arc<Semaphore>,
+    unconfirmed_permits: Arc<Semaphore>,
     unconfirmed_max: u32,
     first_error: Arc<Mutex<Option<Error>>>,
     pending: TaskTracker,
@@ -116,9 +116,10 @@ impl Client {
         };
         // The task ends once every clone of the publisher is dropped and all messages are confirmed.
         tokio::spawn(sender.run(entries));
-        let window = Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
+        let unconfirmed_permits =
+            Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
         let pending = self.unconfirmed.clone();
-        Publisher { queue, inbox, window, unconfirmed_max, first_error, pending }
+        Publisher { queue, inbox, unconfirmed_permits, unconfirmed_max, first_error, pending }
     }
 }
 
@@ -130,11 +131,11 @@ impl Publisher {
     pub async fn publish(&self, message: impl Into<Message>) -> Confirmation {
         let mut message = proto::Message::from(message.into());
         let (result_sender, result) = oneshot::channel();
-        // The window is never closed.
-        if let Ok(permit) = Arc::clone(&self.window).acquire_owned().await {
+        // The semaphore is never closed, so acquiring a permit cannot fail.
+        if let Ok(permit) = Arc::clone(&self.unconfirmed_permits).acquire_owned().await {
             let span = spans::start_send(&self.queue, std::slice::from_mut(&mut message), false);
             let bytes = framed_size(message.encoded_len());
-            // The window bounds the channel. The send fails only if the runtime is shutting down.
+            // The permits bound the channel's length. The send fails only if the runtime is shutting down.
             let _ = self.inbox.send(QueuedMessage {
                 message,
                 bytes,
@@ -154,7 +155,7 @@ impl Publisher {
     /// # Errors
     /// The first error since the last flush.
     pub async fn flush(&self) -> Result<(), Error> {
-        let _all_permits = self.window.acquire_many(self.unconfirmed_max).await;
+        let _all_permits = self.unconfirmed_permits.acquire_many(self.unconfirmed_max).await;
         let error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner).take();
         error.map_or(Ok(()), Err)
     }
@@ -176,7 +177,7 @@ impl Future for Confirmation {
 impl std::fmt::Debug for Publisher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Publisher")
-            .field("available", &self.window.available_permits())
+            .field("available", &self.unconfirmed_permits.available_permits())
             .finish_non_exhaustive()
     }
 }

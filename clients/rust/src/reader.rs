@@ -35,10 +35,11 @@ pub(crate) struct Reader {
     pub(crate) leases: LeaseTracker,
     pub(crate) auto_extend: bool,
     pub(crate) events: mpsc::Sender<ReaderEvent>,
-    /// Cancelled when the subscription stops accepting messages.
+    /// Signalled (by cancelling it) when the subscription stops accepting messages.
     pub(crate) closing: CancellationToken,
-    /// The reader cancels this once the messages that the application never received have been requeued.
-    pub(crate) requeued: CancellationToken,
+    /// Lets `Subscription::close` return. It is signalled (by cancelling it) after the first attempt to
+    /// requeue the messages that the application never received, or when the reader exits.
+    pub(crate) close_may_return: CancellationToken,
 }
 
 /// Why reading a stream stopped.
@@ -56,7 +57,7 @@ impl Reader {
     }
 
     /// Opens a stream that resumes the application's leases, but receives no new messages.
-    async fn open_closing(&self) -> OpenResult {
+    async fn open_lease_only_stream(&self) -> OpenResult {
         let receipts = self.leases.receipts();
         self.subscribe(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
     }
@@ -72,34 +73,34 @@ impl Reader {
     }
 
     /// Runs until the subscription is closed and holds no lease, or until an error that is not retryable.
-    pub(crate) async fn run(self, opened: Option<OpenResult>) {
-        let _on_exit = self.requeued.clone().drop_guard();
+    /// If the caller has already tried to open the stream, it passes the result as `first_open_result`.
+    pub(crate) async fn run(self, first_open_result: Option<OpenResult>) {
+        let _on_exit = self.close_may_return.clone().drop_guard();
         let _extender = self.auto_extend.then(|| {
             let extension_loop =
                 self.leases.clone().run_extensions(self.client.rpc.clone(), self.request.queue.clone());
             AbortOnDropHandle::new(tokio::spawn(extension_loop))
         });
-        let result = self.read_and_reopen(opened).await;
+        let result = self.read_and_reopen(first_open_result).await;
         self.leases.mark_all_lost();
         if let Err(error) = result {
             let _ = self.events.send(ReaderEvent::End(error)).await;
         }
     }
 
-    async fn read_and_reopen(&self, opened: Option<OpenResult>) -> Result<(), Error> {
+    async fn read_and_reopen(&self, mut first_open_result: Option<OpenResult>) -> Result<(), Error> {
         let mut backoff = Backoff::new();
-        let mut initial_stream = opened;
         loop {
             let opened_at = Instant::now();
-            let opened = match initial_stream.take() {
-                Some(opened) => opened,
+            let open_result = match first_open_result.take() {
+                Some(open_result) => open_result,
                 None => tokio::select! {
                     biased;
                     () = self.closing.cancelled() => return self.close_gracefully(None).await,
-                    opened = self.open() => opened,
+                    open_result = self.open() => open_result,
                 },
             };
-            let error = match opened {
+            let error = match open_result {
                 Ok(stream) => match self.read(stream).await {
                     StopReason::Lost(error) => error,
                     StopReason::Closing(stream) => return self.close_gracefully(Some(stream)).await,
@@ -159,16 +160,17 @@ impl Reader {
     /// delivers nothing new. Nacking those messages instead would not work, because the server would
     /// redeliver them to the same stream immediately.
     async fn close_gracefully(&self, previous: Option<SubscribeStream>) -> Result<(), Error> {
-        // There are no leases to take over. Opening a stream anyway would be harmful in an at-most-once
-        // queue, where any message sent to it would be lost.
+        // If no lease was ever held, there is nothing to take over. Opening a stream anyway would be harmful
+        // in an at-most-once queue, where any message sent to that stream would be lost.
         if self.leases.never_held_a_lease() {
             return Ok(());
         }
-        // Keep the old stream open. The server ends it once the closing stream has taken over.
-        let _previous = previous.map(|stream| AbortOnDropHandle::new(tokio::spawn(drain(stream))));
+        // Keep the previous stream open. The server ends it once the lease-only stream has taken over.
+        let _previous =
+            previous.map(|stream| AbortOnDropHandle::new(tokio::spawn(discard_responses(stream))));
         let mut backoff = Backoff::new();
         loop {
-            let error = match self.open_closing().await {
+            let error = match self.open_lease_only_stream().await {
                 Ok(stream) => tokio::select! {
                     biased;
                     () = self.leases.wait_until_empty() => return Ok(()),
@@ -177,7 +179,7 @@ impl Reader {
                 Err(error) => error,
             };
             // `Subscription::close` waits only for the first attempt.
-            self.requeued.cancel();
+            self.close_may_return.cancel();
             tokio::select! {
                 biased;
                 () = self.leases.wait_until_empty() => return Ok(()),
@@ -186,9 +188,9 @@ impl Reader {
         }
     }
 
-    /// Processes the lost leases that a closing stream reports, until it ends.
+    /// Processes the lost leases that a lease-only stream reports, until the stream ends.
     async fn read_lost_leases(&self, mut stream: SubscribeStream) -> Error {
-        self.requeued.cancel();
+        self.close_may_return.cancel();
         loop {
             match stream.message().await {
                 Ok(Some(response)) => {
@@ -201,7 +203,7 @@ impl Reader {
     }
 }
 
-async fn drain(mut stream: SubscribeStream) {
+async fn discard_responses(mut stream: SubscribeStream) {
     while let Ok(Some(_)) = stream.message().await {}
 }
 

@@ -35,7 +35,7 @@ impl RetryPolicy {
 
     /// Whether a call that failed with `error` may be retried.
     pub(crate) fn allows(self, error: &Error) -> bool {
-        // Any other error would just recur.
+        // Only transient errors are worth retrying; any other error would recur.
         let is_transient = match error {
             Error::Unavailable(_) | Error::Connect { .. } => true,
             error => error.retry_after().is_some(),

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A flush completes only after all settlements queued before it.
-//! - A lease is extended until the response to its settlement arrives.
+//! - The client keeps extending a lease until the response to its settlement arrives.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -33,8 +33,8 @@ pub(crate) struct AckHandle {
     pub(crate) trace: MessageTrace,
     lease: Option<LeaseGuard>,
     settled: AtomicBool,
-    /// Whether this is a redelivery or the last attempt. Settling such a message closes the [`DeliveryGate`].
-    pub(crate) is_at_risk: bool,
+    /// Whether settling this message must close the [`DeliveryGate`].
+    pub(crate) is_redelivery_or_last_attempt: bool,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
 }
@@ -44,10 +44,10 @@ impl AckHandle {
         receipt: Arc<str>,
         trace: MessageTrace,
         lease: Option<LeaseGuard>,
-        is_at_risk: bool,
+        is_redelivery_or_last_attempt: bool,
     ) -> Self {
         let lost = lease.as_ref().map_or_else(CancellationToken::new, |lease| lease.lost.clone());
-        Self { receipt, trace, lease, settled: AtomicBool::new(false), is_at_risk, lost }
+        Self { receipt, trace, lease, settled: AtomicBool::new(false), is_redelivery_or_last_attempt, lost }
     }
 
     pub(crate) fn mark_settled(&self) {
@@ -60,8 +60,8 @@ impl AckHandle {
     }
 
     /// Whether the Subscribe stream has reported the lease as lost.
-    pub(crate) fn is_revoked(&self) -> bool {
-        self.lease.as_ref().is_some_and(LeaseGuard::is_revoked)
+    pub(crate) fn is_reported_lost(&self) -> bool {
+        self.lease.as_ref().is_some_and(LeaseGuard::is_reported_lost)
     }
 
     /// Whether the application has settled the message.
@@ -97,8 +97,8 @@ pub(crate) struct Settler {
     queue: Arc<str>,
     commands: mpsc::UnboundedSender<Command>,
     pending: TaskTracker,
-    /// Holds back deliveries while an at-risk settlement is pending. Each subscription has its own gate,
-    /// although subscriptions to one queue share the task.
+    /// Holds back deliveries while the settlement of a redelivery or a last attempt is pending. Each
+    /// subscription has its own gate, although subscriptions to one queue share the batching task.
     pub(crate) gate: Arc<DeliveryGate>,
 }
 
@@ -196,7 +196,7 @@ impl Settler {
         result_sender: Option<oneshot::Sender<Result<(), Error>>>,
     ) {
         let span = spans::start_settle(disposition.name(), &self.queue, &handle.trace);
-        let gate_guard = handle.is_at_risk.then(|| self.gate.close());
+        let gate_guard = handle.is_redelivery_or_last_attempt.then(|| self.gate.close());
         let entry = QueuedSettlement {
             handle,
             span,
@@ -291,9 +291,9 @@ async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: V
 /// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is
 /// pending.
 ///
-/// Suppose that message A is processed, and then message B crashes the process before A's ack is sent. A
-/// loses an attempt through no fault of its own. Both are redelivered together, so without the gate this
-/// would repeat until A is dead-lettered.
+/// Suppose that the process handles message A, and then crashes on message B before it has sent the ack for
+/// A. Message A then uses up an attempt although it succeeded. Both messages are redelivered together, so
+/// without the gate this would repeat until A is dead-lettered.
 #[derive(Default)]
 pub(crate) struct DeliveryGate {
     guard_count: AtomicUsize,

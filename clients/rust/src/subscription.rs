@@ -57,10 +57,11 @@ pub struct Subscription {
     prefetches_within_key: bool,
     source: Arc<SourceQueue>,
     reader: AbortOnDropHandle<()>,
-    /// Cancelled to tell the reader to close.
+    /// Signalled (by cancelling it) to tell the reader to close.
     closing: CancellationToken,
-    /// Cancelled by the reader once the messages that the application never received have been requeued.
-    requeued: CancellationToken,
+    /// Lets [`Subscription::close`] return. The reader signals it (by cancelling it) after its first attempt
+    /// to requeue the messages that the application never received, or when the reader exits.
+    close_may_return: CancellationToken,
 }
 
 impl Client {
@@ -131,7 +132,7 @@ impl SubscribeBuilder {
         match reader.open().await {
             Err(error @ Error::Connect { .. }) => Err(error),
             Err(error) if !should_reopen(&error) => Err(error),
-            opened => Ok(spawn_subscription(reader, Some(opened))),
+            open_result => Ok(spawn_subscription(reader, Some(open_result))),
         }
     }
 
@@ -149,7 +150,7 @@ impl SubscribeBuilder {
         };
         let (events, deliveries) = mpsc::channel(usize::try_from(max_in_flight).unwrap_or(1));
         let source = Arc::new(SourceQueue::new(self.client.clone(), &self.request.queue));
-        let (closing, requeued) = (CancellationToken::new(), CancellationToken::new());
+        let (closing, close_may_return) = (CancellationToken::new(), CancellationToken::new());
         let prefetches_within_key = self.request.concurrency == 0;
         let reader = Reader {
             client: self.client,
@@ -159,11 +160,11 @@ impl SubscribeBuilder {
             auto_extend: self.auto_extend,
             events,
             closing: closing.clone(),
-            requeued: requeued.clone(),
+            close_may_return: close_may_return.clone(),
         };
-        let spawn_subscription = move |reader: Reader, opened| {
-            let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(opened)));
-            Subscription { deliveries, prefetches_within_key, source, reader, closing, requeued }
+        let spawn_subscription = move |reader: Reader, open_result| {
+            let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(open_result)));
+            Subscription { deliveries, prefetches_within_key, source, reader, closing, close_may_return }
         };
         (spawn_subscription, reader)
     }
@@ -189,9 +190,9 @@ impl Subscription {
     /// Not cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
         self.stop();
-        let Self { source, reader, requeued, .. } = self;
+        let Self { source, reader, close_may_return, .. } = self;
         source.settler().flush().await;
-        requeued.cancelled().await;
+        close_may_return.cancelled().await;
         // The reader ends by itself when the last delivery is settled or dropped.
         reader.detach();
     }
@@ -209,8 +210,8 @@ impl Subscription {
                 ReaderEvent::Delivery(_) | ReaderEvent::End(_) => {}
             }
         }
-        // Signal the reader only now that the prefetched deliveries are dropped. It asks the server to keep
-        // every lease that is still tracked, which would have included theirs.
+        // Signal the reader only after the prefetched deliveries have been dropped. The reader asks the
+        // server to keep every lease that is still tracked, and the prefetched leases must not be kept.
         self.closing.cancel();
         at_most_once
     }
@@ -230,12 +231,14 @@ impl Subscription {
         next
     }
 
-    /// Whether to skip a prefetched delivery because its lease has ended. If later messages with the same key
-    /// may be prefetched too, this waits for the server to report the loss, because that report covers them
-    /// all. Skipping as soon as the lease expires locally would let those later messages overtake this one.
+    /// Whether to skip a prefetched delivery because its lease has ended.
+    ///
+    /// If later messages with the same ordering key may also be prefetched, the delivery is skipped only once
+    /// the server has reported its lease as lost, because that report includes the later messages. Skipping
+    /// it as soon as the lease expires locally would let those messages overtake it.
     fn should_skip(&self, delivery: &Delivery) -> bool {
         let handle = delivery.handle();
-        if self.prefetches_within_key { handle.is_revoked() } else { handle.is_expired() }
+        if self.prefetches_within_key { handle.is_reported_lost() } else { handle.is_expired() }
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {

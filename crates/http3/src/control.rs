@@ -2,7 +2,8 @@
 //! (RFC 9114 §6.2).
 //!
 //! Invariants:
-//! - h3 never gets a request stream, because h3-quinn cannot report that an idle stream was cancelled.
+//! - This adapter never gives h3 a request stream, because h3-quinn cannot report that an idle stream was
+//!   cancelled.
 //! - h3 buffers a whole control frame before it checks the size, so a frame longer than
 //!   [`CONTROL_FRAME_MAX`] closes the connection before h3 sees it.
 //! - h3-quinn's `stop_sending` and `recv_id` are never called during a pending read, where they panic.

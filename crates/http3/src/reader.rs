@@ -207,9 +207,9 @@ impl<S: ChunkSource> FrameReader<S> {
 
     /// Waits until the peer resets the stream or the connection is lost. `None` means the stream has ended.
     ///
-    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset`
-    /// could, but that function has two bugs if the rest of the stream is then read without blocking: it
-    /// leaks its waker, and it panics in debug builds.
+    /// This reads only one chunk ahead, so it cannot see a reset that follows unread data. quinn's
+    /// `received_reset` could see it, but has two bugs if the rest of the stream is then read without
+    /// blocking: it leaks its waker, and it panics in debug builds.
     pub fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<ReadError>> {
         if self.ended {
             return Poll::Ready(None);

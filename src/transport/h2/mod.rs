@@ -161,8 +161,8 @@ where
                     Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                             let serve_frames = frame_handler.0(nodes::into_framed(tls.into()));
-                            // The drain does not track this task, because the calls that the drain waits
-                            // for need Raft traffic in order to finish.
+                            // Spawn this task outside the drain, so that it keeps running during shutdown:
+                            // the calls that are draining need Raft traffic in order to finish.
                             tokio::spawn(async move {
                                 serve_frames.await;
                                 drop(slot);
@@ -338,8 +338,8 @@ where
         let accepted = async {
             loop {
                 let (stream, address) = accept_with_retry(&accept).await;
-                // Take the handshake slot first, so that a flood evicts other handshakes before established
-                // connections.
+                // Take the handshake slot first, so that a flood of new connections evicts unfinished
+                // handshakes rather than established connections.
                 let Some(handshake_slot) = self.handshakes.acquire(address).await else { continue };
                 let Some(slot) = self.slots.acquire(address).await else { continue };
                 return AcceptedConnection { stream, address, slot, handshake_slot };

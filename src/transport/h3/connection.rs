@@ -31,9 +31,9 @@ use crate::transport::peer::Transport;
 /// How many more streams the first GOAWAY allows, to cover requests already in transit.
 const GRACE_STREAMS: u64 = 1 << 20;
 
-/// The time that is added to one round trip for the wait after each GOAWAY. It is QUIC's default
+/// After each GOAWAY, the server waits for one round trip plus this margin. The value is QUIC's default
 /// `max_ack_delay`.
-const GRACE_MIN: Duration = Duration::from_millis(25);
+const GRACE_MARGIN: Duration = Duration::from_millis(25);
 /// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
@@ -146,7 +146,7 @@ where
     /// `drain_timeout` for the calls to finish.
     async fn drain(&mut self, drain_timeout: Duration) {
         let deadline = Instant::now() + drain_timeout;
-        let grace = (self.context.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(drain_timeout);
+        let grace = (self.context.connection.rtt() + GRACE_MARGIN).min(GRACE_MAX).min(drain_timeout);
         if self.next_stream_id > 0 {
             if self.send_goaway(self.next_stream_id + 4 * GRACE_STREAMS).await.is_none() {
                 return;
@@ -161,8 +161,8 @@ where
         }
         self.calls.close();
         let calls = self.calls.clone();
-        // The close must not overtake the GOAWAY, or the client cannot tell that a late request was not
-        // processed.
+        // Wait at least `grace`, so that the GOAWAY arrives before the connection closes. Otherwise the
+        // client could not tell that a late request was not processed.
         let calls_finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
         tokio::select! {
             ((), ()) = calls_finished => {}
@@ -171,7 +171,7 @@ where
         }
     }
 
-    /// Closes the connection, which aborts any remaining calls. If there are none, it first waits for the
+    /// Closes the connection, which aborts any remaining calls. If no calls remain, this first waits for the
     /// last responses to be acknowledged.
     async fn close(self) {
         let Self { h3, context, calls, .. } = self;

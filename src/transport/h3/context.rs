@@ -62,7 +62,7 @@ impl ConnectionContext {
         }
     }
 
-    pub(super) fn count_stream(&self) -> OpenStreamGuard {
+    pub(super) fn open_stream_guard(&self) -> OpenStreamGuard {
         OpenStreamGuard::open(&self.observer, Transport::H3)
     }
 }

@@ -124,8 +124,9 @@ where
             incoming = endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { break };
-        let requires_retry = server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
-        if requires_retry && !incoming.remote_address_validated() {
+        let requires_address_validation =
+            server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
+        if requires_address_validation && !incoming.remote_address_validated() {
             // `retry` cannot fail for an address that is not yet validated.
             let _ = incoming.retry();
             continue;

@@ -72,7 +72,7 @@ pub(super) async fn run<S>(
     let upload = Upload::new(frame_reader, request.headers());
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
-    let stream_guard = context.count_stream();
+    let stream_guard = context.open_stream_guard();
     let request = request.map(|()| upload.body());
     // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
     // exit.
@@ -186,7 +186,7 @@ async fn write_response(
     finish_response(trailers, field_limit, writer).await
 }
 
-/// Replaces anything queued with a response that has only a status. Nothing may have been flushed yet.
+/// Replaces anything queued with a response that has only a status. The caller must not have flushed yet.
 async fn write_status(
     status: Status,
     field_limit: &FieldLimit,
@@ -243,7 +243,8 @@ fn push_trailers(
 }
 
 /// Removes the status of a trailers-only response from its headers, so that it can be sent as trailers.
-/// Envoy with an HTTP/3 upstream turns trailers-only responses into UNKNOWN, or hangs.
+/// This works around Envoy, which with an HTTP/3 upstream turns trailers-only responses into UNKNOWN, or
+/// hangs.
 fn take_status(headers: &mut HeaderMap) -> Option<HeaderMap> {
     if !headers.contains_key(&STATUS_FIELDS[0]) {
         return None;

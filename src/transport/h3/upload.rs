@@ -23,7 +23,8 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::Status;
 
-/// The largest request trailers that are skipped rather than rejected.
+/// The size limit for a request's trailers, in bytes. Trailers within it are skipped; larger ones fail the
+/// call.
 const TRAILERS_MAX: u64 = 16 * 1024;
 
 /// The maximum number of request body bytes that are read and discarded after the response, before the server

@@ -132,7 +132,7 @@ impl ReloadingClientVerifier {
         let seconds_until_expiry = |certificate: &CertificateDer<'_>| {
             x509::expires_at(certificate)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
         };
-        // An intermediate that has already expired cannot have been part of the verified path.
+        // Ignore intermediates that have already expired: they cannot have been part of the verified path.
         let remaining = chain.iter().filter_map(seconds_until_expiry).min();
         let expiry =
             remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));

@@ -30,8 +30,8 @@ const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const CERTIFICATE_FILE: &str = "server.pem";
 const KEY_FILE: &str = "server.key";
-/// The file that holds the whole set while the individual files are being written, so that a crash can be
-/// recovered from.
+/// The file that holds the whole set while the individual files are being written. After a crash, the next
+/// start writes the missing files from it.
 const BUNDLE_FILE: &str = "tls.unfinished";
 
 /// Tells the operator how to recover if a generated file has changed.
@@ -116,8 +116,8 @@ impl GeneratedFiles {
         self.read(&super::provider()).map(drop)
     }
 
-    /// The names of the first file that exists and of the first that does not. The CA's key is not
-    /// considered.
+    /// Returns the name of the first file that exists, and the name of the first file that is missing. The
+    /// CA's key file is ignored.
     fn first_present_and_absent(&self) -> (Option<&'static str>, Option<&'static str>) {
         let files = [(CA_FILE, &self.ca), (CERTIFICATE_FILE, &self.certificate), (KEY_FILE, &self.key)];
         let first =
@@ -202,7 +202,7 @@ pub fn install(directory: &Path, set: &CertificateSet) -> Result<(), IdentityErr
 /// # Errors
 /// If the CA's key is missing, or a name is neither a host name nor an address.
 pub fn issue(directory: &Path, names: &[String]) -> Result<CertificateSet, IdentityError> {
-    issue_for(&GeneratedFiles::in_directory(directory), names, &KeyPair::generate()?, UnixTime::now())
+    issue_with_key(&GeneratedFiles::in_directory(directory), names, &KeyPair::generate()?, UnixTime::now())
 }
 
 /// Renews the certificate if it expires within four months or lacks one of `names`, and returns whether it
@@ -223,7 +223,7 @@ pub fn renew(directory: &Path, names: &[String], now: UnixTime) -> Result<bool, 
     {
         return Ok(false);
     }
-    let set = issue_for(
+    let set = issue_with_key(
         &files,
         &[current_names, missing_names].concat(),
         &KeyPair::from_pem(&read_text(&files.key)?)?,
@@ -231,7 +231,8 @@ pub fn renew(directory: &Path, names: &[String], now: UnixTime) -> Result<bool, 
     )?;
     let temporary_path =
         write_temporary(directory, CERTIFICATE_FILE, &set.certificate, 0o644).map_err(io_error(directory))?;
-    // If ca.key does not match ca.pem, the next start would reject the new certificate.
+    // Verify before the rename: if ca.key does not match ca.pem, the next start would reject the new
+    // certificate.
     GeneratedFiles { certificate: temporary_path.clone(), ..files.clone() }
         .verify()
         .map_err(|_| IdentityError::KeyMismatch { certificate: files.ca, key: files.ca_key })?;
@@ -241,14 +242,19 @@ pub fn renew(directory: &Path, names: &[String], now: UnixTime) -> Result<bool, 
     Ok(true)
 }
 
-fn issue_for(
+fn issue_with_key(
     files: &GeneratedFiles,
     names: &[String],
     key: &KeyPair,
     now: UnixTime,
 ) -> Result<CertificateSet, IdentityError> {
     let (ca, ca_key) = (read_text(&files.ca)?, read_text(&files.ca_key)?);
-    let certificate = sign(names, key, &Issuer::from_ca_cert_pem(&ca, KeyPair::from_pem(&ca_key)?)?, now)?;
+    let certificate = sign_server_certificate(
+        names,
+        key,
+        &Issuer::from_ca_cert_pem(&ca, KeyPair::from_pem(&ca_key)?)?,
+        now,
+    )?;
     Ok(CertificateSet { ca, ca_key, certificate, key: key.serialize_pem() })
 }
 
@@ -258,7 +264,7 @@ fn read_text(path: &Path) -> Result<String, IdentityError> {
 
 /// Durably writes the whole set to [`BUNDLE_FILE`].
 fn write_bundle(directory: &Path, set: &CertificateSet) -> Result<(), IdentityError> {
-    // A leftover from an interrupted set whose other files were never installed.
+    // Remove any CA key left by an interrupted set whose other files were never installed.
     let stale_ca_key = directory.join(CA_KEY_FILE);
     if stale_ca_key.exists() {
         fs::remove_file(&stale_ca_key).map_err(io_error(&stale_ca_key))?;
@@ -350,12 +356,13 @@ fn generate(names: &[String]) -> Result<CertificateSet, rcgen::Error> {
     let ca_key_pem = ca_key.serialize_pem();
     let ca = CertifiedIssuer::self_signed(ca, ca_key)?;
     let key = KeyPair::generate()?;
-    let (certificate, key) = (sign(names, &key, &ca, UnixTime::now())?, key.serialize_pem());
+    let (certificate, key) =
+        (sign_server_certificate(names, &key, &ca, UnixTime::now())?, key.serialize_pem());
     Ok(CertificateSet { ca: ca.pem(), ca_key: ca_key_pem, certificate, key })
 }
 
 /// Signs a server certificate for `names` and the local names. Returns the certificate as PEM.
-fn sign(
+fn sign_server_certificate(
     names: &[String],
     key: &KeyPair,
     ca: &Issuer<'_, KeyPair>,
@@ -373,7 +380,8 @@ fn sign(
     let date = |seconds| time::OffsetDateTime::UNIX_EPOCH + Duration::from_secs(seconds);
     (server.not_before, server.not_after) =
         (date(VALID_FROM), date(now.as_secs().max(VALID_FROM) + VALIDITY_SECS));
-    // The default serial is derived from the key, which a renewal keeps, and browsers reject a reused serial.
+    // Use a random serial number. The default is derived from the key, so it would repeat after a renewal,
+    // and browsers reject a reused serial number.
     server.serial_number = Some(rand::random::<u64>().into());
     Ok(server.signed_by(key, ca)?.pem())
 }
@@ -381,7 +389,7 @@ fn sign(
 /// Writes and syncs a temporary file, for the caller to rename to `name`.
 fn write_temporary(directory: &Path, name: &str, text: &str, mode: u32) -> io::Result<PathBuf> {
     let path = directory.join(format!(".{name}.new"));
-    // A file left by a crash may have wider permissions than `mode`.
+    // Remove any file left by a crash, because it may have wider permissions than `mode`.
     match fs::remove_file(&path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

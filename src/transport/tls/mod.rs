@@ -234,10 +234,11 @@ impl ServerIdentity {
         };
         let mut config = builder.with_cert_resolver(Arc::clone(&self.resolver) as _);
         config.alpn_protocols = vec![alpn.to_vec()];
-        // A replayed Publish would be a duplicate, so no early data.
+        // Disable early data (0-RTT), because a replayed Publish would store a duplicate.
         config.max_early_data_size = 0;
         if self.clients.is_some() {
-            // A resumed session skips certificate verification, so a revoked client could reconnect.
+            // Disable session resumption. It skips certificate verification, so a revoked client could
+            // reconnect.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }

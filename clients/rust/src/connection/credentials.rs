@@ -75,7 +75,8 @@ fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
 
 /// Returns the client's certificate chain and private key as PEM, if the profile has them.
 fn read_client_identity(profile: &Profile) -> Result<Option<(String, String)>, Error> {
-    let read_pem = |pem: &Option<Pem>, key: &str| pem.as_ref().map(|pem| pem.text(key)).transpose();
+    let read_pem =
+        |pem: &Option<Pem>, field_name: &str| pem.as_ref().map(|pem| pem.text(field_name)).transpose();
     let chain = read_pem(&profile.client_certificate, "client_certificate")?;
     let key = read_pem(&profile.client_key, "client_key")?;
     match (chain, key) {
@@ -111,8 +112,8 @@ fn build_tls_config(
     })
 }
 
-fn pem_error(key: &str, error: &dyn std::error::Error) -> Error {
-    Error::Profile(format!("cannot use the profile's `{key}`: {error}"))
+fn pem_error(field_name: &str, error: &dyn std::error::Error) -> Error {
+    Error::Profile(format!("cannot use the profile's `{field_name}`: {error}"))
 }
 
 /// How long a token read from a file is cached.

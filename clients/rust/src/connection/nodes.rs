@@ -25,34 +25,34 @@ struct NodeList {
     /// The header value that `learned` was parsed from.
     advertised: Option<HeaderValue>,
     /// The index in `all()` of the node to try first.
-    first: usize,
+    first_index: usize,
 }
 
 impl Nodes {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
         let configured = Target::all(profile)?.into_iter().map(Arc::new).collect();
-        Ok(Self(Mutex::new(NodeList { configured, learned: Vec::new(), advertised: None, first: 0 })))
+        Ok(Self(Mutex::new(NodeList { configured, learned: Vec::new(), advertised: None, first_index: 0 })))
     }
 
     /// All nodes, in the order in which to try them.
     pub(crate) fn in_order(&self) -> Vec<Arc<Target>> {
         let list = self.list();
         let mut all: Vec<_> = list.all().cloned().collect();
-        all.rotate_left(list.first);
+        all.rotate_left(list.first_index);
         all
     }
 
     /// Makes `target` the first node that future connection attempts try.
     pub(crate) fn try_first(&self, target: &Target) {
         let mut list = self.list();
-        list.first = list.index_of(&target.url).unwrap_or(0);
+        list.first_index = list.index_of(&target.url).unwrap_or(0);
     }
 
     /// Makes future connection attempts start at the node after `lost`.
     pub(crate) fn try_last(&self, lost: &Target) {
         let mut list = self.list();
         let next = list.index_of(&lost.url).map_or(0, |index| index + 1);
-        list.first = next % list.all().count();
+        list.first_index = next % list.all().count();
     }
 
     /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new
@@ -95,7 +95,7 @@ impl NodeList {
     }
 
     fn learn(&mut self, advertised: &HeaderValue) {
-        let first_url = self.all().nth(self.first).map(|target| target.url.clone());
+        let first_url = self.all().nth(self.first_index).map(|target| target.url.clone());
         let addresses = advertised.to_str().unwrap_or_default().split(',').take(LEARNED_MAX).map(str::trim);
         let configured = &self.configured;
         self.learned = addresses
@@ -107,7 +107,7 @@ impl NodeList {
         if !self.learned.is_empty() {
             self.configured.iter_mut().for_each(|target| Arc::make_mut(target).use_cluster_timeout());
         }
-        self.first = first_url.and_then(|url| self.index_of(&url)).unwrap_or(0);
+        self.first_index = first_url.and_then(|url| self.index_of(&url)).unwrap_or(0);
     }
 }
 
