@@ -131,8 +131,8 @@ impl Batch {
         self.parts.entry.is_empty()
     }
 
-    /// Whether chunked commands stayed within their limit. Client requests are not split into chunks; they
-    /// are bounded by `limits.batch_items` and `broker.routed_messages` instead.
+    /// Whether the chunked commands stayed within their limit. That limit does not cover client requests,
+    /// which are not split into chunks; `limits.batch_items` and `broker.routed_messages` bound those.
     pub(crate) fn is_chunked_work_within_limit(&self) -> bool {
         self.chunked_work < CHUNKED_WORK_MAX
     }

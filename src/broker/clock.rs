@@ -120,7 +120,7 @@ impl Clock {
     pub fn starting_after(last: EngineRecord, wall: WallClock) -> Self {
         let view = ClockView::new(last.clock_offset);
         let (wall_us, last_us) = (wall(), last.now.0.saturating_mul(1000));
-        // If the wall clock was unset at the last entry, the difference spans decades and is not downtime.
+        // If the wall clock was not yet set at the last entry, the difference spans decades. Ignore it.
         let is_new = last.now == Timestamp::default();
         let knows_downtime = is_new || last.clock_offset.wall(last.now) >= WallTime(EARLIEST_PLAUSIBLE_MS);
         let now_us = if knows_downtime { view.to_engine_us(wall_us).max(last_us) } else { last_us };

@@ -67,7 +67,7 @@ impl Coordinator {
         self.state.set_peer_disk_space(peer_disk_space);
     }
 
-    /// Starts a new epoch, which ends the streams of earlier ones. Must be called before any request is
+    /// Starts a new epoch, which ends the streams of earlier epochs. Must be called before any request is
     /// handled.
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
         let grace = Duration(self.state.settings().session_grace_ms);
@@ -81,8 +81,8 @@ impl Coordinator {
         self.state.into_replica()
     }
 
-    /// Logs a command if the wall clock's offset has changed. The next start needs it to measure the
-    /// downtime.
+    /// Appends a `SetClock` command if the wall clock's offset has changed. After a restart, the broker needs
+    /// that offset to measure the downtime.
     pub(crate) fn sync_clock_offset(&mut self, batch: &mut Batch, offset: ClockOffset) {
         let logged_offset = self.state.engine().record().clock_offset;
         if logged_offset != offset {
@@ -267,7 +267,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether chunked work can run now. It pauses while the store is behind, to leave capacity for requests.
+    /// Whether chunked work can run now. It pauses while checkpoints lag, so that requests can still write.
     pub(crate) fn has_chunked_work(&self) -> bool {
         let Self { state, streams, purges, .. } = self;
         !state.store().is_checkpoint_lagging()

@@ -13,7 +13,7 @@ use bbq_types::{
 
 use crate::limits::QuotaExceeded;
 
-/// The advice to append to a store failure. Corruption errors include their own, since data may be lost.
+/// The advice to append to a store failure. Corruption errors bring their own advice, as data may be lost.
 fn store_advice(cause: &str) -> &'static str {
     if cause.contains("is damaged") {
         ""

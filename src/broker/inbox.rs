@@ -384,7 +384,7 @@ impl SharedInbox {
     /// Enqueues a request once it fits into the caller's share of the inbox.
     async fn enqueue_request(&self, caller: &CallerName, request: Request) -> Result<(), Closed> {
         let permit = self.request_permits.acquire(caller, 1).await?;
-        // Use a single destination, because some requests depend on the order in which they were sent.
+        // Give all requests one destination, which keeps them in order. Some depend on that order.
         self.requests.send(caller, 0, (permit, request))
     }
 

@@ -66,7 +66,7 @@ pub use types::{
     PageRequest, Part, PartResult, Patch, PeekedMessage, QueueView, Receipts, Routed, RunMode,
     SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
 };
-pub use usage::{Activity, Capacity};
+pub use usage::{Activity, RemainingCapacity};
 
 pub use crate::raft::replica::RecoveryError;
 

@@ -120,8 +120,8 @@ impl NodeTask {
         loop {
             self.driver.advance(&mut self.replica)?;
             if self.driver.is_stopping() {
-                // Take no final checkpoint. It could not include uncommitted entries, and the journal has
-                // every entry anyway.
+                // Take no final checkpoint: a checkpoint must not include uncommitted entries, and the
+                // journal has every entry anyway.
                 return Ok(Some(ExitRole::Follower(self.replica.last_id().index)));
             }
             if self.driver.next_log_id(&self.replica).is_some() {

@@ -84,7 +84,7 @@ impl Schedule {
         self.parked_at_blocked_limit.park(queue, now)
     }
 
-    /// Records that `queue` may have stopped tracking a message, which frees capacity for all queues. Unparks
+    /// Records that `queue` may now have fewer tracked messages, which frees capacity for all queues. Unparks
     /// `queue`, and returns whether it was parked.
     pub(crate) fn on_tracked_capacity_freed(&mut self, queue: QueueId) -> bool {
         self.parked_at_tracked_limit.mark_all_for_recheck();

@@ -15,7 +15,7 @@ use super::events::{ReadKind, ReadResult};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
 use super::types::QueueView;
-use super::usage::{Activity, Capacity, Usage};
+use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
 use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
@@ -148,8 +148,8 @@ impl State {
     }
 
     /// How many more of a queue's messages may become tracked or blocked.
-    pub(crate) fn capacity(&self, id: QueueId) -> Capacity {
-        self.usage.capacity(self.engine(), id, self.consumers.caller_of(id))
+    pub(crate) fn remaining_capacity(&self, id: QueueId) -> RemainingCapacity {
+        self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id))
     }
 
     /// Parks a queue that has used up its share of tracked messages.
@@ -187,8 +187,11 @@ impl State {
     /// Schedules the parked queues that have capacity again.
     pub(crate) fn schedule_parked_with_capacity(&mut self) {
         let Self { replica, consumers, schedule, usage, .. } = self;
-        let capacity = |id| usage.capacity(&replica.engine, id, consumers.caller_of(id));
-        schedule.schedule_parked_with_capacity(|id| capacity(id).tracked > 0, |id| capacity(id).blocked > 0);
+        let capacity = |id| usage.remaining_capacity(&replica.engine, id, consumers.caller_of(id));
+        schedule.schedule_parked_with_capacity(
+            |id| capacity(id).tracked_messages > 0,
+            |id| capacity(id).blocked_messages > 0,
+        );
     }
 
     /// Fails if this node or its cluster has too little disk space for more data.
@@ -198,13 +201,13 @@ impl State {
             // Leadership is about to move to a node with more space, so the caller should retry.
             (DiskSpace::Low { .. }, PeerDiskSpace::Available) => Err(BrokerError::StoreBehind),
             (DiskSpace::Low { free, needed }, _) => Err(BrokerError::DiskLow { free, needed }),
-            // While a disk check is pending, calls that were already admitted draw on the reserve.
+            // While a disk check is pending, calls that were already admitted use the reserved disk space.
             (DiskSpace::Enough | DiskSpace::Unknown, _) => Ok(()),
         }
     }
 
     /// Fails if a disk read returned an error, or if a ready message is neither on disk nor in memory. In the
-    /// second case confirmed data has been lost, and continuing would hide the loss.
+    /// second case, a message whose publish was confirmed has been lost, and continuing would hide the loss.
     pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
         let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
         let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;

@@ -43,7 +43,7 @@ pub struct Stats {
 /// The statistics of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatsRow {
-    /// Never reused, so it distinguishes a recreated queue from its predecessor.
+    /// Ids are never reused, so the id distinguishes a recreated queue from its predecessor.
     pub id: QueueId,
     pub name: QueueName,
     pub created_at: Timestamp,
@@ -253,7 +253,7 @@ type MetricsSnapshot = Arc<[QueueRow]>;
 pub(super) struct QueueRow {
     stats: StatsRow,
     is_dead_letter_queue: bool,
-    /// The used fraction of the queue's limits; `None` if it has none or drops its oldest messages.
+    /// The used fraction of the queue's limits; `None` if the queue has no limits or uses DROP_OLDEST.
     limit_used_ratio: Option<f64>,
     head: Option<HeadFingerprint>,
 }
@@ -377,7 +377,7 @@ impl QueueMetrics {
         unread
     }
 
-    /// Caches the publish time of a head; `None` if the message no longer existed.
+    /// Caches the publish time of a queue's oldest message; `None` if the message no longer existed.
     pub(super) fn set_head_time(
         &self,
         queue: QueueId,

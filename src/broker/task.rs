@@ -141,7 +141,7 @@ impl Broker {
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
         if is_checkpoint_hung {
-            // Dropping the store would block on the hung checkpoint. The journal has every entry, so leak it.
+            // Leak the store: dropping it would block on the hung checkpoint. The journal has every entry.
             std::mem::forget(replica);
         }
         result.map(|()| BrokerEnd::Finished)
@@ -184,8 +184,8 @@ impl Broker {
 
     /// Whether a requested shutdown is complete.
     fn is_finished(&self) -> bool {
-        // A cluster node cannot wait for its last entries to commit and be checkpointed; its journal keeps
-        // them.
+        // A cluster node does not wait for its last entries to be committed and checkpointed. They stay in
+        // its journal.
         let is_checkpointed = self.replica().is_checkpointed() || !self.driver.is_standalone();
         self.is_stopping && self.coordinator.is_idle() && is_checkpointed
     }

@@ -30,11 +30,12 @@ pub(crate) struct Usage {
     activity: HashMap<QueueId, Activity>,
 }
 
-/// How many more of a queue's messages may become tracked, or blocked behind their ordering key.
+/// How many more of a queue's messages may become tracked (get a delivery state in memory), and how many more
+/// may be blocked behind their ordering key.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Capacity {
-    pub tracked: u64,
-    pub blocked: u64,
+pub struct RemainingCapacity {
+    pub tracked_messages: u64,
+    pub blocked_messages: u64,
 }
 
 /// A queue's message counters since this node became leader, or since the queue was created.
@@ -114,25 +115,31 @@ impl Usage {
         self.activity.remove(&id);
     }
 
-    /// Recounts a topic and its bindings. They are charged to `caller` unless they already have an owner.
+    /// Recounts a topic and its bindings. They are charged to `caller` unless already charged to someone.
     pub(crate) fn refresh_topic(&mut self, engine: &Engine, topic: &TopicName, caller: &CallerName) {
         let entries = engine.topic(topic).map_or(0, |topic| 1 + topic.bindings().len() as u64);
         self.callers.topics.set(topic.clone(), entries, || caller.clone());
     }
 
     /// A queue's remaining capacity. `consumer`'s share applies if the queue is not charged to a caller yet.
-    pub(crate) fn capacity(&self, engine: &Engine, id: QueueId, consumer: Option<&CallerName>) -> Capacity {
-        let Some(queue) = engine.queue(id) else { return Capacity::default() };
+    pub(crate) fn remaining_capacity(
+        &self,
+        engine: &Engine,
+        id: QueueId,
+        consumer: Option<&CallerName>,
+    ) -> RemainingCapacity {
+        let Some(queue) = engine.queue(id) else { return RemainingCapacity::default() };
         let remaining = |usage: &ResourceUsage<QueueId>, limit, total, in_queue| {
             let caller = usage.caller_of(&id).or(consumer);
             let own = caller.map_or(0, |caller| usage.held_by(caller)).max(in_queue);
             remaining_queue_share(remaining_share(limit, total, own), in_queue)
         };
         let (limit, total) = (self.settings.tracked_messages_max as u64, engine.tracked_count() as u64);
-        let tracked =
+        let tracked_messages =
             remaining(&self.callers.tracked, limit, total, tracked_count_excluding_scheduled(queue));
         let (limit, total) = (self.settings.blocked_messages_max, engine.blocked_count());
-        Capacity { tracked, blocked: remaining(&self.callers.blocked, limit, total, queue.blocked_count()) }
+        let blocked_messages = remaining(&self.callers.blocked, limit, total, queue.blocked_count());
+        RemainingCapacity { tracked_messages, blocked_messages }
     }
 
     /// Checks that `caller` may add the deduplication ids and delayed messages of one publish.
@@ -246,9 +253,9 @@ struct ShareUsage {
 }
 
 impl ShareUsage {
-    /// Adds `amount` to a queue that already holds `in_queue` of the resource. Of that, `attributed` is
-    /// charged to some caller; the rest predates this epoch and counts as the publisher's. If `amount` does
-    /// not fit, returns the publisher's usage as the error.
+    /// Adds `amount` to a queue that already holds `in_queue` of the resource. `attributed` is the part of
+    /// `in_queue` that is charged to some caller; the rest predates this epoch and counts as the publisher's.
+    /// If `amount` does not fit, returns the publisher's usage as the error.
     fn try_add(&mut self, in_queue: usize, attributed: u64, amount: usize) -> Result<(), u64> {
         let own = self.own + (in_queue as u64).saturating_sub(attributed);
         // Only an upper bound is known for the caller's usage within this queue.
@@ -267,7 +274,7 @@ impl ShareUsage {
 #[derive(Debug, Default)]
 struct DepthTotals {
     changed: BTreeSet<QueueId>,
-    /// The queue that was marked last. It saves a set lookup when consecutive changes concern one queue.
+    /// The queue that was last marked as changed. Saves a set lookup if the next change is to the same queue.
     last_changed: Option<QueueId>,
     /// The depth with which each queue is included in `sum`.
     depths: HashMap<QueueId, Depth>,

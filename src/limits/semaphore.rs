@@ -124,8 +124,8 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
 }
 
 impl<K: Eq + Hash + Clone> State<K> {
-    /// Charges `amount` to `owner` if it fits. An owner that holds nothing may take all that is free;
-    /// otherwise a request for more than half the limit would wait forever.
+    /// Charges `amount` to `owner` if it fits. An owner that holds nothing may take all that is free. Without
+    /// that exception, a request for more than half the limit would wait forever.
     fn try_charge(&mut self, owner: &K, amount: u64) -> bool {
         let free = self.shares.limit().saturating_sub(self.shares.held());
         if self.shares.held_by(owner) == 0 && amount <= free {

@@ -155,7 +155,8 @@ impl<K: Eq + Hash + Clone, T> SlotTable<K, T> {
             return Ok(None);
         }
         let most_pins = self.pinned.largest_owner(owner).map_or(0, |(_, occupants)| occupants.len() as u64);
-        // The other owner must have at least two more pins, or the two would keep evicting each other.
+        // Evict only from an owner that has at least two more pinned slots than `owner`. Otherwise the two
+        // owners would keep evicting each other.
         if owner_pins < self.minimum && owner_pins + 1 < most_pins {
             return Ok(self.pinned.evict_oldest(owner));
         }

@@ -81,11 +81,11 @@ pub(crate) fn tracked_count_excluding_scheduled(queue: &Queue) -> u64 {
 }
 
 /// Usage by resource `K`, a queue or a topic. A resource's whole usage is charged to one caller at a time:
-/// the one that raised it from zero.
+/// the caller that raised the usage from zero.
 #[derive(Debug)]
 pub(crate) struct ResourceUsage<K> {
-    /// The usage by caller. This only counts and has no limit: limits are checked against the engine's
-    /// totals, which also include usage that is charged to nobody.
+    /// The usage by caller. No limit is set here, because limits are checked against the engine's totals,
+    /// which also include usage that is charged to nobody.
     callers: FairShare<CallerName>,
     /// The charged caller and the usage of each resource whose usage is not zero.
     resources: HashMap<K, (CallerName, u64)>,

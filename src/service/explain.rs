@@ -75,12 +75,12 @@ impl Subject<'_> {
         let subject_text =
             message.map_or("The next message".to_owned(), |sequence| format!("Message {sequence}"));
         let (reason, explanation, advice) = match reason {
-            BlockedReason::NotBlocked { before: 0 } => (
+            BlockedReason::NotBlocked { messages_ahead: 0 } => (
                 proto::BlockedReason::Unspecified,
                 format!("{subject_text} is delivered next."),
                 String::new(),
             ),
-            BlockedReason::NotBlocked { before } => {
+            BlockedReason::NotBlocked { messages_ahead: before } => {
                 let text = format!("{subject_text} is waiting behind up to {before} other messages.");
                 (
                     proto::BlockedReason::Unspecified,
@@ -116,7 +116,7 @@ impl Subject<'_> {
                 ),
                 format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
             ),
-            BlockedReason::ActiveBusy { waiting, leased } => (
+            BlockedReason::ActiveConsumerBusy { standby_consumers: waiting, leased } => (
                 proto::BlockedReason::Busy,
                 format!(
                     "Queue {queue} has single_active_consumer set, and the active consumer has reached its \
@@ -194,16 +194,16 @@ impl Subject<'_> {
                     )
                 }),
             ),
-            BlockedReason::Order { first, why } => {
-                let first = Self { message: Some(*first), ..*self }.explain(why);
+            BlockedReason::Order { blocker, blocker_reason } => {
+                let blocker = Self { message: Some(*blocker), ..*self }.explain(blocker_reason);
                 let text = format!(
                     "{subject_text} is blocked because queue {queue} is ordered. {}",
-                    first.explanation
+                    blocker.explanation
                 );
-                (proto::BlockedReason::Order, text, first.advice)
+                (proto::BlockedReason::Order, text, blocker.advice)
             }
-            BlockedReason::Dead { reason, to } => {
-                let (state, advice) = match to {
+            BlockedReason::Dead { reason, dead_letter_queue } => {
+                let (state, advice) = match dead_letter_queue {
                     Some((dead_letter_queue, false)) => (
                         format!(
                             "and is waiting for its dead-letter queue {dead_letter_queue}, which does not \
@@ -227,7 +227,7 @@ impl Subject<'_> {
                 ),
                 "Have consumers settle their messages, or raise the limit.".to_owned(),
             ),
-            BlockedReason::StoreBehind => (
+            BlockedReason::WaitingForCheckpoint => (
                 proto::BlockedReason::Limit,
                 format!("{subject_text} is blocked because the server's disk cannot keep up."),
                 "Check the disk: the metric `bbq_commit_seconds` shows the write latency.".to_owned(),

@@ -175,8 +175,8 @@ impl LeaseOwners {
 /// The timers of one queue. Each queue has its own set, so that deleting a queue removes them in one step.
 type QueueTimers = BTreeSet<(Timestamp, Sequence)>;
 
-/// The number of timer sets up to which empty sets are kept for reuse. Without reuse, a queue that
-/// leases one message at a time would allocate a new set for every lease.
+/// Empty timer sets are kept for reuse as long as there are at most this many sets. Without reuse, a queue
+/// that leases one message at a time would allocate a new set for every lease.
 const RETAINED_SETS_MAX: usize = 1024;
 
 /// The deadlines of leases and the ends of delays. Every update is O(log n).

@@ -177,8 +177,8 @@ impl Engine {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let leased = || self.lease_owners.leased_sequences(epoch, lease_owner, id);
         if self.queues.get(&id).is_some_and(Queue::is_ordered) && leased().nth(limit).is_some() {
-            // Not all leases fit in `limit`. Revoke the last ones, so that the messages that stay leased are
-            // still the first ones in delivery order.
+            // If there are more leases than `limit`, revoke the last ones, so that the messages that stay
+            // leased are still the first ones in delivery order.
             let last_leases: Vec<_> = leased().rev().take(limit).collect();
             last_leases.iter().for_each(|&sequence| self.revoke(id, sequence, effects));
             return last_leases.len() as u64;

@@ -20,8 +20,8 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// How many old requests are evicted for one new request. More are evicted only if these do not free as
-/// many bytes as the new request takes.
+/// The usual maximum number of old requests that are evicted for one new request. Eviction continues beyond
+/// this number only until it has freed as many bytes as the new request takes.
 const EVICTIONS_MAX: usize = 64;
 /// How many expired producers are pruned when a new one is added.
 const PRUNED_PER_NEW_PRODUCER: usize = 2;
@@ -75,7 +75,7 @@ impl Producers {
             request;
         let owner_producers = self.owners.get(owner)?;
         let Some(producer) = owner_producers.producers.get(id) else {
-            // The owner's share is used up, and it has too few requests left to evict.
+            // Refuse a new producer if its owner's share is used up and too few requests are left to evict.
             let is_full =
                 owner_producers.request_count <= EVICTIONS_MAX && self.shares.remaining_for(owner) == 0;
             return is_full.then_some(PriorResult::TooManyProducers(owner_producers.producers.len()));

@@ -28,8 +28,8 @@ impl Engine {
         }
     }
 
-    /// The first invalid receipt in `acks`. Unlike in a plain ack, a message that is gone is an error:
-    /// the consumer that settled it may already have published the same results.
+    /// The first invalid receipt in `acks`. Unlike a plain ack, a publication fails if an acked message no
+    /// longer exists: another consumer may have acked it and already published the same results.
     #[must_use]
     pub fn find_stale_ack(&self, acks: &[(QueueId, Vec<LeaseRef>)]) -> Option<StaleAck> {
         for (queue_index, (queue, lease_refs)) in acks.iter().enumerate() {
@@ -178,8 +178,8 @@ pub struct Removals {
     pub sequences: BTreeSet<Sequence>,
 }
 
-/// The number of expired deduplication ids that a publish prunes beyond the number that it adds. The surplus
-/// lets memory shrink even under load.
+/// A publish prunes as many expired deduplication ids as it adds, plus this many. The surplus lets memory
+/// shrink even under load.
 const EXTRA_IDS_PRUNED: usize = 16;
 
 impl Queue {

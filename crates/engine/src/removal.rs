@@ -4,6 +4,9 @@
 //! A command lists *candidates*, the messages that the broker selected before the command was logged. The
 //! engine rechecks each candidate and skips it if its state has changed since.
 //!
+//! A message is *tracked* if it has a delivery state. The *untracked* messages of a priority start at its
+//! *cursor*. Deleting an untracked message leaves a *tombstone* until the cursor passes it.
+//!
 //! Invariant: a move removes a message from its source and stores it in its target, or does neither.
 
 use std::ops::Range;

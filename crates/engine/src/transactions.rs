@@ -19,9 +19,9 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// The maximum number of old transactions that are pruned, and the number that may be evicted, when a new
-/// transaction is recorded. More are evicted only if that many do not free as many bytes as the new
-/// transaction takes.
+/// When a new transaction is recorded, at most this many expired transactions are pruned, and normally at
+/// most this many are evicted. Eviction continues beyond this number only until it has freed as many bytes as
+/// the new transaction takes.
 const EVICTIONS_MAX: usize = 64;
 
 /// The retained transactions of all owners.

@@ -49,7 +49,7 @@ pub struct MessageRef {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountedAttempts {
     All,
-    /// The server closed the stream, so the consumer is not at fault.
+    /// No attempt counts: the server closed the stream, so the consumer is not at fault.
     None,
     /// Only the attempts on these messages, which are sorted by sequence. The consumer had not started on
     /// its other messages.

@@ -118,8 +118,8 @@ pub fn remaining_share(limit: u64, held_by_all: u64, held_by_owner: u64) -> u64 
     free.saturating_sub(held_by_owner).div_ceil(2)
 }
 
-/// How much of an owner's `remaining` share one of its queues may take. A sixteenth of the share is
-/// reserved for the owner's other queues.
+/// How much of an owner's `remaining` share a single queue may take. A sixteenth of the share is reserved for
+/// the owner's other queues.
 #[must_use]
 pub fn remaining_queue_share(remaining: u64, held_by_queue: u64) -> u64 {
     remaining.saturating_mul(15).saturating_sub(held_by_queue).div_ceil(16)

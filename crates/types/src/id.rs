@@ -16,8 +16,8 @@ pub struct Sequence(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt(pub u32);
 
-/// A counter that increases with every restart or leader change. Both end all streams, so the epoch tells
-/// whether a lease belongs to a current stream or to one that no longer exists.
+/// A counter that increases with every restart or leader change. Either event ends all streams, so the epoch
+/// tells whether a lease belongs to a current stream or to one that no longer exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u32);
 

@@ -91,8 +91,8 @@ pub enum DeliveryStatus {
         until: Timestamp,
     },
     Leased(Lease),
-    /// Never leased, and waiting behind earlier messages with the same ordering key. Only the store keeps
-    /// a full [`DeliveryState`] for it; the engine has a smaller index.
+    /// Never leased, and waiting behind earlier messages with the same ordering key. Only the store keeps a
+    /// full [`DeliveryState`] for such a message; the engine keeps a smaller index entry.
     Blocked,
     /// A tombstone: the message was deleted while untracked, and its sub-queue's cursor has not passed it
     /// yet. As with `Blocked`, only the store keeps a full [`DeliveryState`].

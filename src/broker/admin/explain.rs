@@ -26,7 +26,7 @@ pub enum BlockedReason {
     /// The message is not blocked.
     NotBlocked {
         /// An upper bound on the number of messages that will be delivered before this one.
-        before: u64,
+        messages_ahead: u64,
     },
     /// The queue is empty.
     Empty,
@@ -37,16 +37,16 @@ pub enum BlockedReason {
         /// Whether the queue is another queue's dead-letter queue.
         is_dead_letter_queue: bool,
     },
-    /// Every consumer has used up its credit.
+    /// Every consumer has used up its credit (the number of messages and bytes that it may hold at once).
     Busy {
         consumers: u64,
         /// The number of leased messages in the queue.
         leased: u64,
     },
     /// The single active consumer has used up its credit.
-    ActiveBusy {
+    ActiveConsumerBusy {
         /// The number of standby consumers.
-        waiting: u64,
+        standby_consumers: u64,
         /// The number of leased messages in the queue.
         leased: u64,
     },
@@ -61,31 +61,31 @@ pub enum BlockedReason {
         /// The number of counted delivery attempts so far.
         attempts: u32,
     },
-    /// The queue is ordered, and the message `first` must be delivered before this one.
+    /// The queue is ordered, and `blocker` must be delivered before this message.
     Order {
-        first: Sequence,
-        /// Why `first` is not being delivered.
-        why: Box<Self>,
+        blocker: Sequence,
+        /// Why `blocker` is not being delivered.
+        blocker_reason: Box<Self>,
     },
     /// The message is dead and waits to be moved to the dead-letter queue.
     Dead {
         /// Why the message was dead-lettered.
         reason: Arc<str>,
-        /// The dead-letter queue, and whether it exists.
-        to: Option<(QueueName, bool)>,
+        /// The name of the dead-letter queue, and whether that queue exists.
+        dead_letter_queue: Option<(QueueName, bool)>,
     },
     /// The queue has used up its share of `broker.tracked_messages_max`.
     TrackingLimit,
-    /// Leasing is paused until a checkpoint has flushed the memtable.
-    StoreBehind,
+    /// No new leases are granted until a checkpoint has flushed the memtable.
+    WaitingForCheckpoint,
 }
 
 impl BlockedReason {
     /// Wraps the reason in [`Self::Order`], unless it already is one.
-    pub(crate) fn blocked_behind(self, first: Sequence) -> Self {
+    pub(crate) fn blocked_behind(self, blocker: Sequence) -> Self {
         match self {
             order @ Self::Order { .. } => order,
-            why => Self::Order { first, why: Box::new(why) },
+            blocker_reason => Self::Order { blocker, blocker_reason: Box::new(blocker_reason) },
         }
     }
 }
@@ -115,21 +115,23 @@ fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> Block
         }
         Some((DeliveryStatus::Dead { reason }, _)) => {
             let dead_letter_queue = queue.settings().dead_letter_queue.clone();
-            let to =
+            let dead_letter_queue =
                 dead_letter_queue.map(|name| (name.clone(), state.engine().queue_by_name(&name).is_some()));
-            return BlockedReason::Dead { reason: Arc::clone(reason), to };
+            return BlockedReason::Dead { reason: Arc::clone(reason), dead_letter_queue };
         }
         Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
     }
     if queue.settings().paused {
         return BlockedReason::Paused;
     }
-    if let Some(first) = queue.blocked_by(sequence, key) {
-        let why = Box::new(explain_message(state, queue, ExplainTarget { sequence: first, ..target }));
-        return BlockedReason::Order { first, why };
+    if let Some(blocker) = queue.blocked_by(sequence, key) {
+        let blocker_reason =
+            Box::new(explain_message(state, queue, ExplainTarget { sequence: blocker, ..target }));
+        return BlockedReason::Order { blocker, blocker_reason };
     }
-    let before = if delivery_state.is_some() { 0 } else { messages_ahead(queue, priority, sequence) };
-    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { before })
+    let messages_ahead =
+        if delivery_state.is_some() { 0 } else { count_messages_ahead(queue, priority, sequence) };
+    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { messages_ahead })
 }
 
 fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
@@ -154,15 +156,15 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
     // Ask what blocks an imaginary message at the very end of the queue.
     let end_of_queue = Sequence(u64::MAX);
     let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_consumer_with_credit(state, queue);
-    if let Some(first) = queue.blocked_by(end_of_queue, None).filter(|_| is_stuck) {
+    if let Some(blocker) = queue.blocked_by(end_of_queue, None).filter(|_| is_stuck) {
         return explain_message(
             state,
             queue,
             ExplainTarget { sequence: end_of_queue, priority: Priority::default(), key: None },
         )
-        .blocked_behind(first);
+        .blocked_behind(blocker);
     }
-    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { before: 0 })
+    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { messages_ahead: 0 })
 }
 
 /// Returns why no consumer can take the queue's next ready message, or `None` if one can.
@@ -175,9 +177,9 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
         });
     }
     if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
-        return Some(BlockedReason::StoreBehind);
+        return Some(BlockedReason::WaitingForCheckpoint);
     }
-    if !queue.at_most_once() && state.capacity(id).tracked == 0 {
+    if !queue.at_most_once() && state.remaining_capacity(id).tracked_messages == 0 {
         return Some(BlockedReason::TrackingLimit);
     }
     if has_consumer_with_credit(state, queue) {
@@ -185,7 +187,7 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     }
     let leased = queue.depth().leased;
     Some(if queue.settings().single_active_consumer {
-        BlockedReason::ActiveBusy { waiting: consumers - 1, leased }
+        BlockedReason::ActiveConsumerBusy { standby_consumers: consumers - 1, leased }
     } else {
         BlockedReason::Busy { consumers, leased }
     })
@@ -197,8 +199,9 @@ fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
     state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
 }
 
-/// An upper bound on the number of messages that will be delivered before the untracked message `sequence`.
-fn messages_ahead(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
+/// An upper bound on the number of messages that will be delivered before message `sequence`, which has no
+/// delivery state yet.
+fn count_messages_ahead(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
     let sub_queues = queue.record().sub_queues.non_empty();
     let higher_priority: u64 =
         sub_queues.filter(|(other, _)| *other > priority).map(|(_, sub_queue)| sub_queue.messages).sum();

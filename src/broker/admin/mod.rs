@@ -217,12 +217,12 @@ pub(crate) fn list(
 
 /// Checks that individual messages may be removed from the middle of the queue.
 ///
-/// Deleting an untracked message leaves a tombstone until the cursor passes it. Tombstones count towards
-/// `broker.tracked_messages_max`.
+/// Deleting an untracked message (one that has no delivery state yet) leaves a tombstone until delivery
+/// reaches that message. Tombstones count towards `broker.tracked_messages_max`.
 fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), BrokerError> {
     let queue = state.queue_by_name(name)?;
     let deleted = queue.deleted_count();
-    if deleted > 0 && state.capacity(queue.record().id).tracked == 0 {
+    if deleted > 0 && state.remaining_capacity(queue.record().id).tracked_messages == 0 {
         return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted });
     }
     Ok(())

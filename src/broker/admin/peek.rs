@@ -159,7 +159,7 @@ pub(crate) fn plan_oldest(store: &Store, queue: &Queue) -> PeekJob {
 }
 
 /// The first message whose publish delay has ended and that was never leased. Such messages are listed
-/// among the requeued ones. Only the first few of those are scanned, so the message may be missed.
+/// among the requeued messages. Only the first few requeued messages are scanned, so this can miss one.
 pub(crate) fn first_with_ended_delay(queue: &Queue) -> Option<(Sequence, SubQueue)> {
     const REQUEUED_SCAN_MAX: usize = 16;
     let mut requeued = queue

@@ -423,9 +423,9 @@ const STREAMS_SWEEP_MIN: usize = 1024;
 
 /// The delivery batches that may not have been sent yet, by consumer.
 ///
-/// Such a batch is withdrawn when its leases expire or its consumer disconnects, so that its attempts do not
-/// count. A stream sends its batches in order, so one timer per stream suffices. A Receive call is treated
-/// as a stream with one batch.
+/// An unsent batch is withdrawn when its leases expire or its consumer disconnects, so that its deliveries do
+/// not count as attempts. A stream sends its batches in order, so one timer per stream suffices. A Receive
+/// call is treated as a stream with one batch.
 #[derive(Debug, Default)]
 pub(super) struct UnsentBatches {
     streams: HashMap<LeaseOwnerId, StreamBatches>,
@@ -577,7 +577,8 @@ impl UnsentBatches {
             return None;
         };
         let (queue, limit) = (stream.queue, usize::try_from(limit).unwrap_or(usize::MAX));
-        // In an ordered queue, requeuing a message also revokes later leases, so withdraw all, newest first.
+        // In an ordered queue, requeuing a message also revokes later leases. Withdraw all unsent batches
+        // there, newest first.
         let withdraw_all = disconnected.is_some() || is_ordered(queue);
         let lease_refs =
             if withdraw_all { stream.withdraw_newest(limit) } else { stream.withdraw_expired(now, limit) };

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A [`DeliveryBatch`] is either sent by the consumer's task or withdrawn by the broker. An atomic
 //!   [`SendState`] decides which.
-//! - A batch is counted in its consumer's [`UnsentCounters`] counters until the transport takes the batch, or
-//!   the stream skips it because it was withdrawn.
+//! - A batch is counted in its consumer's [`UnsentCounters`] until the transport takes the batch, or the
+//!   stream skips it because it was withdrawn.
 //! - Dropping a [`Subscription`] or a [`LeaseGuard`] requeues the consumer's messages.
 
 use std::collections::HashMap;
@@ -63,7 +63,7 @@ pub(crate) struct SendState {
     pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
-/// The amount that one batch contributes to its consumer's [`UnsentCounters`] counters. Released on drop.
+/// The amount that one batch contributes to its consumer's [`UnsentCounters`]. Released on drop.
 #[derive(Debug)]
 pub(crate) struct SendPermit {
     unsent: Arc<UnsentCounters>,
@@ -393,7 +393,7 @@ impl UnsentCounters {
 /// The minimum number of entries at which `UnsentShares` sweeps out inactive callers.
 const CALLERS_SWEEP_MIN: usize = 64;
 
-/// Creates the [`UnsentCounters`] counters of consumers, grouped by caller.
+/// Creates the [`UnsentCounters`] of consumers, grouped by caller.
 #[derive(Debug)]
 pub(crate) struct UnsentShares {
     limit: u64,

@@ -19,7 +19,7 @@ use super::read_ahead::{COLD_HEADS_MAX, FOLLOWERS_MAX};
 use super::ring::{ConsumerRing, ConsumerSelector};
 use super::{MessageSource, PASS_MESSAGES_MAX, PassInput, PassPlan, WalkControl, WalkItem, walk_untracked};
 use crate::broker::maintenance::expiry::is_expired;
-use crate::broker::usage::Capacity;
+use crate::broker::usage::RemainingCapacity;
 
 /// The working state of one pass.
 struct KeyedPass<'a, S> {
@@ -32,8 +32,8 @@ struct KeyedPass<'a, S> {
     /// For each key seen in this pass, the consumer that got its latest message; `None` if the key is
     /// blocked.
     assigned: HashMap<OrderingKey, Option<LeaseOwnerId>>,
-    /// How many more messages may be tracked or blocked. `capacity.blocked` counts down during the pass.
-    capacity: Capacity,
+    /// How many more messages may be tracked or blocked. `blocked_messages` counts down during the pass.
+    capacity: RemainingCapacity,
     pass: PassPlan,
 }
 
@@ -200,11 +200,11 @@ impl<S: MessageSource> KeyedPass<'_, S> {
             Eligibility::Nobody => None,
         };
         // At-most-once queues never block messages: without leases, a key does not stay busy.
-        if lease_owner.is_none() && (self.queue.at_most_once() || self.capacity.blocked == 0) {
+        if lease_owner.is_none() && (self.queue.at_most_once() || self.capacity.blocked_messages == 0) {
             self.pass.hit_blocked_limit = !self.queue.at_most_once();
             return WalkControl::Stop;
         }
-        self.capacity.blocked -= u64::from(lease_owner.is_none());
+        self.capacity.blocked_messages -= u64::from(lease_owner.is_none());
         self.pass.newly_tracked += usize::from(lease_owner.is_some());
         if let Some(key) = key {
             self.assigned.insert(key, lease_owner);

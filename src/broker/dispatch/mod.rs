@@ -33,7 +33,7 @@ use super::events::{BrokerEvent, DiskRead, ReadResult};
 use super::gauges;
 use super::maintenance::expiry::{Expiry, expire, is_expired};
 use super::state::State;
-use super::usage::Capacity;
+use super::usage::RemainingCapacity;
 
 /// The maximum number of further disk reads that a timed-out Receive call waits for. After that many, the
 /// call is completed even if another read is pending.
@@ -43,11 +43,11 @@ const PASSES_MAX: usize = 1024;
 
 /// The outcome of one pass.
 struct PassOutcome {
-    /// The pass met a message that must be read from disk.
+    /// Whether the pass met a message that must be read from disk.
     needs_read: bool,
-    /// Another pass may make further progress.
+    /// Whether another pass may make further progress.
     needs_another_pass: bool,
-    /// The pass blocked at least one message.
+    /// Whether the pass marked at least one message as blocked behind its ordering key.
     has_blocked: bool,
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn has_work(state: &State) -> bool {
 /// Plans and applies one pass. Returns `None` if the queue does not exist or has no consumers.
 fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOutcome> {
     let (epoch, now) = (state.engine().record().epoch, batch.now);
-    let capacity = state.capacity(id);
+    let capacity = state.remaining_capacity(id);
     let (replica, consumers) = state.replica_and_consumers();
     let queue = replica.engine.queue(id)?;
     let queue_consumers = consumers.of_queue_mut(id)?;
@@ -267,7 +267,8 @@ fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_re
     }
     let bytes = if consumers.read_ahead_bytes() < total_bytes_max { queue_bytes_max } else { 1 };
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
-    // The buffer is dropped with the last consumer, so Receive calls read only as much as they can take.
+    // The buffer is discarded when the last consumer leaves. If there are only Receive calls, read no more
+    // than they can take.
     let messages = || {
         if queue_consumers.stream_count > 0 || has_blocked {
             usize::MAX
@@ -309,7 +310,7 @@ pub struct PassInput<'a, S> {
     pub epoch: Epoch,
     pub now: Timestamp,
     /// How many more messages the pass may start to track or block.
-    pub capacity: Capacity,
+    pub capacity: RemainingCapacity,
 }
 
 /// The plan that one pass over a queue produces.
@@ -324,17 +325,17 @@ pub struct PassPlan {
     messages: Vec<StoredMessage>,
     /// Expired or deleted messages found before the first assignment.
     pub expired: Vec<MessageRef>,
-    /// The pass stopped early, and another is needed once this one is applied.
+    /// Whether the pass stopped early, so that another pass is needed once this plan is applied.
     pub needs_another_pass: bool,
     /// The number of tombstones (deleted messages that are still stored) skipped after the first assignment.
     skipped_tombstones: usize,
-    /// The pass met a ready message that must be read from disk.
+    /// Whether the pass met a ready message that must be read from disk.
     needs_read: bool,
     /// How many untracked messages this pass starts to track.
     newly_tracked: usize,
-    /// The pass hit the limit on tracked messages.
+    /// Whether the pass hit the limit on tracked messages.
     hit_tracked_limit: bool,
-    /// The pass hit the limit on blocked messages.
+    /// Whether the pass hit the limit on blocked messages.
     hit_blocked_limit: bool,
 }
 
@@ -344,13 +345,13 @@ impl PassPlan {
     }
 
     /// Returns, and records, whether the pass has used up its capacity for newly tracked messages.
-    fn is_at_tracked_limit(&mut self, capacity: Capacity) -> bool {
-        self.hit_tracked_limit = self.newly_tracked as u64 >= capacity.tracked;
+    fn is_at_tracked_limit(&mut self, capacity: RemainingCapacity) -> bool {
+        self.hit_tracked_limit = self.newly_tracked as u64 >= capacity.tracked_messages;
         self.hit_tracked_limit
     }
 
-    /// Handles an expired message. The engine removes untracked messages only at the head of the queue, so if
-    /// earlier messages were assigned, this one is left to the next pass.
+    /// Handles an expired message. The engine removes untracked messages only at the head of the queue, so
+    /// if this pass has already assigned earlier messages, the expired message is left to the next pass.
     fn expire(&mut self, candidate: MessageRef) -> WalkControl {
         if !self.candidates.is_empty() || self.expired.len() >= PASS_MESSAGES_MAX {
             self.needs_another_pass = true;

@@ -518,9 +518,9 @@ impl Reservation {
 pub struct ConsumerSelector {
     /// `None` if no consumer is eligible.
     candidates: Option<EligibleConsumers>,
-    /// The consumer that gets one message must also get the following ones.
+    /// Whether the consumer that gets one message must also get the following ones.
     is_fifo: bool,
-    /// There are no leases, so credit limits only unsent deliveries.
+    /// Whether the queue delivers without leases. If so, credit limits only unsent deliveries.
     at_most_once: bool,
 }
 

@@ -134,7 +134,7 @@ impl Streams {
     /// Handles a consumer that cancelled its call or lost its connection.
     pub(crate) fn on_disconnect(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
         if self.detached.contains(lease_owner) {
-            // The server closed this stream, and its grace period is still running.
+            // If the server closed this stream and its grace period is still running, keep its leases.
             return;
         }
         if let Some(consumer) = state.consumers_mut().unregister(lease_owner) {
@@ -205,7 +205,7 @@ impl Streams {
         self.schedule_release(state, batch, queue, lease_owner, counted);
     }
 
-    /// Releases the first chunk now if the batch has budget left, and queues the rest.
+    /// Releases the first chunk of leases now if the batch has budget left, and leaves the rest for later.
     fn schedule_release(
         &mut self,
         state: &mut State,

@@ -136,8 +136,8 @@ impl DeadLetters {
 
     /// Moves the dead messages that were read from disk.
     ///
-    /// Fails if a dead message is missing from the disk. Confirmed data has then been lost, and continuing
-    /// would hide the loss.
+    /// Fails if a dead message is missing from the disk. In that case a stored message has been lost, and
+    /// continuing would hide the loss.
     pub(crate) fn on_read(
         &mut self,
         state: &mut State,

@@ -85,7 +85,7 @@ impl Expiry {
         self.timers.first().map(|&(at, _)| at)
     }
 
-    /// Stops watching a queue.
+    /// Removes a queue's expiry timer and cached heads.
     fn remove_queue(&mut self, queue: QueueId) {
         if let Some(QueueExpiry { timer: Some(at), .. }) = self.queues.remove(&queue) {
             self.timers.remove(&(at, queue));

@@ -90,7 +90,7 @@ fn needs_chunked_purge(queue: &Queue) -> bool {
 /// Allows one backup at a time.
 #[derive(Default)]
 pub(crate) struct Backups {
-    /// Detects a running backup, which holds a strong reference for as long as it is pending or being read.
+    /// Detects a running backup: a backup holds a strong reference while it is pending or being read.
     running: Weak<()>,
 }
 

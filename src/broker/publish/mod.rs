@@ -164,7 +164,7 @@ impl Publisher {
     /// Retries the calls that wait for a queue, in order, until one has to wait again.
     pub(crate) fn retry_waiting(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         while let Some(call) = self.waiting.get_mut(&id).and_then(VecDeque::pop_front) {
-            // If this call is a retry, its original may have been ahead of it in the list and applied by now.
+            // If this call is a client's retry, the original call may have been applied while it waited.
             let call = respond_if_repeated(state, batch, call);
             match call.and_then(|call| try_publish(state, &self.sizes, batch, call)) {
                 Some((queue, call)) if queue == id => {
@@ -529,8 +529,8 @@ fn rejection_error(state: &State, call: &PublishCall, reason: PublishError) -> B
     }
 }
 
-/// The error for a call that can be neither applied nor answered with the earlier result of its idempotency
-/// key.
+/// The error for a call that its idempotency key prevents from being applied, when there is no earlier result
+/// to return.
 fn idempotency_error(id: &IdempotencyKey, prior: &PriorResult) -> BrokerError {
     let call = match id {
         IdempotencyKey::Transaction(id) => return BrokerError::TransactionIdReused(id.name.id.clone()),

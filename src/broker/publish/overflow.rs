@@ -67,7 +67,7 @@ pub(crate) fn plan_drops(
         return DropPlan::None;
     }
     // One large message can displace many small ones. Split the drop into steps only if the queue certainly
-    // has enough droppable messages; otherwise messages could be dropped for a publish that never fits.
+    // has enough droppable messages; otherwise messages could be dropped for a publish that will never fit.
     let sub_queues = &queue.record().sub_queues;
     let (deleted_messages, deleted_bytes) = (queue.deleted_count() as u64, queue.deleted_bytes());
     let has_enough = sub_queues.messages() - deleted_messages >= excess.messages
@@ -205,7 +205,7 @@ impl SizeCache {
         }
     }
 
-    /// Evicts the sizes of messages that the cursor has passed.
+    /// Evicts the sizes of the messages that are no longer untracked.
     pub(crate) fn evict_consumed(&mut self, engine: &Engine) {
         self.0.retain(|sub_queue, range| {
             let Some(queue) = engine.queue(sub_queue.queue) else { return false };

@@ -469,7 +469,7 @@ impl Queue {
         let (blocked_heads, mut blocked) =
             (self.keys.blocked_head_count(), self.keys.blocked_count() - self.keys.blocked_head_count());
         if self.is_by_key() {
-            // So far, `leased` also includes the ready messages that wait for their key. Those are blocked.
+            // `leased` still includes the ready messages that wait for their key. Count them as blocked.
             blocked += leased - self.leased.len() as u64;
             leased = self.leased.len() as u64;
         }

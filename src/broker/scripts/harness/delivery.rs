@@ -14,7 +14,7 @@ use bbq_types::{
 use super::store::ScriptStore;
 use super::syntax::{list, parse_duration};
 use super::{Reply, Script, consumer, optional, required};
-use crate::broker::{Capacity, PassInput, QueueConsumers, UnsentCounters, plan_pass};
+use crate::broker::{PassInput, QueueConsumers, RemainingCapacity, UnsentCounters, plan_pass};
 
 /// How a line's consumers hold their leases.
 #[derive(Clone, Copy)]
@@ -144,7 +144,7 @@ impl<S: ScriptStore> Script<S> {
         actions: &mut Vec<Action>,
     ) -> bool {
         let Some(queue) = self.engine.queue(id) else { return false };
-        let capacity = Capacity { tracked: u64::MAX, blocked: u64::MAX };
+        let capacity = RemainingCapacity { tracked_messages: u64::MAX, blocked_messages: u64::MAX };
         let (store, epoch) = (self.store.messages(), self.engine.record().epoch);
         let pass = plan_pass(&PassInput { store, queue, epoch, now: self.now, capacity }, group);
         if !pass.expired.is_empty() {
