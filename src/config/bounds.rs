@@ -13,7 +13,8 @@ const KIB: i64 = 1 << 10;
 const MIB: i64 = 1 << 20;
 const GIB: i64 = 1 << 30;
 const HOUR_MS: i64 = 3_600_000;
-/// The unit of the generous upper bounds for counts of things that each use memory.
+/// A unit for the upper bounds on counts. These bounds are generous, and only guard against running out of
+/// memory.
 const MILLION: i64 = 1_000_000;
 /// The largest QUIC or HTTP/2 window.
 const WINDOW_MAX: i64 = (2 << 30) - 1;

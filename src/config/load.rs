@@ -212,7 +212,7 @@ fn flatten_to_one_line(text: &str) -> String {
 const PREFIX: &str = "BBQ_";
 /// Variables that correspond to CLI flags instead of settings.
 const FLAG_VARIABLES: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
-/// The minimum length of a variable name that counts as a misspelling because it is a prefix of a key.
+/// A variable name that is a prefix of a key is reported as a misspelling if it has at least this length.
 const TRUNCATED_LEN_MIN: usize = 3;
 
 /// All configuration keys, written as `section.key`.

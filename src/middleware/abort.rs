@@ -124,7 +124,7 @@ pub(super) fn abortable_body<W: Future<Output = ()> + Send + 'static>(
         if response.is_end_stream() {
             return Poll::Ready(None);
         }
-        // Check first, or a stream that always has data would never be aborted.
+        // Check for an abort before polling. Otherwise a stream that always has data would never be aborted.
         let polled = match check_abort() {
             Some(trailers) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
             None => body::poll(response, context),

@@ -1,7 +1,7 @@
 //! Limits the request bytes in memory. A caller may not hold more of the limit than is still free.
 //!
 //! Bytes count from their arrival until the response starts, because a request that waits for the broker
-//! still uses memory. A stalled upload is aborted, or it would hold its share forever.
+//! still uses memory. A stalled upload is aborted, because its bytes would otherwise count forever.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -58,7 +58,9 @@ pub(super) fn load_tls_identity(config: &Config) -> anyhow::Result<(ServerIdenti
 /// Opens the token table. If it has no admin token, creates one and a profile that contains it.
 ///
 /// A missing profile is not recreated while an admin token exists, because each recreation would leave
-/// another valid admin token behind. A cluster member adopts `replicated_tokens` instead.
+/// another valid admin token behind.
+///
+/// If `replicated_tokens` is given (on a cluster member), loads those tokens and creates nothing.
 pub(super) fn open_token_table(
     config: &Config,
     address: SocketAddr,
@@ -80,7 +82,7 @@ pub(super) fn open_token_table(
             let profile = Profile { ca, token: Some(secret.to_owned()), ..Profile::new(https_url(address)) };
             save_profile(&profile, &profile_path).map_err(io::Error::other)
         };
-        let (token, _) = table.create_saving_secret("admin", vec![grant], None, now(), save_secret)?;
+        let (token, _) = table.save_secret_then_create("admin", vec![grant], None, now(), save_secret)?;
         tracing::info!(
             id = token.id,
             profile = %profile_path.display(),
@@ -116,10 +118,10 @@ pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
 }
 
 /// Writes the web page's URL for `bbq web`, or removes the file if the page is disabled.
-pub(super) fn write_page_url(config: &Config, page: Option<&str>) -> anyhow::Result<()> {
+pub(super) fn write_web_url(config: &Config, url: Option<&str>) -> anyhow::Result<()> {
     let path = config.data_dir.join(WEB_URL_FILE);
-    let result = match page {
-        Some(page) => std::fs::write(&path, page),
+    let result = match url {
+        Some(url) => std::fs::write(&path, url),
         None => std::fs::remove_file(&path).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),

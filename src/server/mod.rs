@@ -52,7 +52,7 @@ use crate::web::{OriginGuard, Web};
 type BrokerTask = JoinHandle<anyhow::Result<()>>;
 
 /// The timeout of the final checkpoint. That checkpoint writes at most a few seconds' worth of publishes, so
-/// it has hung if it takes this long.
+/// reaching the timeout means that it is stuck.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The addresses that the server listens on.
@@ -101,8 +101,8 @@ pub async fn run(
     let per_queue = Arc::new(move || {
         lock_ignoring_poison(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default()
     });
-    let exported = MetricsSources { recorded: metrics, per_queue };
-    let operations = start_operations_listener(&config, exported, &readiness, &mut tasks).await?;
+    let metrics_sources = MetricsSources { recorded: metrics, per_queue };
+    let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 
     // A standalone server opens and locks the data directory before anything else touches it. A cluster
     // member loads its certificate first, because it may need to fetch a snapshot from its peers.
@@ -116,10 +116,10 @@ pub async fn run(
     }
     let is_member = join_token.is_some() || membership.is_some();
     let standalone = if is_member { None } else { Some(cluster::start(&context, &peers).await?) };
-    let stamps = renewal::read_file_stamps(&config.tls);
+    let tls_file_stamps = renewal::read_file_stamps(&config.tls);
     let (identity, ca) = first_start::load_tls_identity(&config)?;
     renewal::record_expiry(&identity);
-    tasks.spawn(renewal::watch_files(config.tls.clone(), stamps, identity.clone()));
+    tasks.spawn(renewal::watch_files(config.tls.clone(), tls_file_stamps, identity.clone()));
     tasks.spawn(renewal::renew_periodically(config.clone(), identity.clone()));
     // 0 means that there has been no backup since startup.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
@@ -133,8 +133,9 @@ pub async fn run(
             () = signals.shutdown() => return Ok(()),
         },
     };
-    let replicated = started.1.config.borrow().tokens.clone();
-    let tokens = first_start::open_token_table(&config, grpc_address, ca, is_member.then_some(&replicated))?;
+    let replicated_tokens = started.1.config.borrow().tokens.clone();
+    let tokens =
+        first_start::open_token_table(&config, grpc_address, ca, is_member.then_some(&replicated_tokens))?;
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
     // The services and the middleware stack are built each time this node becomes leader.
@@ -154,7 +155,7 @@ pub async fn run(
     };
     let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
-    let on_frames = cluster.peer_connection_handler();
+    let on_peer_connection = cluster.peer_connection_handler();
     let router = cluster.router();
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
@@ -183,7 +184,7 @@ pub async fn run(
     ));
     tasks.spawn(h2::serve_tls(
         sockets.tcp,
-        (&identity, Some(on_frames)),
+        (&identity, Some(on_peer_connection)),
         router.clone(),
         http2.clone(),
         Some(grpc_address.port()),
@@ -199,7 +200,7 @@ pub async fn run(
         }
         None => None,
     };
-    first_start::write_page_url(&config, web.as_deref())?;
+    first_start::write_web_url(&config, web.as_deref())?;
 
     tasks.spawn(track_readiness(route, readiness.clone()));
     ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });

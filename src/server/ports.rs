@@ -12,8 +12,8 @@ use crate::transport::{BindError, BoundPair, bind_pair};
 
 /// The distance between the port blocks of two nodes.
 const PORT_BLOCK_STRIDE: u16 = 10;
-/// The number of port blocks to try. If all are in use, the OS picks a port, which another process may hold
-/// at the next start.
+/// The number of port blocks to try. If all are in use, the OS picks a port. Another process may have taken
+/// that port by the time this node restarts.
 const PORT_BLOCKS_MAX: u16 = 20;
 
 /// Binds the gRPC port, and returns the configuration with the other addresses resolved.

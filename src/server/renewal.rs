@@ -39,8 +39,8 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
         let (tls, identity) = (tls.clone(), identity.clone());
         let poll_task = spawn_blocking(move || {
             let current_stamps = read_file_stamps(&tls);
-            // The certificate may be replaced just before its key. That reload fails, and the next poll
-            // retries.
+            // If this poll sees the new certificate before its new key, the reload fails. Replacing the key
+            // changes the stamps again, so a later poll retries.
             if current_stamps != previous_stamps {
                 reload(&identity);
             }

@@ -149,7 +149,8 @@ fn peer_of(request: &Request<Body>) -> Option<Peer> {
     })
 }
 
-/// Charges the connection to `identity`, which protects it from eviction while the token is valid.
+/// Counts the connection against the share of `identity`. The connection then cannot be evicted while the
+/// token is valid.
 fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
     record_identity(request);
     // The extension is present only until the connection's first authenticated call.

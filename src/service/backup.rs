@@ -1,7 +1,7 @@
 //! Streams a backup file at the pace of the client.
 //!
-//! A running backup keeps the store from deleting old data from disk, so the stream is aborted if the client
-//! reads nothing for `STALL_TIMEOUT`.
+//! While a backup is running, the store cannot delete old data from disk. The stream is therefore aborted if
+//! the client reads nothing for `STALL_TIMEOUT`.
 
 use std::time::Duration;
 

@@ -65,7 +65,7 @@ impl AuditContext {
 
     fn set_object(&self, name: &str) {
         if let Some(fields) = &self.0 {
-            // The first object wins. The name may not have been validated, so limit its length.
+            // Only the first name is recorded. It may not have been validated, so limit its length.
             _ = fields.name.set(
                 name.chars().take(if is_secret(name) { SECRET_PREFIX_LEN } else { NAME_CHARS_MAX }).collect(),
             );
@@ -82,8 +82,7 @@ pub struct Caller {
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,
-    /// Set if the node that forwarded the call disconnects. This distinguishes a node failure from a
-    /// cancellation by the client.
+    /// Set if the node that forwarded the call disconnects, as opposed to the client cancelling the call.
     pub forwarder_disconnected: Arc<AtomicBool>,
     pub audit: AuditContext,
 }

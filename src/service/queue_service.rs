@@ -279,8 +279,8 @@ pub struct Deliveries {
     principal: Arc<dyn Principal>,
 }
 
-/// If the forwarding node failed or the token expired, the consumer did not cancel and is expected to
-/// reconnect, so its session keeps the leases.
+/// Keeps the session's leases if the stream ends because the forwarding node failed or the token expired. In
+/// those cases the consumer did not cancel, and is expected to reconnect.
 impl Drop for Deliveries {
     fn drop(&mut self) {
         if self.forwarder_disconnected.load(Ordering::Relaxed) || self.principal.has_expired() {

@@ -40,9 +40,9 @@ struct RedriveRun {
     /// Caches whether each source queue exists.
     source_exists_cache: HashMap<QueueName, bool>,
     /// The sequence number at which the next step starts.
-    from: Sequence,
-    /// The first sequence number that was not yet assigned when the redrive started.
-    until: Sequence,
+    scan_position: Sequence,
+    /// The exclusive end of the scan: the queue's next sequence number at the time the redrive started.
+    scan_end: Sequence,
     moved: u64,
     moves_left: u64,
     /// The selected sequence numbers that are still to be processed, in descending order.
@@ -91,8 +91,8 @@ impl Services {
             source,
             target,
             source_exists_cache: HashMap::new(),
-            from: Sequence(0),
-            until: view.record.next_sequence,
+            scan_position: Sequence(0),
+            scan_end: view.record.next_sequence,
             moved: 0,
             moves_left,
             selected,
@@ -116,10 +116,10 @@ impl RedriveRun {
         let next = self.move_page().await?;
         let view = self.services.broker.show(self.queue.clone()).await?;
         let next =
-            next.filter(|&next| self.pending_error.is_some() || next < self.until && self.moves_left > 0);
+            next.filter(|&next| self.pending_error.is_some() || next < self.scan_end && self.moves_left > 0);
         let remaining = if next.is_some() { view.depth.ready.min(self.moves_left) } else { 0 };
         let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining };
-        Ok((progress, next.map(|from| Self { from, ..self })))
+        Ok((progress, next.map(|scan_position| Self { scan_position, ..self })))
     }
 
     /// Moves the eligible messages of the next page, and returns where the following page starts.
@@ -127,7 +127,7 @@ impl RedriveRun {
         let page = self.read_page().await?;
         let mut moves = Vec::new();
         for peeked in page.items {
-            if moves.len() as u64 == self.moves_left || peeked.message.sequence >= self.until {
+            if moves.len() as u64 == self.moves_left || peeked.message.sequence >= self.scan_end {
                 break;
             }
             moves.extend(self.plan_move(peeked).await?);
@@ -140,7 +140,7 @@ impl RedriveRun {
         self.moves_left = self.moves_left.saturating_sub(moved);
         if let Some(full) = full {
             self.pending_error = Some(full.into());
-            return Ok(Some(self.from));
+            return Ok(Some(self.scan_position));
         }
         Ok(page.next)
     }
@@ -148,7 +148,7 @@ impl RedriveRun {
     /// The ready messages of the next page.
     async fn read_page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
         let Some(selected) = &mut self.selected else {
-            let page_request = PageRequest { from: self.from, count: STEP_MESSAGES_MAX };
+            let page_request = PageRequest { from: self.scan_position, count: STEP_MESSAGES_MAX };
             let state = Some(MessageState::Ready);
             return Ok(self
                 .services

@@ -11,8 +11,8 @@ use super::proto;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RequestLimits {
-    /// The maximum size of a message body, in bytes. Default: 4 MiB. Above that, generic gRPC clients must
-    /// raise their receive limit.
+    /// The maximum size of a message body, in bytes. Default: 4 MiB. To receive larger messages, generic gRPC
+    /// clients must raise their receive limit.
     pub message_bytes: usize,
     /// The maximum size of a request, in bytes. Default: 16 MiB. Each call in flight can use this much
     /// memory.

@@ -136,7 +136,7 @@ impl From<BrokerError> for Status {
             BrokerError::SessionTaken => with_reason(Reason::SessionTaken),
             BrokerError::SequenceReused(_) => with_reason(Reason::SequenceReused),
             BrokerError::SequenceTooOld(_) => with_reason(Reason::SequenceTooOld),
-            // Its code is INTERNAL, so that no client concludes that nothing was stored.
+            // This reason has the code INTERNAL, so that clients do not assume that nothing was stored.
             BrokerError::OutcomeUnknown(_) => with_reason(Reason::OutcomeUnknown),
             BrokerError::TooManyProducers { .. } => with_reason(Reason::TooManyProducers),
             BrokerError::BackupRunning => with_reason(Reason::BackupRunning),

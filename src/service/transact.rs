@@ -156,8 +156,8 @@ fn transact_error(caller: &Caller, error: BrokerError, acks: &[AckRequest]) -> S
                 acks.get(*ack).and_then(|ack| ack.receipts.get(*receipt)).map_or("", String::as_str);
             status::stale_receipt(queue.as_str(), receipt_text, *why, &error.to_string())
         }
-        // Tell the worker to wait for capacity. If it nacked instead, it would immediately receive the
-        // same message and fail again.
+        // Tell the worker to wait for capacity. Without a retry delay, the worker would nack its message,
+        // immediately receive it again, and fail again.
         BrokerError::Full(..)
         | BrokerError::Quota(_)
         | BrokerError::DiskLow { .. }

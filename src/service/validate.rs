@@ -146,7 +146,7 @@ fn decode_message(
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
     }
-    // The message is stored as received, so repeated and unknown fields must be limited too.
+    // The message is stored as received, with any repeated or unknown fields, so limit its total size too.
     let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX);
     if size > limit {
         let problem =
@@ -407,9 +407,9 @@ impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
 
     fn decode(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
         if request.remaining() >= BLOCKING_DECODE_BYTES && is_multi_threaded() {
-            return tokio::task::block_in_place(|| self.decode_counted(request));
+            return tokio::task::block_in_place(|| self.check_field_count_and_decode(request));
         }
-        self.decode_counted(request)
+        self.check_field_count_and_decode(request)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -418,7 +418,10 @@ impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
 }
 
 impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
-    fn decode_counted(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
+    fn check_field_count_and_decode(
+        &mut self,
+        request: &mut DecodeBuf<'_>,
+    ) -> Result<Option<D::Item>, Status> {
         let FieldLimit { max, nested } = FieldLimit::of::<D::Item>();
         if count_fields(request.chunk(), nested, max) > max {
             return Err(status::too_many_fields(max));
@@ -430,7 +433,7 @@ impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
 /// The maximum number of fields in a request.
 struct FieldLimit {
     max: usize,
-    /// Whether nested fields, one level down, count too. In a publish they do not: its messages stay encoded.
+    /// Whether fields one level down count too. False for a publish, whose messages stay encoded.
     nested: bool,
 }
 

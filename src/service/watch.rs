@@ -22,7 +22,7 @@ const INTERVAL_MIN: Duration = Duration(100);
 /// The longest report interval that a request may ask for.
 const INTERVAL_MAX: Duration = Duration::seconds(60 * 60);
 const INTERVAL_DEFAULT: Duration = Duration::seconds(1);
-/// The maximum number of queues per report, which is then about 100 KiB.
+/// The maximum number of queues per report. A report of that many queues is about 100 KiB.
 const QUEUES_MAX: usize = 1000;
 
 /// The queues being watched.
@@ -37,8 +37,8 @@ struct Watcher {
     scope: Scope,
     interval: Duration,
     watch: Watch,
-    /// Provides the cached ages of messages that are on disk.
-    ages: QueueMetrics,
+    /// Provides the cached publish time of a queue's oldest message when that message is on disk.
+    queue_metrics: QueueMetrics,
     /// When the next report is due; `None` before the first.
     next_report_at: Option<Instant>,
     previous: Option<PreviousReport>,
@@ -76,9 +76,9 @@ impl Services {
         };
         let watch = self.broker.watch().await?;
         let services = self.clone();
-        let ages = services.broker.queue_metrics();
+        let queue_metrics = services.broker.queue_metrics();
         let watcher =
-            Watcher { services, scope, interval, watch, ages, next_report_at: None, previous: None };
+            Watcher { services, scope, interval, watch, queue_metrics, next_report_at: None, previous: None };
         Ok(try_unfold(watcher, async |mut watcher: Watcher| {
             let report = watcher.next_report().await?;
             Ok(Some((report, watcher)))
@@ -109,7 +109,7 @@ impl Watcher {
             && row.oldest.is_none()
             && let Some(stats) = &mut report.stats
         {
-            // The snapshot has no age if the oldest undelivered message is on disk, so read it.
+            // The snapshot lacks the publish time if the oldest undelivered message is on disk, so read it.
             let oldest = self.services.oldest_publish_time(name.clone()).await?;
             stats.oldest_published_at = oldest.map(wire::timestamp);
         }
@@ -130,7 +130,7 @@ impl Watcher {
                     stats.with_prefix(range.prefix()).take_while(move |row| range.contains(row.name.as_str()))
                 });
                 let mut rows: Vec<_> = visible.by_ref().take(QUEUES_MAX).cloned().collect();
-                self.ages.fill_oldest_times(&mut rows);
+                self.queue_metrics.fill_oldest_times(&mut rows);
                 Ok((rows, visible.next().is_some()))
             }
         }

@@ -100,7 +100,7 @@ pub struct AuditLog {
     writer: NonBlocking,
     /// The rate limiters for unauthenticated and for authenticated callers. They are separate so that a flood
     /// of anonymous calls cannot suppress the lines about known tokens.
-    denied: [Mutex<DeniedCallLimiter>; 2],
+    denied_call_limiters: [Mutex<DeniedCallLimiter>; 2],
 }
 
 impl AuditLog {
@@ -118,7 +118,7 @@ impl AuditLog {
             .buffered_lines_limit(LINES_MAX)
             .finish(AuditFile { file, is_failing: false });
         metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(0);
-        Ok(Some((Self { writer, denied: Default::default() }, guard)))
+        Ok(Some((Self { writer, denied_call_limiters: Default::default() }, guard)))
     }
 
     pub fn write(&self, entry: AuditEntry<'_>) {
@@ -127,20 +127,21 @@ impl AuditLog {
 
     /// Logs a call that failed authentication or authorization, subject to the rate limit.
     pub fn write_denied(&self, entry: AuditEntry<'_>) {
-        let mut denied =
-            self.denied[usize::from(entry.token.is_some())].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = self.denied_call_limiters[usize::from(entry.token.is_some())]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let is_window_over =
-            denied.window_start.is_none_or(|window_start| window_start.elapsed().as_secs() > 0);
+            limiter.window_start.is_none_or(|window_start| window_start.elapsed().as_secs() > 0);
         if is_window_over {
-            (denied.window_start, denied.written) = (Some(Instant::now()), 0);
+            (limiter.window_start, limiter.written) = (Some(Instant::now()), 0);
         }
-        if denied.written == DENIED_PER_SECOND_MAX {
-            denied.left_out += 1;
+        if limiter.written == DENIED_PER_SECOND_MAX {
+            limiter.left_out += 1;
             return;
         }
-        denied.written += 1;
-        let left_out = Some(std::mem::take(&mut denied.left_out)).filter(|&count| count > 0);
-        drop(denied);
+        limiter.written += 1;
+        let left_out = Some(std::mem::take(&mut limiter.left_out)).filter(|&count| count > 0);
+        drop(limiter);
         self.write_line(entry, left_out);
     }
 

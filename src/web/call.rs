@@ -90,8 +90,8 @@ impl Translator {
     }
 }
 
-/// Checks the content type. The accepted types require a CORS preflight, which this server never grants, so
-/// other sites cannot send them.
+/// Checks the content type. A page from another site cannot send the accepted types, because they require a
+/// CORS preflight, which this server never grants.
 fn has_content_type(headers: &HeaderMap, expected_type: &str) -> bool {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(expected_type)

@@ -19,7 +19,8 @@ pub struct OriginGuard {
 }
 
 impl OriginGuard {
-    /// Besides `names`, the guard accepts loopback names as hosts, and the request's own host as an origin.
+    /// Accepts `names` both as hosts and as origins. Loopback names are also accepted as hosts, and a
+    /// request's own host is also accepted as its origin.
     #[must_use]
     pub fn new(on_loopback: bool, names: Vec<String>) -> Self {
         Self { on_loopback, names }

@@ -27,8 +27,8 @@ const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 /// Ensures that only one large request at a time is converted on the blocking thread pool.
 static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
 
-/// Records a conversion error for the response. If the call is forwarded, the leader sees only an aborted
-/// upload and cannot report the cause.
+/// Records a conversion error, so that this node can put it in the response. The leader cannot report the
+/// error for a forwarded call, because it sees only an aborted upload.
 pub(super) type ErrorSlot = Arc<OnceLock<Status>>;
 
 /// How the JSON is framed in the request body.

@@ -14,7 +14,8 @@ use super::keys::IssuerKey;
 use super::settings::JwtSettings;
 
 pub(super) const MALFORMED: &str = "it is malformed, or not signed with RSA, ES256, ES384 or EdDSA";
-/// The maximum length of the caller's name, in bytes. OpenID Connect Core, section 2, sets it for `sub`.
+/// The maximum length of the caller's name, in bytes. This is the limit for `sub` in OpenID Connect Core,
+/// section 2.
 const NAME_BYTES_MAX: usize = 255;
 
 /// Returns the identity and its expiry time including leeway, or the reason the JWT is invalid.

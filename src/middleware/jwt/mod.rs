@@ -26,7 +26,7 @@ use super::identity::Identity;
 use super::rejection::{Rejection, SharedLimit};
 use crate::limits::FairSemaphore;
 
-/// The maximum number of cached JWTs. JWTs of calls in flight do not count; `limits.calls` bounds those.
+/// The maximum number of cached JWTs, excluding those that calls in flight use (`limits.calls` bounds them).
 const CACHE_MAX: usize = 10_000;
 /// The number of calls that may wait for verification, shared fairly by address.
 const WAITING_MAX: usize = 512;

@@ -54,8 +54,8 @@ impl TokenEntry {
         self.token.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 
-    /// Whether this is a valid admin token with a secret. A certificate token does not count, because it is
-    /// possible that no client has a matching certificate.
+    /// Whether this is a valid admin token with a secret. A token for client certificates does not count,
+    /// because there may be no client with a matching certificate.
     pub(super) fn is_usable_admin(&self, now: SystemTime) -> bool {
         self.identity.is_admin() && self.hash.is_some() && self.is_valid(now)
     }
@@ -65,8 +65,8 @@ impl TokenEntry {
         Arc::clone(&self.identity)
     }
 
-    /// The token with its latest use, including one that has not been saved yet.
-    pub(super) fn with_last_use(&self) -> Token {
+    /// Returns the token with an up-to-date `last_used_at`, even if that time has not been saved yet.
+    pub(super) fn token_with_last_use(&self) -> Token {
         let seconds = self.last_use.load(Ordering::Relaxed);
         let unsaved = (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds));
         Token { last_used_at: self.token.last_used_at.max(unsaved), ..self.token.clone() }

@@ -89,7 +89,7 @@ pub(super) fn parse(text: &[u8]) -> Result<TokensById, String> {
     Ok(tokens)
 }
 
-/// Hashes the rows, so the file's formatting does not matter.
+/// Hashes the parsed rows rather than the file's text, so that formatting does not affect the checksum.
 fn checksum(rows: &[TokenRow]) -> serde_json::Result<String> {
     Ok(format!("{:016x}", xxh3_64(&serde_json::to_vec(rows)?)))
 }
@@ -145,7 +145,7 @@ pub(super) fn serialize(tokens: &TokensById) -> io::Result<Vec<u8>> {
 pub(super) fn write(path: &Path, tokens: &TokensById) -> io::Result<()> {
     let text = serialize(tokens)?;
     let temporary = path.with_extension("json.new");
-    // A crash may have left this file behind, and reopening it would not reset its mode.
+    // Remove any temporary file left by a crash, because reopening it would not reset its mode.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}

@@ -109,7 +109,7 @@ impl TokenTable {
         file::serialize(&self.snapshot())
     }
 
-    /// Applies contents that were replicated from the leader. They take effect even if the write fails.
+    /// Replaces the tokens with the leader's. They take effect even if writing the local file fails.
     pub fn apply_replicated(&self, contents: &[u8]) -> Result<(), TokenFileError> {
         let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
         let mut tokens = file::parse(contents).map_err(corrupt)?;
@@ -159,12 +159,12 @@ impl TokenTable {
         time_to_live: Option<Duration>,
         now: SystemTime,
     ) -> Result<(Token, Secret), CreateError> {
-        self.create_saving_secret(name, grants, time_to_live, now, |_| Ok(()))
+        self.save_secret_then_create(name, grants, time_to_live, now, |_| Ok(()))
     }
 
     /// Like [`Self::create`], but calls `save_secret` first, so that a crash cannot leave a token whose
     /// secret is lost.
-    pub fn create_saving_secret(
+    pub fn save_secret_then_create(
         &self,
         name: &str,
         grants: Vec<Grant>,
@@ -240,11 +240,14 @@ impl TokenTable {
     /// Persists the tokens' last-use times, if any has changed.
     pub fn save_last_use(&self) -> io::Result<()> {
         let (_change_guard, tokens) = self.begin_change();
-        if tokens.values().all(|entry| entry.with_last_use() == entry.token) {
+        if tokens.values().all(|entry| entry.token_with_last_use() == entry.token) {
             return Ok(());
         }
         self.commit(
-            tokens.into_iter().map(|(id, entry)| (id, entry.with_token(entry.with_last_use()))).collect(),
+            tokens
+                .into_iter()
+                .map(|(id, entry)| (id, entry.with_token(entry.token_with_last_use())))
+                .collect(),
         )
     }
 
@@ -260,7 +263,7 @@ impl TokenTable {
     /// Returns all tokens ordered by ID, including expired ones.
     #[must_use]
     pub fn list(&self) -> Vec<Token> {
-        self.read().by_id.values().map(|entry| entry.with_last_use()).collect()
+        self.read().by_id.values().map(|entry| entry.token_with_last_use()).collect()
     }
 
     /// Whether a valid admin token with a secret exists.
@@ -346,7 +349,7 @@ fn new_token(
 fn is_last_admin(tokens: &TokensById, entry: &TokenEntry, now: SystemTime) -> bool {
     let mut others =
         tokens.values().filter(|other| other.token.id != entry.token.id && other.is_usable_admin(now));
-    // A token that never expires can only be replaced by another that never expires.
+    // If `entry` never expires, another admin token counts only if it never expires either.
     entry.is_usable_admin(now)
         && !others.any(|other| entry.token.expires_at.is_some() || other.token.expires_at.is_none())
 }
