@@ -116,13 +116,13 @@ pub(crate) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
     let already_exists = directory.is_dir();
     if !already_exists {
         create(disk, parent)?;
-        // Only the owner may read the directory: it holds messages, keys and tokens.
+        // Only the owning user may read the directory: it holds messages, keys and tokens.
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).create(directory).context("create directory", directory)?;
     }
     sync(disk, directory)?;
     match sync(disk, parent) {
-        // The directory was provisioned for us inside a parent that we may not read.
+        // Ignore this error: the directory may have been provisioned inside a parent that we cannot read.
         Err(OpenError::Io { error, .. }) if already_exists && error.kind() == ErrorKind::PermissionDenied => {
             Ok(())
         }

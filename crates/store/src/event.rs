@@ -84,6 +84,6 @@ pub struct DiskCheck {
     pub free: u64,
     /// Whether the spare file is missing, so that space must be kept free to recreate it.
     pub spare_is_missing: bool,
-    /// The value of `SpaceTracker::written` when the check was requested.
-    pub(crate) written: u64,
+    /// The value of `SpaceTracker::bytes_written` when the check was requested.
+    pub(crate) bytes_written: u64,
 }

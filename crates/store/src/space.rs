@@ -37,7 +37,7 @@ pub enum DiskSpace {
     },
 }
 
-/// The owner's estimate of the free disk space.
+/// Estimates the free disk space between two checks by `DiskMonitor`.
 #[derive(Debug)]
 pub(crate) struct SpaceTracker {
     monitor: DiskMonitor,
@@ -47,8 +47,8 @@ pub(crate) struct SpaceTracker {
     /// so that it does not flap as journal segments are created and deleted.
     is_low: bool,
     /// Bytes written since the store was opened, roughly.
-    written: u64,
-    /// The value of `written` at the last check request.
+    bytes_written: u64,
+    /// The value of `bytes_written` at the last check request.
     written_at_request: u64,
 }
 
@@ -63,13 +63,13 @@ impl SpaceTracker {
         let reserve = options.reserve_bytes;
         let (monitor, last_check) = DiskMonitor::start((disk, threads), (root, spare), reserve, events)?;
         let mut space =
-            Self { monitor, reserve, last_check, is_low: false, written: 0, written_at_request: 0 };
+            Self { monitor, reserve, last_check, is_low: false, bytes_written: 0, written_at_request: 0 };
         space.record_check(last_check);
         Ok(space)
     }
 
     pub(crate) fn record_write(&mut self, bytes: u64) {
-        self.written = self.written.saturating_add(bytes);
+        self.bytes_written = self.bytes_written.saturating_add(bytes);
     }
 
     pub(crate) fn record_check(&mut self, check: DiskCheck) {
@@ -83,8 +83,8 @@ impl SpaceTracker {
         if self.is_low {
             return DiskSpace::Low { free, needed };
         }
-        let written = self.written - self.last_check.written;
-        if self.needs_checkpoint(pending) || free.saturating_sub(written) < needed {
+        let bytes_written = self.bytes_written - self.last_check.bytes_written;
+        if self.needs_checkpoint(pending) || free.saturating_sub(bytes_written) < needed {
             DiskSpace::Unknown
         } else {
             DiskSpace::Enough
@@ -92,7 +92,7 @@ impl SpaceTracker {
     }
 
     /// Whether a checkpoint should flush `pending` bytes of messages before more are accepted. sled needs up
-    /// to twice that many bytes of disk space, and it may use at most half of the reserve.
+    /// to twice that many bytes of disk space, and the checkpoint may use at most half of the reserve.
     pub(crate) fn needs_checkpoint(&self, pending: u64) -> bool {
         let needed = self.required_free();
         let extra = pending.saturating_mul(2).saturating_sub(self.reserve / 2);
@@ -101,15 +101,17 @@ impl SpaceTracker {
 
     /// Requests a check if the writes since the last one may have reached the reserve.
     pub(crate) fn check_if_due(&mut self) {
-        let written_since_request = self.written - self.written_at_request;
-        let is_pending = self.last_check.written < self.written_at_request;
+        let written_since_request = self.bytes_written - self.written_at_request;
+        let is_pending = self.last_check.bytes_written < self.written_at_request;
         let needed = self.required_free();
-        let estimated_free = self.last_check.free.saturating_sub(self.written - self.last_check.written);
-        // Keep checking while space is low, because operations that free space write to the journal first.
+        let estimated_free =
+            self.last_check.free.saturating_sub(self.bytes_written - self.last_check.bytes_written);
+        // Keep checking while space is low, because even acks and purges write to the journal before they
+        // free any space.
         let is_due = estimated_free < needed && (!self.is_low || written_since_request > self.reserve / 16);
         if is_due && !is_pending && written_since_request > 0 {
-            self.written_at_request = self.written;
-            self.monitor.request_check(self.written);
+            self.written_at_request = self.bytes_written;
+            self.monitor.request_check(self.bytes_written);
         }
     }
 
@@ -131,12 +133,12 @@ impl SpaceTracker {
     }
 }
 
-/// The size for a new journal segment: `wanted`, capped at an eighth of the free space, but at least
+/// The size for a new journal segment: `preferred_bytes`, capped at an eighth of the free space, but at least
 /// `min_bytes`.
-pub(crate) fn segment_size(disk: &dyn Disk, directory: &Path, wanted: u64, min_bytes: usize) -> u64 {
+pub(crate) fn segment_size(disk: &dyn Disk, directory: &Path, preferred_bytes: u64, min_bytes: usize) -> u64 {
     // If the query fails, assume unlimited space and let the allocation fail.
     let free = disk.free_bytes(directory).unwrap_or(u64::MAX);
-    wanted.min(free / 8).max(to_u64(min_bytes))
+    preferred_bytes.min(free / 8).max(to_u64(min_bytes))
 }
 
 /// The check interval while there is plenty of free space.
@@ -148,7 +150,7 @@ const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(250);
 /// Dropping it joins the thread.
 #[derive(Debug)]
 struct DiskMonitor {
-    /// Each request carries the current `SpaceTracker::written`.
+    /// Each request carries the current `SpaceTracker::bytes_written`.
     requests: Option<UnboundedSender<u64>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -167,16 +169,16 @@ impl DiskMonitor {
             root: root.to_owned(),
             spare: spare.map(Path::to_owned),
             reserve,
-            written: 0,
+            bytes_written: 0,
         };
         let first_check = worker.check();
         let thread = threads.spawn("bbq-space", Box::pin(worker.run(receiver, events)))?;
         Ok((Self { requests: Some(requests), thread }, first_check))
     }
 
-    fn request_check(&self, written: u64) {
+    fn request_check(&self, bytes_written: u64) {
         if let Some(requests) = &self.requests {
-            _ = requests.send(written);
+            _ = requests.send(bytes_written);
         }
     }
 }
@@ -197,8 +199,8 @@ struct MonitorWorker {
     /// The path of the spare file. A custom environment has none.
     spare: Option<PathBuf>,
     reserve: u64,
-    /// The value of `SpaceTracker::written` that the latest request carried.
-    written: u64,
+    /// The value of `SpaceTracker::bytes_written` that the latest request carried.
+    bytes_written: u64,
 }
 
 impl MonitorWorker {
@@ -206,7 +208,7 @@ impl MonitorWorker {
         let mut interval = NORMAL_INTERVAL;
         loop {
             match timeout(interval, requests.recv()).await {
-                Ok(Some(written)) => self.written = written,
+                Ok(Some(bytes_written)) => self.bytes_written = bytes_written,
                 Ok(None) => return,
                 Err(_) => {}
             }
@@ -239,7 +241,7 @@ impl MonitorWorker {
             }
             spare_is_missing = !is_present;
         }
-        DiskCheck { free, spare_is_missing, written: self.written }
+        DiskCheck { free, spare_is_missing, bytes_written: self.bytes_written }
     }
 
     /// The free bytes on the disk. If the query fails, the space counts as unlimited.

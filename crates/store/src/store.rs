@@ -39,7 +39,7 @@ pub struct Store {
     compacted: Option<Compacted>,
     options: StoreOptions,
     active: Memtable,
-    /// The memtable that the running checkpoint is flushing, and when it started.
+    /// The memtable that the running checkpoint is flushing, and the time when that checkpoint started.
     frozen: Option<(Arc<Memtable>, Instant)>,
     /// The number of pending rollbacks.
     pending_rollbacks: u32,
@@ -125,8 +125,8 @@ impl Store {
         Reader::new(Arc::clone(&self.shared))
     }
 
-    /// Whether a size threshold or a backup request calls for a checkpoint now. The owner also starts one
-    /// every [`StoreOptions::checkpoint_interval_ms`] if anything has changed.
+    /// Whether a size threshold or a backup request calls for a checkpoint now. The caller should also start
+    /// a checkpoint every [`StoreOptions::checkpoint_interval_ms`] if anything has changed.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
@@ -179,8 +179,8 @@ impl Store {
         self.pending_rollbacks > 0
     }
 
-    /// How long the running checkpoint has taken so far. After minutes it is presumably stuck on a failed
-    /// disk or a sled deadlock; the owner should then exit the process without dropping the store.
+    /// How long the running checkpoint has taken so far. If it takes minutes, it is presumably stuck on a
+    /// failed disk or a sled deadlock. The caller should then exit the process without dropping the store.
     #[must_use]
     pub fn checkpoint_running_for(&self) -> Option<Duration> {
         self.frozen.as_ref().map(|(_, started)| started.elapsed())
@@ -201,7 +201,7 @@ impl Store {
         let memtable = Arc::new(std::mem::take(&mut self.active));
         self.frozen = Some((memtable.clone(), Instant::now()));
         self.growth.freeze();
-        let (truncations, backup) = (self.progress.truncations(), self.backup_request.take());
+        let (truncations, backup) = (self.progress.truncations_requested(), self.backup_request.take());
         self.checkpointer.begin(CheckpointJob { applied, truncations, engine, memtable, dirty, backup });
     }
 
@@ -257,9 +257,9 @@ impl Store {
         }
     }
 
-    /// Whether `queue` may lease messages now. Once more than `memtable_tracked_max` delivery states have
-    /// changed, a queue must wait if its own changes exceed three times the remaining budget. This leaves
-    /// part of the budget for other queues.
+    /// Whether `queue` may lease messages now. All queues share a budget of twice `memtable_tracked_max`
+    /// changed delivery states. Once more than half of the budget is used, a queue must wait if its own
+    /// changes exceed three times the remainder. This leaves part of the budget for other queues.
     #[must_use]
     pub fn may_lease(&self, queue: QueueId) -> bool {
         let delta_count = self.delta_count();
@@ -280,8 +280,8 @@ impl Store {
         self.options.memtable_tracked_max.saturating_mul(2)
     }
 
-    /// Whether background work should pause until a checkpoint finishes, leaving the remaining budget to
-    /// clients.
+    /// Whether background work should pause until a checkpoint finishes, so that the remaining memtable
+    /// capacity is left for client requests.
     #[must_use]
     pub fn is_checkpoint_lagging(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
@@ -330,7 +330,7 @@ impl Store {
     }
 }
 
-/// The mean message size from which messages count as large.
+/// Messages count as large if their mean size is at least this many bytes.
 const LARGE_MESSAGE_BYTES: u64 = 16 << 10;
 /// The factor by which the checkpoint threshold grows while messages are large and mostly acked. Otherwise
 /// checkpoints would be so frequent that every message is flushed before it can be acked.
@@ -344,7 +344,7 @@ pub(crate) struct JournalGrowth {
     bytes: u64,
     messages: u64,
     /// The journal bytes that the running checkpoint will cover.
-    frozen: u64,
+    frozen_bytes: u64,
 }
 
 impl JournalGrowth {
@@ -381,16 +381,16 @@ impl JournalGrowth {
     }
 
     pub(crate) fn freeze(&mut self) {
-        *self = Self { frozen: self.bytes, ..Self::default() };
+        *self = Self { frozen_bytes: self.bytes, ..Self::default() };
     }
 
     pub(crate) fn finish_flush(&mut self) {
-        self.frozen = 0;
+        self.frozen_bytes = 0;
     }
 
     /// Journal bytes after the last completed checkpoint.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes + self.frozen
+        self.bytes + self.frozen_bytes
     }
 }
 

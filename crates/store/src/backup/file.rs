@@ -46,8 +46,8 @@ pub(super) struct BackupHeader {
 #[derive(Default)]
 pub(super) struct Encoder {
     next_block_number: u32,
-    rows: u64,
-    bytes: u64,
+    row_count: u64,
+    byte_count: u64,
     hash: Xxh3,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Decoder<R> {
     pub(super) header: BackupHeader,
     offset: u64,
     next_block_number: u32,
-    pub(super) rows: u64,
+    pub(super) row_count: u64,
     hash: Xxh3,
     ended: bool,
 }
@@ -99,12 +99,12 @@ impl Encoder {
     }
 
     pub(super) fn block(&mut self, rows: &BlockBuilder) -> Vec<u8> {
-        self.rows += rows.count;
+        self.row_count += rows.count;
         self.frame_block(ROWS_KIND, &rows.payload)
     }
 
     pub(super) fn trailer(&mut self) -> Vec<u8> {
-        let totals = [self.rows, self.bytes, self.hash.digest()];
+        let totals = [self.row_count, self.byte_count, self.hash.digest()];
         self.frame_block(TRAILER_KIND, &totals.map(u64::to_be_bytes).concat())
     }
 
@@ -126,7 +126,7 @@ impl Encoder {
     }
 
     fn add_to_totals(&mut self, bytes: &[u8]) {
-        self.bytes += to_u64(bytes.len());
+        self.byte_count += to_u64(bytes.len());
         self.hash.update(bytes);
     }
 }
@@ -190,7 +190,7 @@ impl<R: Read> Decoder<R> {
         let mut hash = Xxh3::new();
         hash.update(&bytes);
         let offset = to_u64(HEADER_BYTES);
-        Ok(Self { reader, header, offset, next_block_number: 0, rows: 0, hash, ended: false })
+        Ok(Self { reader, header, offset, next_block_number: 0, row_count: 0, hash, ended: false })
     }
 
     /// The file offset of the next block.
@@ -218,13 +218,13 @@ impl<R: Read> Decoder<R> {
             ROWS_KIND => {
                 let block_of_rows = Block::decode(payload)
                     .map_err(|_| damaged(offset, "cannot decode the rows of a block"))?;
-                self.rows += to_u64(block_of_rows.rows.len());
+                self.row_count += to_u64(block_of_rows.rows.len());
                 self.offset += to_u64(block.len());
                 self.hash.update(&block);
                 Ok(Some(block_of_rows))
             }
             TRAILER_KIND => {
-                let expected = [self.rows, offset, self.hash.digest()].map(u64::to_be_bytes).concat();
+                let expected = [self.row_count, offset, self.hash.digest()].map(u64::to_be_bytes).concat();
                 if payload != expected {
                     return Err(damaged(offset, "the trailer does not match the preceding blocks"));
                 }

@@ -62,7 +62,7 @@ pub enum RestoreError {
     )]
     NotEmpty {
         directory: PathBuf,
-        /// One of the files in it.
+        /// One of the files in the directory.
         found: String,
     },
     #[error(
@@ -170,7 +170,7 @@ fn read_blocks(
         progress(decoder.offset(), total);
         on_block(block)?;
     }
-    let (header, rows, bytes) = (decoder.header, decoder.rows, decoder.offset());
+    let (header, rows, bytes) = (decoder.header, decoder.row_count, decoder.offset());
     progress(bytes, total);
     Ok(BackupInfo { applied: header.applied, created_at: header.created_at, rows, bytes })
 }
@@ -214,12 +214,12 @@ pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Resul
     Ok(info)
 }
 
-/// Loads a backup file into an empty state database and advances its epoch by `epochs`.
+/// Loads a backup file into an empty state database and advances its epoch by `epoch_increment`.
 fn load_backup(
     state: &StateDb,
     path: &Path,
     file: &Path,
-    (epochs, options): (u32, &StoreOptions),
+    (epoch_increment, options): (u32, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
     let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
@@ -234,7 +234,7 @@ fn load_backup(
         Ok(())
     })?;
     writer.flush().map_err(write_error)?;
-    let applied = advance_epoch(state, epochs).map_err(write_error)?;
+    let applied = advance_epoch(state, epoch_increment).map_err(write_error)?;
     if applied != info.applied {
         return Err(RestoreError::Damaged {
             file: file.to_owned(),
@@ -276,10 +276,10 @@ pub(super) fn insert_block(
     Ok(written_bytes)
 }
 
-/// Advances the stored epoch by `epochs` and returns the last applied entry.
-pub(super) fn advance_epoch(state: &StateDb, epochs: u32) -> Result<LogId, ReadError> {
+/// Advances the stored epoch by `epoch_increment` and returns the last applied entry.
+pub(super) fn advance_epoch(state: &StateDb, epoch_increment: u32) -> Result<LogId, ReadError> {
     let (applied, mut engine) = state.applied()?;
-    engine.epoch = Epoch(engine.epoch.0.saturating_add(epochs));
+    engine.epoch = Epoch(engine.epoch.0.saturating_add(epoch_increment));
     state.meta.insert(rows::STATE_KEY, rows::encode_state(applied, engine))?;
     Ok(applied)
 }

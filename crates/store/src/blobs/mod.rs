@@ -132,8 +132,8 @@ impl BlobFiles {
         Ok(paths.iter().filter_map(parse_file_number).collect())
     }
 
-    /// Fails if a file listed in `meta` is missing. That can mean that the state database is older than the
-    /// blob files, in which case garbage collection could delete live values.
+    /// Fails if a file listed in `meta` is missing. A missing file can mean that the state database is older
+    /// than the blob files, in which case garbage collection could delete live values.
     pub(crate) fn verify_complete(&self, meta: &Tree) -> Result<(), ReadError> {
         let mut missing = BTreeSet::new();
         for row in meta.range(file_key(0)..=file_key(u64::MAX)).keys() {

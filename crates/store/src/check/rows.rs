@@ -50,7 +50,7 @@ struct RowChecker<'a, 'b> {
     sweeps: Vec<Sweep>,
 }
 
-/// Running totals of the untracked messages in one sub-queue.
+/// Running totals of one sub-queue's untracked messages, which are those without a delivery state.
 struct SubQueueTally {
     sub_queue: SubQueueId,
     /// The sequence after the previous chunk.

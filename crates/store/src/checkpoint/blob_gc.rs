@@ -28,7 +28,7 @@ pub(super) struct BlobGc {
     waiting_for_space: BTreeMap<u64, u64>,
 }
 
-/// The values in a file that rows still point to.
+/// A blob file's live values: those still referenced by a row in the state database.
 struct LiveValues {
     rows: Vec<(Vec<u8>, Pointer)>,
     bytes: u64,

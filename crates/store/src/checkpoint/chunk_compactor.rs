@@ -1,10 +1,12 @@
-//! Rewrites a chunk (a run of messages stored as one value) once at least half of it is settled, that is,
-//! acked or otherwise removed. Otherwise a few long-lived messages, such as delayed retries, would keep their
-//! neighbours on disk. `BlobGc` then reclaims the old value.
+//! Rewrites a chunk (a run of messages stored as one value) once at least half of its messages are settled
+//! (acked or otherwise removed). `BlobGc` then reclaims the old value. Without this, a few long-lived
+//! messages, such as delayed retries, would keep their neighbours on disk.
+//!
+//! The cursor is the position up to which delivery has advanced.
 //!
 //! Invariants:
-//! - Only the last checkpoint is consulted. There, a message before the cursor (the position up to which
-//!   delivery has advanced) is live if and only if the delivery record of its chunk lists it.
+//! - Compaction reads only the state saved by the last checkpoint. In that state, a message before the cursor
+//!   is live exactly when its chunk's delivery record lists it.
 //! - No step runs during a backup, because the backup's older delivery records may list messages that the
 //!   step would remove.
 
@@ -42,7 +44,8 @@ impl ChunkCompactor {
         !self.candidates.is_empty()
     }
 
-    /// Whether a new blob file fits while leaving half of the reserve for acks and purges.
+    /// Whether a new blob file fits while leaving half of the disk space reserve free, so that acks and
+    /// purges can still write.
     pub(super) fn has_space(state: &StateDb, options: &StoreOptions) -> bool {
         state.blobs.free_bytes()
             >= to_u64(options.blob_file_bytes()).saturating_add(options.reserve_bytes / 2)

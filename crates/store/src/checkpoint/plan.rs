@@ -299,8 +299,8 @@ impl Plan {
     }
 }
 
-/// The length of a purged range, in sequences, above which a background sweep removes its chunks. The
-/// checkpoint itself handles shorter ranges.
+/// If a purged range spans more sequences than this, a background sweep removes its chunks. The checkpoint
+/// itself handles shorter ranges.
 const SWEEP_THRESHOLD: u64 = 16 << 10;
 
 /// The cursor of a sub-queue and the next sequence of its queue.
@@ -311,7 +311,7 @@ pub(super) struct SubQueueBounds {
 }
 
 impl SubQueueBounds {
-    /// A delayed sub-queue has no untracked messages, so its cursor is always at the end.
+    /// Every message of a delayed sub-queue has a delivery state, so its cursor is always at the end.
     pub(super) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
         let next = record.next_sequence;
         let cursor = record.sub_queues.get(sub_queue.priority()).cursor;

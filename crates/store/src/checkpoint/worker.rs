@@ -312,7 +312,7 @@ impl CheckpointWorker {
         // The checkpoint must not include an entry that a crash or a truncation could still remove.
         if !self.wait_for_commit((applied.index, truncations), requests).await? {
             // After a truncation, the rollback removes the chunks that were written ahead.
-            return if self.progress.truncations() == truncations {
+            return if self.progress.truncations_requested() == truncations {
                 Err(CheckpointError::Journal)
             } else {
                 Ok(())
@@ -355,7 +355,7 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    /// Removes expired deduplication ids. The budget is at least twice the number of ids just written, so
+    /// Removes expired deduplication ids. It may remove at least twice as many ids as were just written, so
     /// expired ids cannot accumulate. Startup removes any that remain.
     fn remove_expired_ids(
         &self,

@@ -1,6 +1,6 @@
 //! Rows of the `producers` tree, which make a producer's publish requests idempotent.
 //!
-//! An encoded producer is split into pages, one per row. `owner` is the name of the token that it uses.
+//! An encoded producer is split into pages, one per row. `owner` is the name of the producer's access token.
 //!
 //! ```text
 //! key     | owner | producer id: two u64 | page u16 |

@@ -43,7 +43,7 @@ struct FaultState {
     fail_kind: Option<Operation>,
     /// The name of a directory whose fsync fails, and the number of its fsyncs that succeed before that.
     fail_sync: Option<(&'static str, usize)>,
-    failed: Option<(Operation, PathBuf)>,
+    failed_operation: Option<(Operation, PathBuf)>,
     /// Whether injected failures return ENOSPC instead of EIO.
     fail_with_enospc: bool,
     /// Overrides the reported free space.
@@ -59,9 +59,9 @@ impl FaultyDisk {
         })))
     }
 
-    /// A disk that fails one fsync of a directory called `name`, after `after` successful ones.
-    pub fn failing_to_sync(name: &'static str, after: usize) -> Self {
-        Self(Arc::new(Mutex::new(FaultState { fail_sync: Some((name, after)), ..FaultState::default() })))
+    /// A disk that fails one fsync of a directory called `name`, after `successes` successful ones.
+    pub fn failing_to_sync(name: &'static str, successes: usize) -> Self {
+        Self(Arc::new(Mutex::new(FaultState { fail_sync: Some((name, successes)), ..FaultState::default() })))
     }
 
     /// Makes injected failures return ENOSPC instead of EIO.
@@ -86,7 +86,7 @@ impl FaultyDisk {
 
     /// The operation that failed, if any.
     pub fn failed_operation(&self) -> Option<(Operation, PathBuf)> {
-        self.0.lock().unwrap().failed.clone()
+        self.0.lock().unwrap().failed_operation.clone()
     }
 
     fn intercept(&self, operation: Operation, path: &Path) -> io::Result<()> {
@@ -103,7 +103,7 @@ impl FaultyDisk {
         state.operations.push((operation, path.to_owned()));
         if should_fail {
             state.fail_kind = None;
-            state.failed = Some((operation, path.to_owned()));
+            state.failed_operation = Some((operation, path.to_owned()));
             let error = if state.fail_with_enospc { rustix::io::Errno::NOSPC } else { rustix::io::Errno::IO };
             return Err(error.into());
         }

@@ -56,7 +56,7 @@ pub(crate) fn verify(directory: &Path, applied: Option<u64>) -> Result<JournalSc
     let applied = applied.or(first.map(|first| first.saturating_sub(1))).unwrap_or_default();
     let scan = scan::scan(&OsEnv, directory, (applied, 0))?;
     let torn = scan.torn.map(|torn| (torn.path, torn.from, torn.until));
-    let obsolete = scan.unused.into_iter().chain(scan.headerless.map(|(_, path)| path)).collect();
+    let obsolete = scan.obsolete.into_iter().chain(scan.headerless.map(|(_, path)| path)).collect();
     Ok(JournalScan {
         last: scan.last,
         torn,

@@ -43,8 +43,7 @@ use crate::{EntryBuilder, NotifyOn, StoreEvent};
 pub(crate) const RAFT_STATE_FILES: [&str; 3] =
     [raft_state::VOTE_FILE, raft_state::CONFIG_FILES[0], raft_state::CONFIG_FILES[1]];
 
-/// The handle through which the owner appends entries and tracks their durability. Only `read` and `replay`
-/// block.
+/// The handle for appending entries and tracking their durability. Only `read` and `replay` block.
 ///
 /// Dropping it waits until all appended entries are durable.
 #[derive(Debug)]
@@ -117,7 +116,8 @@ impl JournalReader {
 
 /// An incomplete write after the last complete entry, removed when the journal was opened.
 ///
-/// After a power loss, a torn tail holds no confirmed entry. After disk corruption, its entries are lost.
+/// If a power loss caused the torn tail, it holds no confirmed entry. If disk corruption caused it, the
+/// entries in it are lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: PathBuf,

@@ -74,7 +74,7 @@ pub(crate) fn open(
     };
     disk.sync_directory(directory).context("fsync directory", directory)?;
     let path = header.name.path(directory);
-    let obsolete = scan.unused.iter().chain(scan.headerless.iter().map(|(_, path)| path));
+    let obsolete = scan.obsolete.iter().chain(scan.headerless.iter().map(|(_, path)| path));
     remove_files(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
     let progress = Progress::starting_at(last.index, header.name);
     let free = FreeSegments::default();
@@ -90,7 +90,7 @@ pub(crate) fn open(
         capacity,
         written: last,
         durable: last.index,
-        truncations: 0,
+        truncations_completed: 0,
         progress: progress.clone(),
         events,
     };

@@ -41,7 +41,7 @@ pub(super) struct Scan {
     /// The segments to replay, in order and without gaps.
     pub(super) segments: Vec<Segment>,
     /// Segments that the checkpoint covers or a truncation superseded.
-    pub(super) unused: Vec<PathBuf>,
+    pub(super) obsolete: Vec<PathBuf>,
     /// The newest file, if a crash left it without a valid header. It never held a record.
     pub(super) headerless: Option<(segment::SegmentName, PathBuf)>,
     pub(super) torn: Option<TornRange>,
@@ -86,9 +86,9 @@ pub(super) fn scan(
         }
         scan.headerless = files.pop();
     }
-    scan.unused = segment::take_superseded(&mut files);
+    scan.obsolete = segment::take_superseded(&mut files);
     let obsolete = segment::obsolete_count(&files, (applied, retained));
-    scan.unused.extend(files.drain(..obsolete).map(|(_, path)| path));
+    scan.obsolete.extend(files.drain(..obsolete).map(|(_, path)| path));
     scan.first = files.first().map_or(applied + 1, |(name, _)| name.first);
     files.drain(..segment::obsolete_count(&files, (applied, 0)));
     let mut files = files.into_iter().peekable();
@@ -194,8 +194,9 @@ fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(),
 /// The offset of a valid record in `tail` whose `durable` field proves that the entry at `broken_index` had
 /// been fsynced.
 ///
-/// A publisher can fill message contents with forged headers, so the search must stay linear. A candidate
-/// header is skipped if the entries between the broken one and itself could not fit in the bytes before it.
+/// A publisher can fill message contents with forged headers, so the search must take linear time. A
+/// candidate header is skipped if its index implies more entries since `broken_index` than could fit in the
+/// bytes before it.
 /// With `PrefixCrcs`, verifying a candidate hashes only a few kilobytes, whatever length it claims.
 fn find_sync_proof(tail: &[u8], salt: u64, broken_index: u64) -> Option<usize> {
     let mut crcs = PrefixCrcs::default();
@@ -240,7 +241,7 @@ struct PrefixCrcs<'a> {
     bytes: &'a [u8],
     crcs: Vec<u32>,
     /// The number of bytes hashed so far, for the test of the cost bound.
-    hashed: u64,
+    hashed_bytes: u64,
 }
 
 impl<'a> PrefixCrcs<'a> {
@@ -253,7 +254,7 @@ impl<'a> PrefixCrcs<'a> {
             crc.update(step);
             crcs.push(crc.clone().finalize());
         }
-        Self { bytes, crcs, hashed: to_u64(bytes.len()) }
+        Self { bytes, crcs, hashed_bytes: to_u64(bytes.len()) }
     }
 
     /// The CRC-32 of `bytes[..at]`.
@@ -262,7 +263,7 @@ impl<'a> PrefixCrcs<'a> {
         let aligned_length = to_u64(at - rest);
         let mut crc = crc32fast::Hasher::new_with_initial_len(self.crcs[step], aligned_length);
         crc.update(&self.bytes[at - rest..at]);
-        self.hashed += to_u64(rest);
+        self.hashed_bytes += to_u64(rest);
         crc.finalize()
     }
 
@@ -317,9 +318,13 @@ mod tests {
         let tail = forged(20_000);
         let mut crcs = PrefixCrcs::default();
         assert_eq!(find_sync_proof_with(&tail, SALT, 1, &mut crcs), None);
-        let candidates = u64::from(crcs.hashed > 0) * 20_000;
+        let candidates = u64::from(crcs.hashed_bytes > 0) * 20_000;
         let bound = to_u64(tail.len()) + candidates * 2 * to_u64(PrefixCrcs::STEP);
-        assert!((1..=bound).contains(&crcs.hashed), "{} bytes were hashed, of {bound}", crcs.hashed);
+        assert!(
+            (1..=bound).contains(&crcs.hashed_bytes),
+            "{} bytes were hashed, of {bound}",
+            crcs.hashed_bytes
+        );
     }
 
     #[test]

@@ -215,8 +215,8 @@ pub(super) fn obsolete_count(
     covered.saturating_sub(retained)
 }
 
-/// The segments that may be purged. `newest` is the last segment whose directory entry is durable. It and all
-/// later segments always stay, because otherwise a power loss could leave no segment at all.
+/// The segments that may be purged. `newest` is the last segment whose directory entry is durable. That
+/// segment and all later ones are always kept, because otherwise a power loss could leave no segment at all.
 pub(crate) fn list_purgeable(
     disk: &dyn Disk,
     directory: &Path,
@@ -250,8 +250,9 @@ pub(super) const RECORD_HEADER_IN_LENGTH: usize = RECORD_HEADER_BYTES - 8;
 /// ```
 ///
 /// `length` counts the bytes after `crc`. The CRC-32 covers the segment's secret salt, `length` and
-/// everything after `crc`, so message content cannot forge a record. `durable` is the durable index when the
-/// record was written: a corrupt record at or below it is data loss, not a torn write.
+/// everything after `crc`, so message content cannot forge a record. `durable` is the durable index at the
+/// time the record was written. If an entry at or below that index is corrupt, the cause is data loss and
+/// not a torn write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     /// The length of the payload.

@@ -51,10 +51,11 @@ pub(super) struct Writer {
     pub(super) end: usize,
     /// The size of `file`. Less than `segment_bytes` if the disk was nearly full.
     pub(super) capacity: u64,
+    /// The last entry that was written, whether or not it has been fsynced.
     pub(super) written: LogId,
+    /// The index of the last entry that was fsynced.
     pub(super) durable: u64,
-    /// The number of truncations completed.
-    pub(super) truncations: u64,
+    pub(super) truncations_completed: u64,
     pub(super) progress: Progress,
     pub(super) events: UnboundedSender<StoreEvent>,
 }
@@ -118,7 +119,7 @@ impl Writer {
         self.file.sync_data()?;
         yield_point(&self.threads).await;
         self.durable = self.written.index;
-        self.progress.set_durable(self.durable, self.truncations);
+        self.progress.set_durable(self.durable, self.truncations_completed);
         Ok(())
     }
 
@@ -127,7 +128,7 @@ impl Writer {
             return Err(io::Error::other(format!("entry {id} cannot follow entry {}", self.written)));
         }
         if !segment::fits(self.end, record.len(), self.capacity) {
-            // The new segment's header implies that all earlier entries are durable.
+            // Sync first: once the new segment exists, recovery assumes that all earlier entries are durable.
             self.sync().await?;
             self.start_segment(self.header.name.generation, record.len()).await?;
         }
@@ -156,8 +157,8 @@ impl Writer {
         yield_point(&self.threads).await;
         self.disk.sync_directory(&self.directory)?;
         if self.progress.has_failed() {
-            // The checkpoint thread may have failed to fsync this directory. After a failed fsync, the
-            // success of ours does not prove that the directory is durable.
+            // The checkpoint thread's fsync of this directory may have failed. If so, the directory may not
+            // be durable even though our fsync succeeded.
             return Err(io::Error::other("a checkpoint has failed"));
         }
         self.progress.set_newest_segment(name);
@@ -185,8 +186,8 @@ impl Writer {
             yield_point(&self.threads).await;
         }
         self.durable = last.index;
-        self.truncations += 1;
-        self.progress.set_durable(self.durable, self.truncations);
+        self.truncations_completed += 1;
+        self.progress.set_durable(self.durable, self.truncations_completed);
         _ = self.events.send(StoreEvent::Truncated { last });
         Ok(())
     }
@@ -215,8 +216,7 @@ struct ProgressState {
     durable: u64,
     /// The Raft commit index. `None` on a standalone node, where every durable entry is committed.
     committed: Option<u64>,
-    /// The number of truncations requested so far.
-    truncations: u64,
+    truncations_requested: u64,
     /// The newest segment whose directory entry is durable.
     newest: SegmentName,
     /// Whether the `Journal` has been dropped.
@@ -225,7 +225,8 @@ struct ProgressState {
     failed: bool,
 }
 
-/// The journal's progress. The owner and the journal thread update it, and the checkpoint thread waits on it.
+/// The journal's progress. The `Journal` handle and the journal thread update it, and the checkpoint thread
+/// waits on it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress(Arc<watch::Sender<ProgressState>>);
 
@@ -249,9 +250,9 @@ impl Progress {
     }
 
     /// Sets the durable index, unless a truncation that the writer has not yet processed makes it stale.
-    pub(super) fn set_durable(&self, durable: u64, truncations: u64) {
+    pub(super) fn set_durable(&self, durable: u64, truncations_completed: u64) {
         self.0.send_modify(|state| {
-            if truncations == state.truncations {
+            if truncations_completed == state.truncations_requested {
                 state.durable = durable;
             }
         });
@@ -269,13 +270,13 @@ impl Progress {
     /// Records that the entries after `last` are being removed.
     pub(super) fn truncate(&self, last: u64) {
         self.0.send_modify(|state| {
-            state.truncations += 1;
+            state.truncations_requested += 1;
             state.durable = state.durable.min(last);
         });
     }
 
-    pub(crate) fn truncations(&self) -> u64 {
-        self.0.borrow().truncations
+    pub(crate) fn truncations_requested(&self) -> u64 {
+        self.0.borrow().truncations_requested
     }
 
     pub(super) fn close(&self) {
@@ -290,17 +291,20 @@ impl Progress {
         self.0.borrow().failed
     }
 
-    /// Waits until entry `index` is durable and committed. Returns false if the journal fails or closes, or
-    /// if its truncation count differs from `truncations`, since `index` may then be a different entry.
-    /// Cancel safe.
-    pub(crate) async fn wait(&self, index: u64, truncations: u64) -> bool {
+    /// Waits until entry `index` is durable and committed. Returns false if the journal fails or closes.
+    /// Also returns false if the number of requested truncations differs from `expected_truncations`,
+    /// because `index` may then refer to a different entry. Cancel safe.
+    pub(crate) async fn wait(&self, index: u64, expected_truncations: u64) -> bool {
         let mut states = self.0.subscribe();
         let is_reached = |state: &ProgressState| {
             state.durable >= index && state.committed.is_none_or(|committed| committed >= index)
         };
-        let is_cancelled =
-            |state: &ProgressState| state.truncations != truncations || state.failed || state.closed;
+        let is_cancelled = |state: &ProgressState| {
+            state.truncations_requested != expected_truncations || state.failed || state.closed
+        };
         let reached = states.wait_for(|state| is_reached(state) || is_cancelled(state)).await;
-        reached.is_ok_and(|state| !state.failed && state.truncations == truncations && is_reached(&state))
+        reached.is_ok_and(|state| {
+            !state.failed && state.truncations_requested == expected_truncations && is_reached(&state)
+        })
     }
 }

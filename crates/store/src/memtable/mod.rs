@@ -1,8 +1,8 @@
 //! The memtable: all changes to messages since the last checkpoint started.
 //!
 //! Invariants:
-//! - A message that is published and settled (acked or otherwise removed) within one memtable is dropped from
-//!   it and never checkpointed.
+//! - If a message is published and settled (acked or otherwise removed) within one memtable, the memtable
+//!   drops it, and no checkpoint ever writes it.
 //! - A memtable's information about a message shadows that of older layers (the frozen memtable and the state
 //!   database).
 
@@ -246,10 +246,11 @@ impl SubQueueChanges {
         Some(memory_cost(&content))
     }
 
-    /// Removes the untracked messages in `span`. Returns the memory freed and the number of deltas removed.
+    /// Removes the messages in `span` that have no delivery state. Returns the memory freed and the number
+    /// of deltas removed.
     fn purge(&mut self, span: SequenceRange) -> (u64, u64) {
-        // Untracked messages have no delivery state, so any delta in the span is a tombstone: it marks a
-        // message that was deleted ahead of the cursor.
+        // The purged messages have no delivery state, so any delta in the span is a tombstone: it marks a
+        // message that was deleted before delivery reached it.
         let mut tombstones = self.deltas.split_off(&span.from);
         self.deltas.append(&mut tombstones.split_off(&span.until));
         let removed_deltas = to_u64(tombstones.len());

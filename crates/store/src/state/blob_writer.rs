@@ -12,8 +12,8 @@ use crate::encoding::chunk::VALUE_BYTES_MAX;
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
 /// would save little.
 const BLOB_VALUE_BYTES_MIN: usize = 192;
-/// The minimum size of a blob file is the target size divided by this number. If the buffered values are
-/// smaller in total, they stay inline, because such a small file is not worth its two fsyncs.
+/// The minimum size of a blob file is the target size divided by this number. If the buffered values total
+/// less than that minimum, they stay inline, because such a small file is not worth its two fsyncs.
 const MIN_FILE_DIVISOR: usize = 256;
 /// Approximate overhead of a row in sled.
 const ROW_OVERHEAD_BYTES: usize = 100;

@@ -69,14 +69,14 @@ struct CompactedCopy {
     next_path: PathBuf,
     /// The size on disk of the database that it replaces.
     size_before: u64,
-    /// Whether the swap has started. This is set before step 2, after which the copy may be the only complete
-    /// database.
-    installed: bool,
+    /// This is set just before step 2. From then on the copy may be the only complete database, so it must
+    /// not be deleted.
+    swap_started: bool,
 }
 
 impl Drop for CompactedCopy {
     fn drop(&mut self) {
-        if !self.installed {
+        if !self.swap_started {
             _ = fs::remove_dir_all(&self.next_path);
         }
     }
@@ -158,7 +158,7 @@ fn try_copy(
         directory.root(),
         two_segments + COPY_SPACE_RATIO * live_size,
     );
-    let compacted_copy = CompactedCopy { directory, next_path, size_before, installed: false };
+    let compacted_copy = CompactedCopy { directory, next_path, size_before, swap_started: false };
     let convert_error = |error: OpenError| ReadError::State(error.to_string());
     let result = catch_panic(|| copy_and_verify(state, &compacted_copy, options).map_err(convert_error));
     if let Err(error) = &result {
@@ -178,12 +178,15 @@ fn swap_in(
     let path = state.path().to_owned();
     state.close()?;
     if database::wait_until_closed(&path) && database::wait_until_closed(&compacted_copy.next_path) {
-        compacted_copy.installed = true;
+        compacted_copy.swap_started = true;
         swap_directories(&compacted_copy.directory)?;
     }
     let state = StateDb::open(Arc::clone(&compacted_copy.directory), options)?;
     let after = disk_usage(&state)?;
-    Ok((state, compacted_copy.installed.then_some(Compacted { before: compacted_copy.size_before, after })))
+    Ok((
+        state,
+        compacted_copy.swap_started.then_some(Compacted { before: compacted_copy.size_before, after }),
+    ))
 }
 
 /// Whether disk space is so low that publishes are, or soon will be, rejected.

@@ -40,7 +40,7 @@ pub(crate) struct Database {
     file: File,
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// Whether a write has failed. It is also set while a flush is in progress, in case sled panics.
+    /// Whether a write has failed. The flag is also set while a flush is in progress, in case sled panics.
     failed: AtomicBool,
     /// The data directory. It is declared last, so that the directory lock outlives sled's own lock.
     directory: Arc<Directory>,

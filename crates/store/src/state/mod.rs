@@ -35,7 +35,7 @@ use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
 use crate::{OpenError, ReadError, StoreOptions};
 
 /// The maximum number of bytes to write between two calls of `StateDb::flush`. sled itself writes several
-/// times as much, and that amount must stay below seven of its segments; see `database.rs`.
+/// times as much, and can deadlock if seven of its segments are in flight; see `database.rs`.
 pub(crate) const BYTES_PER_FLUSH: usize = 4 << 20;
 /// The maximum number of rows to remove between two calls of `StateDb::flush`. The limit is low because sled
 /// rewrites the neighbours of each removed chunk.

@@ -32,7 +32,7 @@ pub struct Snapshot {
     pub engine: EngineRecord,
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
-    /// The delivery states of all tracked messages, ordered by queue and sequence.
+    /// The delivery states of all messages that have one, ordered by queue and sequence.
     pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
     /// All topics, by name, with the time when each was created.
     pub topics: Vec<(TopicName, Timestamp)>,

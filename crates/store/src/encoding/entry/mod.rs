@@ -77,7 +77,7 @@ impl EntryBuilder {
         } else {
             0
         };
-        // Leave space for the leases that usually follow, because growing the buffer copies all contents.
+        // Leave space for the lease commands that usually follow, because growing the buffer copies it.
         let bytes = bytes + bytes / 8;
         if self.buffer.is_empty() {
             self.start_buffer(bytes);

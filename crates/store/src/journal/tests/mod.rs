@@ -545,7 +545,7 @@ fn a_failed_write_is_final() {
         end: segment::HEADER_BYTES,
         written: LogId::default(),
         durable: 0,
-        truncations: 0,
+        truncations_completed: 0,
         progress: progress.clone(),
         events,
     };
@@ -634,7 +634,7 @@ fn superseded_segments_are_ignored() {
         fs::copy(path, name.path(fixture.path())).unwrap();
     }
     let scan = scan::scan(&OsEnv, fixture.path(), (0, 0)).unwrap();
-    assert_eq!((scan.last, scan.unused.len()), (LogId { term: 2, index: 3 }, 2));
+    assert_eq!((scan.last, scan.obsolete.len()), (LogId { term: 2, index: 3 }, 2));
     assert_eq!(purge(&OsEnv, fixture.path(), (3, 0), LAST).unwrap(), 2, "purge skips superseded segments");
     fixture.open(3).unwrap();
 }
@@ -652,7 +652,8 @@ fn truncation_cancels_waiting_for_an_entry() {
     assert!(!runtime.block_on(progress.wait(3, 0)));
     running.append_of(2, 1);
     assert!(
-        !runtime.block_on(progress.wait(3, 0)) && runtime.block_on(progress.wait(3, progress.truncations()))
+        !runtime.block_on(progress.wait(3, 0))
+            && runtime.block_on(progress.wait(3, progress.truncations_requested()))
     );
     // Once there is a commit index, durability alone is not enough.
     running.found.journal.commit(2);
@@ -683,7 +684,7 @@ fn entries_are_readable_from_any_index_while_appending() {
     assert_eq!(running.found.journal.read(2).unwrap_err().kind(), io::ErrorKind::NotFound);
     drop(running);
     let scan = scan::scan(&OsEnv, fixture.path(), (7, 2)).unwrap();
-    assert_eq!((scan.first, scan.segments.len(), scan.unused.len()), (3, 1, 0), "startup retains them too");
+    assert_eq!((scan.first, scan.segments.len(), scan.obsolete.len()), (3, 1, 0), "startup retains them too");
 }
 
 #[test]
