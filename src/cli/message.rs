@@ -104,7 +104,7 @@ pub(super) fn warn_if_incomplete(queue: &str, listed: &[u64], affected: u64) {
     if affected < listed.len() as u64 {
         print_stderr(format_args!(
             "some messages were missing or in another state; \
-             `bbq explain {queue} MESSAGE` shows the state of a message"
+             `bbq explain {queue}` followed by a sequence shows that message's state"
         ));
     }
 }

@@ -95,8 +95,8 @@ impl Services {
             }
             let filter = Filter::new("filter.", state, attributes)?;
             if filter.state.is_none() && filter.attributes.is_empty() {
-                let problem =
-                    "set a state or attributes; PurgeQueue (`bbq queue purge`) deletes all messages";
+                let problem = "select messages by sequence, state or attributes (to delete all messages, use \
+                     PurgeQueue or `bbq queue purge`)";
                 return Err(InvalidField::new("filter", problem).into());
             }
             let page = self
