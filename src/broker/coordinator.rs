@@ -101,7 +101,7 @@ impl Coordinator {
     }
 
     /// Ends the leases, delays, grace periods and TTLs that are due. Stops early once `has_waiters` returns
-    /// `true`, which means that a caller is waiting for this step to end.
+    /// `true`, which means that a caller is waiting for this step of the event loop to end.
     pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
         let state = &mut self.state;
         // Withdraw unsent deliveries first: a lease timeout would count them as attempts.

@@ -224,7 +224,7 @@ pub enum BrokerError {
          again and risk a duplicate"
     )]
     OutcomeUnknown(u64),
-    /// `owner` is the token name.
+    /// `owner` is the name of the caller's access token.
     #[error(
         "token {owner} has {producers} producers that published within the last 10 minutes, and cannot have \
          more; reuse one client for many calls, or leave producer_id unset"

@@ -12,7 +12,8 @@ use super::settings::BrokerSettings;
 use super::state::State;
 use crate::raft::PeerDiskSpace;
 
-/// The duration from which a broker step counts as slow and is logged as a warning.
+/// The duration from which a step (one iteration of the broker's event loop) counts as slow and is logged as
+/// a warning.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Sets the gauges for the totals across all queues.

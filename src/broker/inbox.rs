@@ -163,7 +163,8 @@ impl Handle {
         Self { shared: Arc::new(shared), caller: CallerName::default() }
     }
 
-    /// Returns a handle whose requests count towards the fair share of `caller`, a token name.
+    /// Returns a handle whose requests count towards the fair share of the caller whose token name is
+    /// `caller`.
     #[must_use]
     pub fn for_caller(&self, caller: &str) -> Self {
         Self { shared: Arc::clone(&self.shared), caller: caller.into() }

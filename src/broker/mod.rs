@@ -16,8 +16,9 @@
 //! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
 //! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election. A
 //! *sub-queue* holds the messages of one queue that have the same priority, and its *cursor* is the position
-//! from which all messages are untracked. A *caller* is the name of an access token. A *step* is one
-//! iteration of the task's event loop, and fills at most one log entry.
+//! from which all messages are untracked. A *caller* is a client, identified by the name of its access token.
+//! Its *fair share* of a limit is at most as much as remains free. A *step* is one iteration of the task's
+//! event loop, and fills at most one log entry.
 
 mod admin;
 mod batch;

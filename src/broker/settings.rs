@@ -1,7 +1,7 @@
 //! The `[broker]` section of the configuration.
 //!
-//! Most limits are divided by *fair share*: a caller (a token name) may not hold more than is still free, so
-//! a single caller can reach half of the limit.
+//! Most limits are divided by *fair share*: a caller (identified by token name) may not hold more than is
+//! still free, so a single caller can reach half of the limit.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -116,7 +116,7 @@ impl State {
         }
     }
 
-    /// Builds the derived state for the queues that exist at the start of an epoch.
+    /// Builds the derived state for the queues that exist when the broker starts.
     pub(crate) fn build_derived_state(&mut self) {
         for queue in self.replica.engine.queues() {
             let id = queue.record().id;

@@ -26,7 +26,8 @@ use super::usage::Activity;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The number of queues that one step copies into the snapshot. Copying that many takes under a millisecond.
+/// The number of queues that one step of the event loop copies into the snapshot. Copying that many takes
+/// under a millisecond.
 const QUEUES_PER_STEP: usize = 2048;
 /// The pause between two steps.
 const STEP_PAUSE: Duration = Duration::from_millis(5);

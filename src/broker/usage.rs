@@ -1,9 +1,10 @@
 //! Resource accounting: fair shares per caller, quotas per namespace, and counters per queue.
 //!
-//! A caller is the name of an access token. Each caller is limited to a *fair share*: it may not hold more of
-//! a resource than is still free. The counts exist only on the leader and are updated from each command's
-//! effects, so nothing scans all queues. Resources that existed before this node became leader are charged to
-//! the next caller that uses their queue.
+//! Callers are identified by the name of their access token. Each caller is limited to a *fair share*: it may
+//! not hold more of a resource than remains free, so a lone caller can use half of the limit. The counts
+//! exist only on the leader and are updated from each command's effects, so nothing scans all queues.
+//! Resources that existed before this node became leader are charged to the next caller that uses their
+//! queue.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,7 +18,8 @@ use crate::limits::{
     tracked_count_excluding_scheduled,
 };
 
-/// The maximum number of queues that one step adds to the totals. Adding that many takes under a millisecond.
+/// The maximum number of queues that one step of a [`DepthTotals`] refresh recounts. Recounting that many
+/// takes under a millisecond.
 const QUEUES_PER_STEP: usize = 4096;
 
 /// What callers, namespaces and queues currently use, and the limits on it.
@@ -93,12 +95,12 @@ impl Usage {
             }
             self.callers.record_change(change, publisher);
         }
-        for &queue in &effects.pruned_queues {
+        for &queue in &effects.queues_with_pruned_ids {
             self.callers.record_pruning(engine, queue);
         }
     }
 
-    /// Starts counting a queue that existed before this epoch.
+    /// Starts counting a queue that existed before this node became leader.
     pub(crate) fn add_existing_queue(&mut self, engine: &Engine, queue: &Queue) {
         let record = queue.record();
         self.totals.mark_changed(record.id);
@@ -121,7 +123,8 @@ impl Usage {
         self.callers.topics.set(topic.clone(), entries, || caller.clone());
     }
 
-    /// A queue's remaining capacity. `consumer`'s share applies if the queue is not charged to a caller yet.
+    /// A queue's remaining capacity. Uses the share of the caller that the queue is charged to, or the share
+    /// of `consumer` if the queue is not charged to anyone yet.
     pub(crate) fn remaining_capacity(
         &self,
         engine: &Engine,
@@ -158,19 +161,19 @@ impl Usage {
             ShareUsage { limit, total: engine.scheduled_count(), own: delays.held_by(caller) };
         for (queue, Deduplicated { new_ids, delays: new_delays, .. }) in publishes {
             let (id, name) = (queue.record().id, || queue.record().name.clone());
-            let ShareUsage { limit, total: held, .. } = id_share;
+            let ShareUsage { limit, total, .. } = id_share;
             if !new_ids.is_empty()
                 && let Err(own) =
                     id_share.try_add(queue.deduplication_id_count(), ids.held_in(id), new_ids.len())
             {
-                return Err(BrokerError::TooManyDeduplicationIds { queue: name(), own, held, limit });
+                return Err(BrokerError::TooManyDeduplicationIds { queue: name(), own, held: total, limit });
             }
-            let ShareUsage { limit, total: held, .. } = delay_share;
+            let ShareUsage { limit, total, .. } = delay_share;
             if !new_delays.is_empty()
                 && let Err(own) =
                     delay_share.try_add(queue.scheduled_count(), delays.held_in(id), new_delays.len())
             {
-                return Err(BrokerError::TooManyDelayed { queue: name(), own, held, limit });
+                return Err(BrokerError::TooManyDelayed { queue: name(), own, held: total, limit });
             }
         }
         Ok(())
@@ -178,23 +181,23 @@ impl Usage {
 
     /// Checks that `caller` may create another queue.
     pub(crate) fn check_new_queue(&self, engine: &Engine, caller: &CallerName) -> Result<(), BrokerError> {
-        let (limit, held) = (self.settings.queues_max, engine.queue_count());
+        let (limit, total) = (self.settings.queues_max, engine.queue_count());
         let own = self.callers.queues.held_by(caller);
-        let fits = remaining_share(limit as u64, held as u64, own) > 0;
-        fits.then_some(()).ok_or(BrokerError::TooManyQueues { own, held, limit })
+        let fits = remaining_share(limit as u64, total as u64, own) > 0;
+        fits.then_some(()).ok_or(BrokerError::TooManyQueues { own, held: total, limit })
     }
 
-    /// Checks that `caller` may create this topic or, if it exists, that its creator may have another
-    /// binding.
+    /// Checks that there is room for one more topic or binding. A new topic is charged to `caller`. A binding
+    /// is charged to the caller that its topic is already charged to, if any.
     pub(crate) fn check_new_topic_or_binding(
         &self,
         engine: &Engine,
         topic: &TopicName,
         caller: &CallerName,
     ) -> Result<(), BrokerError> {
-        let (limit, held) = (self.settings.bindings_max, engine.topic_and_binding_count());
+        let (limit, total) = (self.settings.bindings_max, engine.topic_and_binding_count());
         let own = self.callers.topics.held_by(self.callers.topics.caller_of(topic).unwrap_or(caller));
-        let fits = remaining_share(limit as u64, held as u64, own) > 0;
+        let fits = remaining_share(limit as u64, total as u64, own) > 0;
         fits.then_some(()).ok_or(BrokerError::TooManyTopics { own, held, limit })
     }
 
@@ -254,8 +257,8 @@ struct ShareUsage {
 
 impl ShareUsage {
     /// Adds `amount` to a queue that already holds `in_queue` of the resource. `attributed` is the part of
-    /// `in_queue` that is charged to some caller; the rest predates this epoch and counts as the publisher's.
-    /// If `amount` does not fit, returns the publisher's usage as the error.
+    /// `in_queue` that is charged to some caller; the rest existed before this node became leader and counts
+    /// as the publisher's. If `amount` does not fit, returns the publisher's usage as the error.
     fn try_add(&mut self, in_queue: usize, attributed: u64, amount: usize) -> Result<(), u64> {
         let own = self.own + (in_queue as u64).saturating_sub(attributed);
         // Only an upper bound is known for the caller's usage within this queue.
@@ -276,7 +279,7 @@ struct DepthTotals {
     changed: BTreeSet<QueueId>,
     /// The queue that was last marked as changed. Saves a set lookup if the next change is to the same queue.
     last_changed: Option<QueueId>,
-    /// The depth with which each queue is included in `sum`.
+    /// Each queue's depth as last added to `sum`.
     depths: HashMap<QueueId, Depth>,
     sum: Depth,
     is_refreshing: bool,

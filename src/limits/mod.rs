@@ -1,8 +1,8 @@
 //! Limits on resources that several callers share.
 //!
-//! Usage is charged to an *owner*, usually the caller's token name. Every limit except the quotas follows
-//! the rule of [`bbq_types::FairShare`]: an owner may not hold more of a resource than is still free. A
-//! single owner can therefore use at most half of a limit.
+//! Usage is charged to an *owner*, usually a caller as identified by its token name. Every limit except the
+//! quotas follows the rule of [`bbq_types::FairShare`]: an owner may not hold more of a resource than is
+//! still free. A single owner can therefore use at most half of a limit.
 //!
 //! - `semaphore` applies the rule to requests and bytes in flight.
 //! - `slots` applies the rule to connections and unauthenticated calls, which can be evicted.

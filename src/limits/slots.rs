@@ -1,8 +1,8 @@
 //! A fixed number of slots whose occupants, such as connections, can be evicted to admit new ones.
 //!
-//! Each slot is charged to an *owner*, such as a peer address or a token name. A slot starts out evictable.
-//! *Pinning* it protects it from eviction by newcomers. A method that evicts an occupant returns it, and the
-//! caller must close it.
+//! Each slot is charged to an *owner*, which is identified by a peer address or a token name, for example. A
+//! slot starts out evictable. *Pinning* it protects it from eviction by newcomers. A method that evicts an
+//! occupant returns it, and the caller must close it.
 //!
 //! Invariants:
 //! - When all slots are taken, a newcomer evicts from the owner that has the most evictable slots. That

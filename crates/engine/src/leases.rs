@@ -57,7 +57,7 @@ impl Engine {
                 .and_then(|terms| start_attempt(queue, candidate, new_lease(terms, now, epoch), effects));
             let Some(state) = state else { continue };
             let DeliveryState { attempt, .. } = state;
-            granted.push(GrantedLease { sequence, attempt, counted: state.counted_attempts() });
+            granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
             if queue.at_most_once() {
                 if queue.remove(sequence).is_some_and(|state| state.sub_queue.is_delayed()) {
                     self.scheduled_count -= 1;
@@ -144,7 +144,8 @@ impl Engine {
         Outcome::Requeued { messages: self.requeue_leases_of(key, counted, limit, effects) }
     }
 
-    /// Releases up to `limit` leases held by streams of earlier epochs, and returns how many ended.
+    /// Releases up to `limit` leases held by streams of earlier epochs (from before a restart or leader
+    /// change), and returns how many ended.
     pub(super) fn release_old_streams(
         &mut self,
         limit: u32,
@@ -643,8 +644,8 @@ impl Engine {
                 .and_then(|_| self.transfer_lease(id, lease_ref.sequence, terms, effects))
             {
                 Ok(size) => {
-                    resumed.held.messages += 1;
-                    resumed.held.bytes += u64::from(size);
+                    resumed.kept_credit.messages += 1;
+                    resumed.kept_credit.bytes += u64::from(size);
                     resumed.kept.push(index);
                 }
                 Err(failure) => resumed.failures.push((index, failure)),

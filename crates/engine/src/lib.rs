@@ -149,7 +149,8 @@ impl Engine {
         self.queues.len()
     }
 
-    /// Whether sessionless streams of earlier epochs still hold leases; see [`Command::ReleaseOldStreams`].
+    /// Whether sessionless streams from before a restart or leader change still hold leases; see
+    /// [`Command::ReleaseOldStreams`].
     #[must_use]
     pub fn has_old_streams(&self) -> bool {
         self.lease_owners.any_old_stream(self.record.epoch, false).is_some()

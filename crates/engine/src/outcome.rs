@@ -13,10 +13,10 @@ use bbq_types::{
 pub enum Outcome {
     /// The queue does not exist. Nothing changed.
     NoQueue,
-    /// A new epoch has begun.
+    /// A new epoch has begun. Every restart or leader change begins one.
     Started {
         epoch: Epoch,
-        /// The number of leases of old streams that were released.
+        /// How many leases were released because their streams belonged to an earlier epoch.
         released: u64,
     },
     Created(Created),
@@ -30,7 +30,7 @@ pub enum Outcome {
         binding: Binding,
     },
     Topic(TopicOutcome),
-    /// The publication was applied. One result per fan-out.
+    /// The publication was applied. One result per fan-out (a range of messages for one queue).
     Published(SmallList<Published>),
     PublishFailed(PublishError),
     /// This many messages were purged.
@@ -43,7 +43,7 @@ pub enum Outcome {
         /// Where the next step starts. `None` if the range is finished.
         next: Option<Sequence>,
     },
-    /// This many messages were dropped or deleted.
+    /// This many messages were dropped on overflow or deleted by an operator.
     Dropped {
         messages: u64,
     },
@@ -58,7 +58,7 @@ pub enum Outcome {
     /// An ack, nack or extension was applied. Lists the index and cause of each receipt that failed.
     ReceiptsApplied(Vec<(usize, ReceiptFailure)>),
     Resumed(Resumed),
-    /// This many leases or delays ended.
+    /// This many leases or delays ended, which requeues their messages unless they have no attempts left.
     Requeued {
         messages: u64,
     },
@@ -96,9 +96,9 @@ pub enum Updated {
 /// The leases of a consumer that resumed its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resumed {
-    /// The number and size of the messages that it keeps.
-    pub held: Credit,
-    /// The indexes of the receipts whose leases were transferred.
+    /// The number and size of the messages whose leases the consumer kept.
+    pub kept_credit: Credit,
+    /// The indexes of the receipts whose leases the consumer kept.
     pub kept: Vec<usize>,
     /// The index and cause of each receipt that failed.
     pub failures: Vec<(usize, ReceiptFailure)>,
@@ -110,7 +110,7 @@ pub struct GrantedLease {
     pub sequence: Sequence,
     pub attempt: Attempt,
     /// The number of attempts that count towards `max_attempts`, including this one.
-    pub counted: u32,
+    pub counted_attempts: u32,
 }
 
 /// Why a lease ended, from the consumer's point of view.
@@ -149,8 +149,8 @@ pub struct Effects {
     pub ended_leases: SmallList<EndedLease>,
     /// The number of messages dropped after their last attempt because the queue has no dead-letter queue.
     pub dropped: u64,
-    /// The queues that pruned deduplication ids.
-    pub pruned_queues: Vec<QueueId>,
+    /// The queues whose expired deduplication ids were removed.
+    pub queues_with_pruned_ids: Vec<QueueId>,
 }
 
 /// Why a publication with an idempotency key must not be applied.
@@ -160,26 +160,27 @@ pub enum PriorResult {
     Completed(PublishResult),
     /// A different request already used this request sequence or transaction id.
     IdReused,
-    /// The sequence is below the producer's first unconfirmed sequence.
+    /// The request is older than the oldest request for which the producer still awaits a response.
     SequenceTooOld,
-    /// The producer's requests were evicted early, so this one may or may not have been applied.
+    /// The record of the producer's past requests was evicted before it expired, so this request may or may
+    /// not have been applied.
     OutcomeUnknown,
-    /// The producer is new, and its token name has used up its share of memory. The value is the number of
-    /// producers that the token name already has.
+    /// The producer is new, and the caller has used up its share of the memory for producers. The value is
+    /// the number of producers that the caller already has.
     TooManyProducers(usize),
 }
 
 /// Why a publication was not applied. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PublishError {
-    /// A target queue does not exist, or a fan-out is out of bounds.
+    /// A target queue does not exist, or the range of messages for a queue is out of bounds.
     NoQueue,
     /// This queue would exceed a size limit.
     Full(QueueId, LimitExceeded),
     /// One of the acks is invalid.
     Stale(StaleAck),
     /// The idempotency key was already used, or cannot be accepted.
-    Repeated(PriorResult),
+    Idempotency(PriorResult),
 }
 
 /// The result of a topic command.
@@ -198,12 +199,12 @@ pub enum TopicOutcome {
     Full,
 }
 
-/// An ack in a publication whose receipt is not valid.
+/// An ack with an invalid receipt, in a transaction (a publication that can also ack messages).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleAck {
     /// The index in `Publication::acks`.
     pub queue_index: usize,
     /// The index among that queue's receipts.
-    pub ref_index: usize,
+    pub receipt_index: usize,
     pub reason: ReceiptFailure,
 }

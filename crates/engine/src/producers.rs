@@ -1,6 +1,7 @@
 //! Idempotent producers: retains the results of their requests, so that a retried publish is stored once.
 //!
-//! A producer's *owner* is the token name that it publishes with. Each owner has a fair share of the memory.
+//! A producer's *owner* is the caller that publishes through it, identified by token name. Each owner has a
+//! *fair share* of the memory: it may not hold more than remains free.
 //!
 //! Invariants:
 //! - A request is applied only if it certainly was not applied before. A rejected request is not recorded.

@@ -33,9 +33,9 @@ impl Engine {
     #[must_use]
     pub fn find_stale_ack(&self, acks: &[(QueueId, Vec<LeaseRef>)]) -> Option<StaleAck> {
         for (queue_index, (queue, lease_refs)) in acks.iter().enumerate() {
-            for (ref_index, &lease_ref) in lease_refs.iter().enumerate() {
+            for (receipt_index, &lease_ref) in lease_refs.iter().enumerate() {
                 if let Err(reason) = self.check_lease_ref(*queue, lease_ref) {
-                    return Some(StaleAck { queue_index, ref_index, reason });
+                    return Some(StaleAck { queue_index, receipt_index, reason });
                 }
             }
         }
@@ -65,8 +65,8 @@ impl Engine {
 
     /// Deduplicates a publication against each of its queues. Changes nothing.
     ///
-    /// # Errors
-    /// If a queue does not exist, or a fan-out is out of bounds.
+    /// # Errors If a queue does not exist, or a fan-out (the range of messages for one queue) is out of
+    /// bounds.
     pub fn deduplicate_all(
         &self,
         publication: &Publication,
@@ -116,7 +116,7 @@ impl Engine {
     fn check_publication(&self, publication: &Publication) -> Result<(), PublishError> {
         let Publication { id, acks, .. } = publication;
         if let Some(prior) = id.as_ref().and_then(|id| self.prior_result(id, self.record.now)) {
-            return Err(PublishError::Repeated(prior));
+            return Err(PublishError::Idempotency(prior));
         }
         if let Some(stale) = self.find_stale_ack(acks) {
             return Err(PublishError::Stale(stale));
@@ -149,7 +149,7 @@ impl Engine {
         Outcome::Published(published)
     }
 
-    /// Stores each fan-out in its queue.
+    /// Stores each range of messages in its target queue.
     fn fan_out(
         &mut self,
         mut messages: Vec<Content>,
@@ -256,7 +256,7 @@ impl Engine {
         if queue.deduplication_id_count() + new_ids.len() > 0 {
             let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
             self.deduplication_id_count -= pruned;
-            effects.pruned_queues.extend((pruned > 0).then_some(id));
+            effects.queues_with_pruned_ids.extend((pruned > 0).then_some(id));
         }
         let first = queue.publish(&messages, &sub_queues);
         if let Some(index) = last_with_ttl {
@@ -447,7 +447,7 @@ impl Engine {
             let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
             self.dirty_queues.insert(id);
             self.deduplication_id_count -= count;
-            effects.pruned_queues.push(id);
+            effects.queues_with_pruned_ids.push(id);
             budget -= count;
             self.schedule_pruning(id);
         }

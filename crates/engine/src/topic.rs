@@ -133,8 +133,8 @@ impl Topic {
         Ok(queues)
     }
 
-    /// Assigns messages to queues. Consecutive messages for the same queue share one fan-out. Fails if the
-    /// work exceeds the budget.
+    /// Assigns messages to queues. Consecutive messages for the same queue are combined into one range (a
+    /// fan-out). Fails if the work exceeds the budget.
     fn route(
         &self,
         key: &RoutingKey,

@@ -1,6 +1,7 @@
 //! Retains the results of committed transactions, so that a caller can safely retry after a lost response.
 //!
-//! A transaction's *owner* is the caller's token name. Each owner has a fair share of the memory.
+//! A transaction's *owner* is the caller that submitted it, identified by token name. Each owner has a *fair
+//! share* of the memory: it may not hold more than remains free.
 //!
 //! Invariants:
 //! - An owner that exceeds its share evicts only its own oldest transactions.
@@ -244,7 +245,7 @@ mod tests {
     }
 
     fn is_repeat(outcome: &Outcome) -> bool {
-        matches!(outcome, Outcome::PublishFailed(PublishError::Repeated(PriorResult::Completed(_))))
+        matches!(outcome, Outcome::PublishFailed(PublishError::Idempotency(PriorResult::Completed(_))))
     }
 
     fn transaction(owner: &str, id: u64) -> Transaction {

@@ -68,7 +68,7 @@ pub struct EngineRecord {
     pub now: Timestamp,
     pub clock_offset: ClockOffset,
     /// The end of the grace period in which consumers can resume their sessions after a restart or leader
-    /// change. Until then, session leases from earlier epochs do not expire.
+    /// change. Until then, session leases from before the restart or leader change do not expire.
     pub sessions_until: Timestamp,
 }
 

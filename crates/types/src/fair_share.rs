@@ -1,8 +1,8 @@
 //! Sharing a limited resource: the fair-share rule, and the quotas that operators configure.
 //!
-//! An *owner* is the identity that usage is charged to, usually a token name. The rule is that an owner may
-//! not hold more of the resource than is still free. A single owner can therefore use half of the limit, a
-//! second owner a quarter, and so on. The rule needs no configuration per owner.
+//! An *owner* is the identity that usage is charged to, usually a caller as identified by its token name. The
+//! rule is that an owner may not hold more of the resource than is still free. A single owner can therefore
+//! use half of the limit, a second owner a quarter, and so on. The rule needs no configuration per owner.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -125,8 +125,8 @@ pub fn remaining_queue_share(remaining: u64, held_by_queue: u64) -> u64 {
     remaining.saturating_mul(15).saturating_sub(held_by_queue).div_ceil(16)
 }
 
-/// The configuration key of the default quota, which applies to every namespace or token name that has no
-/// quota of its own.
+/// The configuration key of the default quota, which applies to every namespace or caller that has no quota
+/// of its own.
 pub const DEFAULT_QUOTA_KEY: &str = "*";
 
 /// An operator's limits on all queues of a namespace together. `None` means no limit.
@@ -141,7 +141,8 @@ pub struct NamespaceQuota {
     pub bytes: Option<u64>,
 }
 
-/// An operator's limits on the concurrent calls of one token name. `None` means no limit.
+/// An operator's limits on the concurrent calls of one caller, identified by token name. `None` means no
+/// limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenQuota {

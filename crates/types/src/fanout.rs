@@ -1,4 +1,5 @@
-//! Fan-out: which messages of a publish go to which queue, and the sequences that each queue assigned.
+//! Which messages of a publish go to which queue, and the sequences that each queue assigned. A *fan-out* is
+//! one range of messages together with its target queue.
 //!
 //! The engine retains this result so that it can answer a retried request. [`PublishResult`] is the
 //! run-length encoded form that it keeps in memory.
@@ -130,7 +131,7 @@ impl<const N: usize> Run<N> {
     }
 
     /// Appends `row` if it continues the progression, and returns whether it did. A second row is always
-    /// accepted, because it defines the step.
+    /// accepted, because it defines the difference between consecutive rows.
     fn try_push(&mut self, row: [u64; N]) -> bool {
         if self.count == 1 {
             self.step = std::array::from_fn(|column| row[column].wrapping_sub(self.first[column]));

@@ -25,8 +25,8 @@ pub struct Epoch(pub u32);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseOwnerId(pub u64);
 
-/// Identifies a consumer across reconnects, so that it can resume its leases. A hash of its token name and
-/// a random id that the client chose.
+/// Identifies a consumer across reconnects, so that it can resume its leases. A hash of the name of the
+/// consumer's access token and a random id that the client chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub [u64; 2]);
 

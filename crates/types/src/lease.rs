@@ -52,7 +52,8 @@ impl LeaseOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
     pub lease_owner: LeaseOwner,
-    /// The epoch of `lease_owner`. After a session resumes, it can be later than the receipt's epoch.
+    /// The epoch (the counter of restarts and leader changes) in which `lease_owner` was created. After a
+    /// session resumes, this can be later than the receipt's epoch.
     pub epoch: Epoch,
     pub granted_at: Timestamp,
     pub deadline: Timestamp,

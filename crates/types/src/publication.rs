@@ -44,7 +44,8 @@ impl Publication {
         Self { messages, fanouts, ..Self::default() }
     }
 
-    /// Each fan-out with its size in bytes. The size is `None` if the range is empty or out of bounds.
+    /// Each fan-out (a range of messages for one queue) with its size in bytes. The size is `None` if the
+    /// range is empty or out of bounds.
     pub fn fanout_sizes(&self) -> impl Iterator<Item = (Fanout, Option<u64>)> {
         let mut previous_size = None;
         self.fanouts.iter().map(move |&fanout| {
@@ -92,8 +93,8 @@ pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
 /// The maximum number of unconfirmed requests per producer. A request is unconfirmed until the producer
 /// reports that it will not retry it.
 pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;
-/// The memory budget for all producers and their requests, shared fairly between token names. A single
-/// name can use half of it, which is enough for 200,000 producers with one request each.
+/// The memory budget for all producers and their requests, shared fairly between callers. A single caller can
+/// use half of it, which is enough for 200,000 producers with one request each.
 pub const PRODUCERS_BYTES_MAX: u64 = 128 << 20;
 /// The memory charged for a producer's index entries, excluding its requests.
 pub const PRODUCER_BYTES: u64 = 180;
@@ -106,7 +107,7 @@ pub struct ProducerId(pub [u64; 2]);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerName {
-    /// The token name, which stays the same when the token is rotated.
+    /// The name of the caller's access token, which stays the same when the token is rotated.
     pub owner: Arc<str>,
     /// Unique per `owner`.
     pub id: ProducerId,
@@ -161,11 +162,11 @@ impl From<u128> for ProducerId {
     }
 }
 
-/// How long a transaction with an id is retained. It is evicted earlier if its token name exceeds its share
+/// How long a transaction with an id is retained. It is evicted earlier if the caller exceeds its fair share
 /// of [`TRANSACTIONS_BYTES_MAX`].
 pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
-/// The memory budget for all retained transactions, shared fairly between token names. A single name can
-/// use half of it, which is enough for about 70,000 transactions.
+/// The memory budget for all retained transactions, shared fairly between callers. A single caller can use
+/// half of it, which is enough for about 70,000 transactions.
 pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of fan-outs and duplicates in a retained transaction, so that it fits in one row of
 /// the store.
@@ -173,11 +174,11 @@ pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;
 /// The memory charged for a transaction's index entries, excluding its name and result.
 const TRANSACTION_BYTES: u64 = 360;
 
-/// The identity of a transaction. Ids are scoped to a namespace and a token name.
+/// The identity of a transaction. Ids are scoped to a namespace and a caller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionName {
     pub namespace: String,
-    /// The token name, which stays the same when the token is rotated.
+    /// The name of the caller's access token, which stays the same when the token is rotated.
     pub owner: String,
     /// The id that the caller chose.
     pub id: String,

@@ -48,8 +48,8 @@ pub(super) enum DeliveryChannel {
 /// The consumers of one queue, and the dispatch state that they share.
 #[derive(Default)]
 pub struct QueueConsumers {
-    /// The caller (token name) of the first consumer. The queue's leases count towards that caller's fair
-    /// share, unless they are already attributed to another caller.
+    /// The name of the caller that opened the first consumer. The queue's leases count towards that caller's
+    /// fair share, unless they are already attributed to another caller.
     pub(super) caller: CallerName,
     pub ring: ConsumerRing,
     pub(super) read_ahead: ReadAhead,

@@ -217,7 +217,7 @@ impl LeaseGuard {
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
         if !self.keeps_leases {
-            // If the broker has stopped, the next epoch requeues the messages.
+            // If the broker has stopped, the next broker to start requeues the messages.
             let _ = self.events.send(BrokerEvent::Disconnected(self.lease_owner));
         }
     }
@@ -248,7 +248,7 @@ impl Subscription {
     /// `broker.session_grace_ms` so that it can reconnect.
     pub fn detach(&mut self) {
         if !std::mem::replace(&mut self.guard.keeps_leases, true) {
-            // If the broker has stopped, the next epoch starts the grace period.
+            // If the broker has stopped, the next broker starts the grace period.
             let _ = self.guard.events.send(BrokerEvent::Detached(self.guard.lease_owner));
         }
     }

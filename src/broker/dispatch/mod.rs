@@ -208,7 +208,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
         let Some(index) = candidate.terms_index else { continue };
         let index = usize::try_from(index).unwrap_or(usize::MAX);
         let (Some(&owner), Some(deliveries)) = (owners.get(index), by_owner.get_mut(index)) else { continue };
-        let Some(GrantedLease { attempt, sequence, counted }) =
+        let Some(GrantedLease { attempt, sequence, counted_attempts }) =
             granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
             if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
@@ -221,8 +221,8 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
         let receipt = Receipt { queue: id, sequence, attempt, epoch };
         deliveries.push(Delivery {
             receipt,
-            attempt: counted,
-            is_last_attempt: attempts_max > 0 && counted >= attempts_max,
+            attempt: counted_attempts,
+            is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
             lease_expires_at: deadlines.get(index).copied().flatten(),
             message,
         });

@@ -24,8 +24,8 @@ use crate::broker::state::State;
 use crate::broker::types::{ConsumerOptions, FailedReceipt, Reply};
 use crate::limits::CallerName;
 
-/// The maximum number of streams checked for overdue unsent batches in one step. Most checks find nothing to
-/// withdraw.
+/// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most
+/// checks find nothing to withdraw.
 const WITHDRAW_CHECKS_MAX: usize = 8192;
 
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
@@ -381,12 +381,13 @@ fn resume_session(
         consumer: options.consumer.clone(),
     };
     let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
-    let Outcome::Resumed(Resumed { held, kept, failures: rejected }) = state.apply(batch, command) else {
+    let Outcome::Resumed(Resumed { kept_credit, kept, failures: rejected }) = state.apply(batch, command)
+    else {
         return ResumedLeases::default();
     };
     let kept = kept.into_iter().filter_map(|index| parsed.lease_refs.get(index));
     let messages = kept.map(|lease_ref| (lease_ref.sequence, lease_ref.attempt)).collect();
-    ResumedLeases { held, messages, failures: parsed.into_failures(rejected) }
+    ResumedLeases { held: kept_credit, messages, failures: parsed.into_failures(rejected) }
 }
 
 /// Whether a consumer gets a grace period when the server closes its stream.

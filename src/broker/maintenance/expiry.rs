@@ -21,9 +21,9 @@ use crate::broker::error::Stopped;
 use crate::broker::events::{BrokerEvent, DiskRead, ReadKind, ReadRequest, ReadResult};
 use crate::broker::state::State;
 
-/// The maximum number of messages of one queue that expire in one step.
+/// The maximum number of messages of one queue that expire in one step of the event loop.
 const EXPIRED_MAX: usize = 4096;
-/// The maximum number of queues whose expiry timers fire in one step.
+/// The maximum number of queues whose expiry timers fire in one step of the event loop.
 const QUEUES_MAX: usize = 1024;
 /// The number of dead messages in a queue at which background expiry pauses. Expired messages become dead
 /// ones, which use memory and would pile up if the dead-letter queue is missing.

@@ -306,9 +306,9 @@ fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerE
 fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<LeaseRef>)>, BrokerError> {
     let resolve_queue = |(ack, (name, receipts)): (usize, &(QueueName, Vec<_>))| {
         let id = state.queue_id(name)?;
-        let lease_ref = |(ref_index, receipt): (usize, &Result<Receipt, ReceiptFailure>)| {
+        let lease_ref = |(receipt_index, receipt): (usize, &Result<Receipt, ReceiptFailure>)| {
             leases::lease_ref(id, receipt).map_err(|reason| {
-                stale_receipt_error(&call.acks, StaleAck { queue_index: ack, ref_index, reason })
+                stale_receipt_error(&call.acks, StaleAck { queue_index: ack, receipt_index, reason })
             })
         };
         Ok((id, receipts.iter().enumerate().map(lease_ref).collect::<Result<_, _>>()?))
@@ -521,7 +521,7 @@ fn rejection_error(state: &State, call: &PublishCall, reason: PublishError) -> B
             None => unreachable!("a full queue must exist"),
         },
         PublishError::Stale(stale) => stale_receipt_error(&call.acks, stale),
-        PublishError::Repeated(prior) => match &call.id {
+        PublishError::Idempotency(prior) => match &call.id {
             Some(id) => idempotency_error(id, &prior),
             None => unreachable!("only a call with an idempotency key can be a repeat"),
         },
@@ -551,10 +551,12 @@ fn idempotency_error(id: &IdempotencyKey, prior: &PriorResult) -> BrokerError {
 
 fn stale_receipt_error(
     acks: &[Receipts],
-    StaleAck { queue_index: ack, ref_index, reason }: StaleAck,
+    StaleAck { queue_index: ack, receipt_index, reason }: StaleAck,
 ) -> BrokerError {
     match acks.get(ack) {
-        Some((queue, _)) => BrokerError::Stale { queue: queue.clone(), ack, receipt: ref_index, why: reason },
+        Some((queue, _)) => {
+            BrokerError::Stale { queue: queue.clone(), ack, receipt: receipt_index, why: reason }
+        }
         None => unreachable!("a stale ack must index the call's acks"),
     }
 }

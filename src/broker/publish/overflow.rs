@@ -13,7 +13,8 @@ use crate::broker::batch::Batch;
 use crate::broker::events::{BrokerEvent, DiskRead};
 use crate::broker::state::State;
 
-/// The maximum number of messages that are dropped from a queue in one step, if the drop can be split.
+/// The maximum number of messages that are dropped from a queue in one step of the event loop, if the drop
+/// can be split.
 const TRIM_MAX: usize = 4096;
 /// The minimum number of message sizes that one read fetches.
 const SIZES_READ_MIN: usize = 512;

@@ -19,8 +19,9 @@ use crate::state::blob_writer::BlobWriter;
 use crate::state::{BYTES_PER_FLUSH, StateDb};
 use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 
-/// A restore advances the epoch by this much. Lease receipts contain the epoch, so the receipts that the
-/// original server issued after the backup are not valid on the restored server.
+/// A restore advances the epoch (the counter of restarts and leader changes) by this much. Lease receipts
+/// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
+/// restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
 
 /// A summary of a backup's contents.

@@ -460,10 +460,10 @@ impl<S: ScriptStore> Script<S> {
         required(match error {
             PublishError::NoQueue => "no-queue".to_owned(),
             PublishError::Full(..) => "full".to_owned(),
-            PublishError::Stale(StaleAck { queue_index, ref_index, reason }) => {
-                format!("stale {} {}", receipts[*queue_index][*ref_index], failure_name(*reason))
+            PublishError::Stale(StaleAck { queue_index, receipt_index, reason }) => {
+                format!("stale {} {}", receipts[*queue_index][*receipt_index], failure_name(*reason))
             }
-            PublishError::Repeated(PriorResult::Completed(stored)) => {
+            PublishError::Idempotency(PriorResult::Completed(stored)) => {
                 let (fanouts, published) = stored.unpack();
                 let sequences = fanouts.iter().zip(&published).flat_map(|(fanout, published)| {
                     let numbered = published.sequences(fanout.count as usize);
@@ -471,10 +471,10 @@ impl<S: ScriptStore> Script<S> {
                 });
                 format!("repeat {}", list(sequences))
             }
-            PublishError::Repeated(PriorResult::IdReused) => "reused".to_owned(),
-            PublishError::Repeated(PriorResult::SequenceTooOld) => "too-old".to_owned(),
-            PublishError::Repeated(PriorResult::OutcomeUnknown) => "unknown".to_owned(),
-            PublishError::Repeated(PriorResult::TooManyProducers(producers)) => {
+            PublishError::Idempotency(PriorResult::IdReused) => "reused".to_owned(),
+            PublishError::Idempotency(PriorResult::SequenceTooOld) => "too-old".to_owned(),
+            PublishError::Idempotency(PriorResult::OutcomeUnknown) => "unknown".to_owned(),
+            PublishError::Idempotency(PriorResult::TooManyProducers(producers)) => {
                 format!("{producers} producers")
             }
         })
@@ -693,7 +693,7 @@ impl<S: ScriptStore> Script<S> {
             .into_iter()
             .filter(|&sequence| barrier.is_none_or(|barrier| sequence < barrier));
         let ready = ready.map(|sequence| match attempt(sequence) {
-            Some(attempt) => self.names.receipt(id, GrantedLease { sequence, attempt, counted: 0 }),
+            Some(attempt) => self.names.receipt(id, GrantedLease { sequence, attempt, counted_attempts: 0 }),
             None => self.names.label(id, sequence),
         });
         required(list(ready))
