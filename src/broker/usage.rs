@@ -198,7 +198,7 @@ impl Usage {
         let (limit, total) = (self.settings.bindings_max, engine.topic_and_binding_count());
         let own = self.callers.topics.held_by(self.callers.topics.caller_of(topic).unwrap_or(caller));
         let fits = remaining_share(limit as u64, total as u64, own) > 0;
-        fits.then_some(()).ok_or(BrokerError::TooManyTopics { own, held, limit })
+        fits.then_some(()).ok_or(BrokerError::TooManyTopics { own, held: total, limit })
     }
 
     /// Whether the queue's namespace has a quota.

@@ -35,7 +35,7 @@ pub struct Forwarder {
     dialer: Dialer,
     address: String,
     pool: ConnectionPool,
-    /// Cancelling this token fails all open calls. That happens after a leader change and at shutdown.
+    /// When cancelled, all open calls fail. That happens after a leader change and at shutdown.
     abort_signal: CancellationToken,
 }
 
@@ -72,7 +72,7 @@ impl Forwarder {
     /// Forwards a call and returns the leader's response, or an error status.
     pub(super) async fn send(&self, authenticator: &Authenticator, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let caller = identify_caller(authenticator, &head).await;
+        let caller = pool_key_for(authenticator, &head).await;
         let mut request = Request::from_parts(head, body);
         let connected = self.abort_signal.run_until_cancelled(self.get_or_connect(caller)).await;
         let mut connection = match connected
@@ -82,7 +82,7 @@ impl Forwarder {
             Err(error) => {
                 let reason =
                     format!("cannot reach the leader at {} ({error}); try again in a moment", self.address);
-                return try_other_node_response(&no_leader(&reason));
+                return retry_elsewhere_response(&no_leader(&reason));
             }
         };
         origin::set_origin_header(&mut request);
@@ -101,13 +101,13 @@ impl Forwarder {
                 }
                 response.map(|body| relay_body(Body::new(body), self.abort_signal.clone()))
             }
-            Err(error) => try_other_node_response(&connection_lost_status(&self.address, &error)),
+            Err(error) => retry_elsewhere_response(&connection_lost_status(&self.address, &error)),
         }
     }
 }
 
 /// An error response that tells the client to try another node, which may be able to reach the leader.
-pub(super) fn try_other_node_response(status: &tonic::Status) -> Response<Body> {
+pub(super) fn retry_elsewhere_response(status: &tonic::Status) -> Response<Body> {
     let mut response = status.clone().into_http();
     response.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static(""));
     response
@@ -151,7 +151,8 @@ fn relay_body(upstream: Body, abort_signal: CancellationToken) -> Body {
 /// The pool's size limit. Beyond it, the least recently used connection is evicted.
 const CONNECTIONS_MAX: usize = 256;
 
-/// The pool's key. Calls without a valid token share `None`, so invalid tokens cannot force handshakes.
+/// The pool's key. Calls without a valid access token share `None`, so that made-up tokens cannot make this
+/// node open new connections to the leader.
 type PoolKey = Option<Owner>;
 
 /// A lazily opened connection.
@@ -162,10 +163,10 @@ type ConnectionSlot = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 struct ConnectionPool(Mutex<HashMap<PoolKey, (ConnectionSlot, Instant)>>);
 
 /// The pool key for a call. This is not authorization: the leader checks the token again.
-async fn identify_caller(authenticator: &Authenticator, head: &Parts) -> PoolKey {
+async fn pool_key_for(authenticator: &Authenticator, head: &Parts) -> PoolKey {
     let peer = head.extensions.get::<PeerInfo>()?;
-    let caller = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
-    Some(authenticator.verify(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
+    let credentials = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
+    Some(authenticator.verify(credentials, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
 }
 
 impl ConnectionPool {

@@ -151,7 +151,7 @@ impl Cluster {
         )
     }
 
-    /// Watches where calls are handled.
+    /// Subscribes to changes of the route, which says where calls are handled.
     #[must_use]
     pub fn route(&self) -> watch::Receiver<Route> {
         self.route.subscribe()

@@ -43,7 +43,7 @@ struct Hello {
     wants_snapshot: bool,
 }
 
-/// The peer's id, and whether the connection carries entries.
+/// Identifies an outbound connection: the peer's id, and whether the connection carries log entries.
 type ConnectionKey = (u64, bool);
 
 /// This node's connections to its peers.

@@ -17,7 +17,7 @@ use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 use super::Cluster;
-use super::forward::{Forwarder, try_other_node_response};
+use super::forward::{Forwarder, retry_elsewhere_response};
 use crate::service::status::no_leader;
 use crate::transport::{PeerInfo, Transport, origin};
 
@@ -75,15 +75,15 @@ impl Router {
                 Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
-                // Forward a call only if no other node has forwarded it already. Such a node will learn of
-                // the new leader by itself.
+                // Forward a call only if no other node has forwarded it already. A node that forwarded a call
+                // here by mistake will learn of the new leader by itself.
                 Route::Forward(forwarder) if !is_forwarded => {
                     return forwarder.send(&self.cluster.authenticator, request).await;
                 }
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
-                return try_other_node_response(&no_leader(&self.cluster.no_leader_message().await));
+                return retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await));
             }
         }
     }

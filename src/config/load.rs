@@ -57,7 +57,8 @@ pub enum ConfigError {
 }
 
 impl Override {
-    /// The override from a named flag. `value` is always a string, even if it looks like a number.
+    /// The override from a dedicated flag, as opposed to `--set`. `value` is always a string, even if it
+    /// looks like a number.
     #[must_use]
     pub fn flag(flag: &str, key: &str, value: &str) -> Self {
         Self { key: key.to_owned(), value: Value::from(value), origin: flag.to_owned() }

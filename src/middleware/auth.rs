@@ -144,7 +144,8 @@ impl Authenticator {
         }
     }
 
-    /// Completes authentication. A pending JWT verification counts against the fair share of `owner`.
+    /// Completes authentication. The number of calls that wait for JWT verification is limited per client,
+    /// and this call counts against `owner`, which identifies the peer by its address.
     pub async fn verify(&self, credentials: Credentials, owner: &Owner) -> Result<Arc<Identity>, Rejection> {
         match credentials {
             Credentials::Verified(identity) => Ok(identity),

@@ -1,5 +1,6 @@
-//! Load shedding: limits the calls in flight. Tokens with the same name count as one caller. A caller may not
-//! hold more of the limit than is still free; this is its *fair share*.
+//! Load shedding: limits the calls in flight. Tokens with the same name count as one caller. A caller may
+//! hold at most as many permits as remain free, so a lone caller gets half of the limit. This is its *fair
+//! share*.
 //!
 //! Excess calls are rejected immediately instead of being queued, which would only hide the overload. A
 //! stream counts until it ends. The layer must be inside the authentication layer; calls without a token are
@@ -32,8 +33,8 @@ pub struct Shed<S> {
     layer: ShedLayer,
 }
 
-/// Shares `limit` calls between token names. Each name is guaranteed `minimum` calls even beyond the limit,
-/// which is safe because only authenticated callers have a name.
+/// Shares `limit` calls between callers. Each caller is guaranteed `minimum` calls even beyond the limit,
+/// which is safe because all these callers are authenticated.
 #[must_use]
 pub fn layer(limit: usize, minimum: u64) -> ShedLayer {
     ShedLayer { calls: fair_semaphore(limit, minimum), admin_reserve: None }

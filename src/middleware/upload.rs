@@ -1,4 +1,5 @@
-//! Limits the request bytes in memory. A caller may not hold more of the limit than is still free.
+//! Limits the request bytes in memory. A caller may hold at most as many bytes as remain free, so a lone
+//! caller gets half of the limit.
 //!
 //! Bytes count from their arrival until the response starts, because a request that waits for the broker
 //! still uses memory. A stalled upload is aborted, because its bytes would otherwise count forever.

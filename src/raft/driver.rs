@@ -75,7 +75,7 @@ pub(crate) struct RaftDriver {
     /// Proposed configuration changes that are not committed yet.
     pending_proposals: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
     publishers: StatePublishers,
-    /// The latest reading of the leader's clock, and when this node saw it.
+    /// The latest reading of the leader's clock, and when this node received that reading.
     leader_clock: Option<(Timestamp, Instant)>,
     is_stopping: bool,
 }

@@ -159,7 +159,7 @@ impl Log {
             None => match self.read_from_journal(index, index + 1, 0) {
                 Ok(entries) => entries.first().map(entry_id),
                 Err(error) => {
-                    // The journal remembers the id of the last entry that it purged.
+                    // The journal remembers the id of the most recently purged entry.
                     let purged = self.journal.id_before_first().map_err(storage_error)?;
                     return (purged.index == index).then_some(purged).ok_or(error);
                 }

@@ -38,7 +38,7 @@ pub(crate) use voters::PeerDiskSpace;
 
 use crate::raft::replica::RecoveryError;
 
-/// The newest version of the log's contents that this binary can apply.
+/// The newest version of the log entry format that this binary can apply.
 ///
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the

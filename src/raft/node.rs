@@ -39,7 +39,7 @@ pub struct RaftNode {
     vote_file: VoteFile,
     config_store: ConfigStore,
     peers: PeerTracker,
-    /// An error that `step` detected and the next `advance` returns.
+    /// An error that was detected in `step`. The next call to `advance` returns it.
     fatal_error: Option<RaftError>,
     report: NodeReport,
     election: ElectionTimeout,

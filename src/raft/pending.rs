@@ -11,8 +11,9 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::{RaftError, log};
 use crate::raft::replica::Replica;
 
-/// Tracks the entries that are in the Raft log but not yet applied to the replica, and the reverse. A leader
-/// applies an entry before raft-rs returns it in a `Ready`, whereas a follower applies it afterwards.
+/// Tracks the entries that are in the Raft log but not yet applied to the replica, and those that are applied
+/// but not yet in the log. A leader applies an entry before raft-rs returns it in a `Ready`, whereas a
+/// follower applies it afterwards.
 #[derive(Default)]
 pub(super) struct ApplyQueue {
     /// Entries that this leader has applied and proposed, but not yet seen in a `Ready`.

@@ -55,7 +55,8 @@ pub(super) fn load_tls_identity(config: &Config) -> anyhow::Result<(ServerIdenti
     Ok((identity, ca))
 }
 
-/// Opens the token table. If it has no admin token, creates one and a profile that contains it.
+/// Opens the token table. If the table has no admin token, creates such a token and a profile with its
+/// secret.
 ///
 /// A missing profile is not recreated while an admin token exists, because each recreation would leave
 /// another valid admin token behind.

@@ -49,7 +49,7 @@ const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 /// The path prefix of `AdminService`. Capacity is reserved for admins' calls to this service.
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
 
-/// The number of concurrent calls that each token name is guaranteed under any load.
+/// The number of concurrent calls that each caller is guaranteed under any load.
 const CALLS_GUARANTEED: u64 = 16;
 
 /// Builds the stack. Layers are listed outermost first.
@@ -149,8 +149,8 @@ fn peer_of(request: &Request<Body>) -> Option<Peer> {
     })
 }
 
-/// Counts the connection against the share of `identity`. The connection then cannot be evicted while the
-/// token is valid.
+/// Counts the connection against `identity`'s fair share of connections. The connection then cannot be
+/// evicted while the caller's token is valid.
 fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
     record_identity(request);
     // The extension is present only until the connection's first authenticated call.

@@ -65,7 +65,8 @@ impl AuditContext {
 
     fn set_object(&self, name: &str) {
         if let Some(fields) = &self.0 {
-            // Only the first name is recorded. It may not have been validated, so limit its length.
+            // Only the first object name that a handler reports is recorded. It may not have been validated,
+            // so limit its length.
             _ = fields.name.set(
                 name.chars().take(if is_secret(name) { SECRET_PREFIX_LEN } else { NAME_CHARS_MAX }).collect(),
             );

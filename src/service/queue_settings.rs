@@ -124,7 +124,7 @@ enum_fields! {
     Overflow as Overflow { Reject DropOldest }
 }
 
-macro_rules! identity_fields {
+macro_rules! passthrough_fields {
     ($($type:ty)+) => {
         $(impl ProtoField for $type {
             type Value = Self;
@@ -139,7 +139,7 @@ macro_rules! identity_fields {
         })+
     };
 }
-identity_fields!(u32 u64 bool String);
+passthrough_fields!(u32 u64 bool String);
 
 impl ProtoField for Duration {
     type Value = Option<prost_types::Duration>;
@@ -197,7 +197,7 @@ fn parse_backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField
         let problem = format!("must be 1 to {multiplier_max}, got {multiplier}");
         return Err(InvalidField::new(field("multiplier"), problem));
     }
-    // Formatting and parsing rounds to an integer without a lossy `as` cast.
+    // Round to an integer via a string, to avoid a lossy `as` cast.
     let thousandths = format!("{:.0}", multiplier * 1000.0).parse().unwrap_or(1000);
     Ok(RetryBackoff { initial, multiplier_thousandths: thousandths, max })
 }

@@ -4,7 +4,8 @@
 //! the ready messages. If the request names no target queue, a message stays in the dead-letter queue when it
 //! was published there directly, or when its source queue no longer exists.
 //!
-//! Invariants: each step moves a bounded batch in one journal entry, and other calls can run between steps.
+//! Invariants: a redrive runs in steps, each of which moves a bounded batch in one journal entry. Other calls
+//! can run between steps.
 
 use std::collections::HashMap;
 use std::time::Duration;

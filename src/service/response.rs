@@ -71,7 +71,7 @@ pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
 }
 
 pin_project! {
-    /// Inserts an empty message whenever a stream has been idle for an interval.
+    /// Inserts an empty response whenever a stream has been idle for an interval.
     ///
     /// Proxies reset idle streams after a few minutes, which would requeue the consumer's messages.
     pub struct Heartbeats<S> {

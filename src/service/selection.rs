@@ -39,7 +39,7 @@ impl Filter {
                 return Err(InvalidField::new(format!("{field_prefix}state"), unknown.to_string()));
             }
         };
-        let attributes = validate::match_attributes(&format!("{field_prefix}attributes"), attributes)?;
+        let attributes = validate::parse_attribute_filter(&format!("{field_prefix}attributes"), attributes)?;
         Ok(Self { state, attributes })
     }
 

@@ -1,7 +1,8 @@
 //! The `[limits]` section of the configuration.
 //!
 //! The services enforce the limits on a single request, and the middleware enforces those that span calls. A
-//! *shared* limit is divided between token names: no name may use more of the limit than is still free.
+//! *shared* limit is divided between callers, which are identified by the name of their access token. A
+//! caller may use at most as much as remains free, so a lone caller gets half of the limit.
 
 use serde::{Deserialize, Serialize};
 

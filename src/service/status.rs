@@ -161,7 +161,8 @@ impl From<BrokerError> for Status {
     }
 }
 
-/// The error for a receipt that aborts a transaction. `receipt` is empty if its text is not known.
+/// The error for a transaction that was aborted by a stale receipt. `receipt` is empty if the receipt's text
+/// is not known.
 pub(super) fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure, message: &str) -> Status {
     let failure = match failure {
         ReceiptFailure::Superseded => "SUPERSEDED",

@@ -98,7 +98,7 @@ fn binding_attributes(
     attributes: std::collections::HashMap<String, String>,
 ) -> Result<Attributes, InvalidField> {
     let field = "binding.attributes";
-    let attributes = validate::match_attributes(field, attributes)?;
+    let attributes = validate::parse_attribute_filter(field, attributes)?;
     validate::attributes(field, &attributes)?;
     Ok(attributes)
 }

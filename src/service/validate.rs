@@ -1,8 +1,8 @@
 //! Decodes and validates requests.
 //!
 //! Validation has two stages. [`BoundedCodec`] counts a request's fields before prost allocates them, because
-//! an empty message or receipt takes two bytes on the wire and ten times as much in memory. The handlers then
-//! check each field with the functions in this file.
+//! an empty item in `messages` or `receipts` takes two bytes on the wire and ten times as much in memory. The
+//! handlers then check each field with the functions in this file.
 //!
 //! Invariants: a value that passes is valid for the broker and the engine, which do not check it again.
 
@@ -48,7 +48,7 @@ const MATCH_ATTRIBUTES_MAX: usize = 16;
 const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
 /// The allowance for a message's other fields and its protobuf framing.
 const OVERHEAD_BYTES_MAX: usize = 4 << 10;
-/// The maximum size of a buffer that several messages share.
+/// Consecutive messages of a publish are copied into shared buffers of up to this many bytes.
 const SHARED_BUFFER_BYTES_MAX: usize = 32 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 const DEDUPLICATION_ID_MAX: usize = 256;
@@ -146,7 +146,7 @@ fn decode_message(
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
     }
-    // The message is stored as received, with any repeated or unknown fields, so limit its total size too.
+    // The message is stored as received, including duplicate or unknown fields, so limit its total size too.
     let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX);
     if size > limit {
         let problem =
@@ -219,7 +219,7 @@ pub(super) fn max_len(field: &str, text: &str, limit: usize) -> Result<(), Inval
 }
 
 /// Validates the attributes that a binding or filter matches on.
-pub(super) fn match_attributes(
+pub(super) fn parse_attribute_filter(
     field: &str,
     attributes: HashMap<String, String>,
 ) -> Result<Attributes, InvalidField> {
@@ -361,9 +361,10 @@ pub(super) fn retry_delay(
     Ok(delay)
 }
 
-/// The field limit of a batch request: the largest allowed `limits.batch_items`, plus the other fields.
+/// The maximum number of fields in a batch request: the highest allowed `limits.batch_items` (1,000,000),
+/// plus 1,000 for the request's other fields.
 const FIELDS_MAX: usize = 1_001_000;
-/// The field limit of any other request, including nested fields.
+/// The maximum number of fields in any other request, including nested fields.
 const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
 
 /// The request size, in bytes, at which decoding switches to `block_in_place`. Decoding such a request takes
@@ -596,7 +597,7 @@ mod tests {
 
     /// tonic decodes into buffers of at least 8 KiB, which a small stored message must not keep alive.
     #[test]
-    fn a_small_content_does_not_hold_its_request_in_memory() {
+    fn a_small_stored_message_does_not_keep_the_request_buffer_alive() {
         let message: Bytes =
             DecodedMessage { body: "12345678".into(), ..DecodedMessage::default() }.encode_to_vec().into();
         let request = proto::PublishRequest { messages: vec![message], ..Default::default() };
@@ -608,7 +609,7 @@ mod tests {
         assert!(!buffer.contains(&contents[0].0.as_ptr()), "a 10-byte message keeps an 8 KiB buffer alive");
     }
 
-    /// Repeating a field must not bypass the message size limit.
+    /// Sending a field more than once must not bypass the message size limit.
     #[test]
     fn the_size_limit_covers_the_whole_encoded_message() {
         let mut twice =

@@ -39,7 +39,7 @@ pub struct AuditEntry<'a> {
     /// The caller's token name, if authentication succeeded.
     pub token: Option<&'a str>,
     pub token_id: Option<&'a str>,
-    /// The first name in the caller's client certificate.
+    /// The first of the names listed in the caller's client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<&'a str>,
     /// The caller's address.

@@ -51,8 +51,8 @@ impl Drain {
         self.signal.cancelled().await;
     }
 
-    /// When a connection opened now reaches its maximum age. The age has ±10 % of jitter, so that clients do
-    /// not all reconnect at once.
+    /// The time at which a connection that is opened now will reach its maximum age. The age has ±10 % of
+    /// jitter, so that clients do not all reconnect at once.
     pub(super) fn connection_expiry(&self) -> Option<Instant> {
         self.age_max.map(|age| Instant::now() + age.mul_f64(rand::random_range(0.9..=1.1)))
     }

@@ -18,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::{ShareExhausted, Slot, Slots};
 
-/// The number of connections that each token name may always pin, even beyond its fair share of the slots.
+/// The number of connections that each authenticated owner may always pin, even beyond its fair share of the
+/// slots.
 const MIN_PER_OWNER: u64 = 4;
 
 /// The slots for a listener's connections, or for its handshakes.
@@ -97,7 +98,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// Cancelling this token evicts the connection.
+    /// When cancelled, the connection is evicted.
     pub(super) fn eviction_token(&self) -> CancellationToken {
         self.eviction.clone()
     }

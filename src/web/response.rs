@@ -24,7 +24,7 @@ use crate::service::status::leader_lost;
 const END_OF_STREAM_FLAG: u8 = 2;
 /// The maximum number of cached envelopes.
 const CACHE_ENTRIES_MAX: usize = 8;
-/// The sizes of the protobuf messages, in bytes, whose envelopes are cached.
+/// Envelopes are cached only for protobuf messages whose size in bytes is in this range.
 const CACHEABLE_SIZES: std::ops::Range<usize> = 4 << 10..1 << 20;
 
 /// Builds envelopes, and caches the most recent large ones.

@@ -28,7 +28,7 @@ use crate::limits::FairSemaphore;
 
 /// The maximum number of cached JWTs, excluding those that calls in flight use (`limits.calls` bounds them).
 const CACHE_MAX: usize = 10_000;
-/// The number of calls that may wait for verification, shared fairly by address.
+/// The maximum number of calls that may wait for verification. Each client address gets a fair share.
 const WAITING_MAX: usize = 512;
 
 /// Requests to refresh the keys. Send `()` on success, or drop the sender to report a failure.

@@ -46,9 +46,9 @@ use crate::transport::tls::ServerIdentity;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// The maximum number of open connections per listener. The clients that share a token name may not hold
-    /// more connections than are still free. Each connection costs memory and a file descriptor. The server
-    /// lowers this limit at startup if it has too few descriptors.
+    /// The maximum number of open connections per listener. The clients that share a token name may hold at
+    /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
+    /// server lowers this limit at startup if it has too few descriptors.
     pub connections_max: usize,
     /// The maximum number of concurrent handshakes (TLS and the HTTP/2 preface), capped at half of
     /// `connections_max`. A new handshake evicts the oldest. Raising it lets a flood use more memory and

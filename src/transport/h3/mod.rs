@@ -45,9 +45,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H3Settings {
-    /// The maximum number of open connections. The clients that share a token name may not hold more
-    /// connections than are still free. Raising the limit costs memory, because each connection may fill its
-    /// flow control windows.
+    /// The maximum number of open connections. The clients that share a token name may hold at most as many
+    /// connections as remain free. Raising the limit costs memory, because each connection may fill its flow
+    /// control windows.
     pub connections_max: usize,
     /// The number of pending handshakes at which new clients must validate their address with a Retry packet.
     /// Raising it saves clients a round trip under load, but lets a flood from spoofed addresses start more

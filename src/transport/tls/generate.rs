@@ -116,8 +116,8 @@ impl GeneratedFiles {
         self.read(&super::provider()).map(drop)
     }
 
-    /// Returns the name of the first file that exists, and the name of the first file that is missing. The
-    /// CA's key file is ignored.
+    /// Returns the name of one file of the set that exists, and the name of one that is missing. The CA's key
+    /// file is ignored.
     fn first_present_and_absent(&self) -> (Option<&'static str>, Option<&'static str>) {
         let files = [(CA_FILE, &self.ca), (CERTIFICATE_FILE, &self.certificate), (KEY_FILE, &self.key)];
         let first =

@@ -175,7 +175,7 @@ impl ServerIdentity {
         &self.resolver
     }
 
-    /// When the certificate that clients see expires, in seconds since the Unix epoch.
+    /// The expiry time of the certificate that is presented to clients, in seconds since the Unix epoch.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
         x509::expires_at(self.resolver.current().cert.first()?)
