@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import io
 import threading
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 from bbq_client import Client
@@ -65,6 +69,19 @@ class AsyncioClient(ClientTest):
         async def returns_task(job: Any) -> Any:
             return asyncio.create_task(send(job))
 
+        async def returns_wait_sets(job: Any) -> Any:
+            return await asyncio.wait([asyncio.create_task(send(job))], timeout=0)
+
+        async def returns_cycle(job: Any) -> Any:
+            tasks: list[Any] = []
+
+            async def run() -> Any:
+                await send(job)
+                return tasks
+
+            tasks.append(asyncio.create_task(run()))
+            return tasks
+
         def submit(job: Any) -> Future[Any]:
             return asyncio.run_coroutine_threadsafe(send(job), loop)
 
@@ -82,6 +99,15 @@ class AsyncioClient(ClientTest):
                 returns_task(job), loop
             ).result(),
             "list of coroutines": lambda job: [None, send(job)],
+            "nested list": lambda job: [[send(job)]],
+            "deque": lambda job: deque([send(job)]),
+            "dict view": lambda job: {"x": send(job)}.values(),
+            "dict key": lambda job: {submit(job): "x"},
+            "namespace": lambda job: SimpleNamespace(result=send(job)),
+            "one coroutine twice": lambda job: [[send(job)] * 2],
+            "end of a large list": lambda job: [*range(200_000), send(job)],
+            "asyncio.wait": returns_wait_sets,
+            "task that returns its container": returns_cycle,
         }
         outcomes = {name: list(await self.work(handler)) for name, handler in handlers.items()}
         self.assertEqual(outcomes, dict.fromkeys(handlers, [("ran", "a"), ("ack", "a")]))
@@ -101,6 +127,10 @@ class AsyncioClient(ClientTest):
 
         cancelled: Future[None] = Future()
         cancelled.cancel()
+        release = threading.Event()
+        self.addCleanup(release.set)
+        thread = threading.Thread(target=release.wait, daemon=True)
+        thread.start()
         cases: list[tuple[Handler, str]] = [
             (lambda job: fail(), "no such customer"),
             (lambda job: cancelled, "cancelled"),
@@ -109,6 +139,12 @@ class AsyncioClient(ClientTest):
             (lambda job: async_generator(), "returned an async generator"),
             (lambda job: map(self.send, [job]), "returned a lazy iterator"),
             (lambda job: self.send, "returned a function"),
+            (lambda job: [lambda: 1], "returned a function"),
+            (lambda job: {"x": (generator(),)}, "returned a generator"),
+            (lambda job: [[fail()]], "no such customer"),
+            (lambda job: thread, "returned a thread"),
+            (lambda job: contextlib.contextmanager(generator)(), "returned a context manager"),
+            (lambda job: contextlib.asynccontextmanager(async_generator)(), "returned a context manager"),
         ]
         for handler, reason in cases:
             with self.assertLogs("bbq_client", "WARNING"):
@@ -123,6 +159,7 @@ class AsyncioClient(ClientTest):
             yield
 
         handlers: list[Any] = [generator, async_generator, functools.partial(generator), None]
+        handlers += [contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)]
         for handler in handlers:
             with self.assertRaisesRegex(TypeError, "generator function|not callable"):
                 await self.work(handler)
@@ -161,8 +198,14 @@ class AsyncioClient(ClientTest):
         self.assertEqual(await working, [("ack", "b")])
 
     async def test_a_plain_value_is_acked(self) -> None:
-        # A database cursor is an iterator, too.
-        for value in (7, "text", [1, 2], {"a": 1}, iter([1])):
+        cycle: list[Any] = []
+        cycle.append(cycle)
+        deep: list[Any] = []
+        for _ in range(5_000):
+            deep = [deep]
+        rows = [{"id": index} for index in range(200_000)]
+        # A database cursor is an iterator, too, and a file is also a context manager.
+        for value in (7, "text", [1, 2], {"a": 1}, iter([1]), io.StringIO("x"), cycle, deep, rows):
             self.assertEqual(await self.work(lambda job: value), [("ack", "a")])
 
 

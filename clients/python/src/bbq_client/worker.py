@@ -12,11 +12,10 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future
-from functools import partial
 from typing import Any
 
 from . import _tracing
+from ._handlers import check_handler, finish, is_async
 from ._threads import HandlerThreads, stopped_by_signals
 from .delivery import AsyncDelivery, Delivery
 from .errors import Permanent, RetryAfter
@@ -50,12 +49,12 @@ class Worker:
     ) -> None:
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}; it must be at least 1")
-        _check_handler(handler)
+        check_handler(handler)
         check_options(options, SubscribeOptions.__annotations__)
         self._subscribe, self._queue, self._grace = subscribe, queue, grace
         self._concurrency, self._options = concurrency, options
         self._handler: Callable[[Any], Any] = handler
-        self._is_async = _is_async(handler)
+        self._is_async = is_async(handler)
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -154,13 +153,13 @@ class Worker:
         if self._is_async:
             delivery._cancel = cancel
             if (result := await self._handler(delivery)) is not None:
-                await _finish(result)
+                await finish(result)
             return
         job = _HandlerDelivery(delivery, asyncio.get_running_loop())
         result = await threads.call(self._handler, job)
         if not delivery.is_lost or delivery.is_settled:
             delivery._cancel = cancel
-            await _finish(result)
+            await finish(result)
             await job._finish_calls()
         elif inspect.iscoroutine(result):
             result.close()
@@ -214,59 +213,6 @@ class _HandlerDelivery(Delivery):
         for call in self._calls:
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
                 await call
-
-
-def _check_handler(handler: object) -> None:
-    if not callable(handler):
-        raise TypeError(f"the handler is not callable: {handler!r}; pass the function without calling it")
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        raise TypeError("the handler is a generator function, so a call would not run it; remove `yield`")
-
-
-async def _finish(result: Any) -> None:
-    """Waits for the work that a handler returned: an awaitable, a future, or a collection of them.
-
-    Raises TypeError if the result is work that has not started and cannot be awaited.
-    """
-    if isinstance(result, list | tuple | set | dict):
-        items = result.values() if isinstance(result, dict) else result
-        if pending := [_finish(item) for item in items if _is_pending(item)]:
-            await asyncio.gather(*pending)
-    elif _is_pending(result):
-        # Some awaitables, such as connection pools, resolve to themselves.
-        if (value := await _on_this_loop(result)) is not result:
-            await _finish(value)
-    elif kind := _lazy_kind(result):
-        raise TypeError(f"the handler returned {kind}, whose code has not run; run it in the handler")
-
-
-def _is_pending(value: object) -> bool:
-    return inspect.isawaitable(value) or isinstance(value, Future)
-
-
-def _on_this_loop(pending: Any) -> Any:
-    """Adapts a future of a thread pool or of another event loop, so that the running loop can await it."""
-    if asyncio.isfuture(pending) and pending.get_loop() is not asyncio.get_running_loop():
-        pending = asyncio.run_coroutine_threadsafe(asyncio.wait_for(pending, None), pending.get_loop())
-    return asyncio.wrap_future(pending) if isinstance(pending, Future) else pending
-
-
-def _lazy_kind(value: object) -> str | None:
-    """Describes a value that runs code only when it is iterated or called; None for any other value."""
-    if inspect.isgenerator(value):
-        return "a generator"
-    if inspect.isasyncgen(value):
-        return "an async generator"
-    if isinstance(value, map | filter):
-        return "a lazy iterator"
-    if inspect.isroutine(value) or isinstance(value, partial) or _is_async(value):
-        return "a function"
-    return None
-
-
-def _is_async(handler: Any) -> bool:
-    call = getattr(handler, "__call__", None)  # noqa: B004
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(call)
 
 
 def _nack_for(error: Exception) -> Nack:
