@@ -1,6 +1,7 @@
 // Messages to publish, their targets, and their conversion to protobuf.
 //
-// Types are checked here, before anything is sent. The server checks limits.
+// Types are checked here, before anything is sent. The server checks limits. The conversion copies
+// everything, and every way to publish converts before its first `await`, so callers may reuse their buffers.
 
 import { create, toBinary } from "@bufbuild/protobuf";
 import { types } from "node:util";
@@ -68,6 +69,32 @@ export function checkTarget(to: Target): void {
 
 /** Returns `publishable` as a whole message. Throws INVALID_ARGUMENT if it is not one. */
 export function checkMessage(publishable: Publishable): Message {
+  const message = checkTypes(publishable);
+  const { body, attributes = {}, orderingKey = "", deduplicationId = "" } = message;
+  if (typeof body === "string") checkText("body", body);
+  else checkAttached(body);
+  for (const text of Object.entries(attributes).flat()) checkText("attributes", text);
+  checkText("orderingKey", orderingKey);
+  checkText("deduplicationId", deduplicationId);
+  return message;
+}
+
+/** Encoding would silently replace a lone surrogate with U+FFFD. */
+function checkText(field: keyof Message, text: string): void {
+  if (text.isWellFormed()) return;
+  throw invalidArgument(`\`${field}\` has a lone surrogate, which UTF-8 cannot encode; use toWellFormed()`);
+}
+
+/** A detached array looks empty, but its methods throw. */
+function checkAttached(body: Uint8Array): void {
+  try {
+    body.at(0);
+  } catch {
+    throw invalidArgument("`body` is detached from its buffer; publish it before transferring the buffer");
+  }
+}
+
+function checkTypes(publishable: Publishable): Message {
   if (isBody(publishable)) return { body: publishable };
   if (!isRecord(publishable)) {
     const expected = "a message must be a string, a Uint8Array or { body }";
@@ -115,12 +142,13 @@ export function published(results: PublishResult[]): Published[] {
   }));
 }
 
-/** Checks a message and converts it to protobuf. */
+/** Checks a message and copies it into a protobuf message. */
 export function wireMessage(publishable: Publishable): WireMessage {
   const message = checkMessage(publishable);
+  const { body } = message;
   const wire = create(MessageSchema, {
-    body: typeof message.body === "string" ? new TextEncoder().encode(message.body) : message.body,
-    attributes: message.attributes ?? {},
+    body: typeof body === "string" ? new TextEncoder().encode(body) : new Uint8Array(body),
+    attributes: { ...message.attributes },
     orderingKey: message.orderingKey ?? "",
     priority: message.priority ?? 0,
     deduplicationId: message.deduplicationId ?? "",

@@ -73,6 +73,7 @@ export class Publisher implements AsyncDisposable {
     options: PublisherOptions = {},
   ) {
     checkTarget(to);
+    if (typeof to !== "string") this.to = { topic: to.topic, routingKey: to.routingKey ?? "" };
     checkShape("the publisher options", options, OPTIONS);
     const { callMessagesMax = 1_000, callBytesMax = 1024 * 1024 } = options;
     const { callsInFlight = 1, unconfirmedMax = 10_000 } = options;

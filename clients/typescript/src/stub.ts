@@ -103,11 +103,12 @@ export class QueueStub {
   async publish(to: Target, messages: WireMessage[], started = performance.now()): Promise<Published[]> {
     if (messages.length === 0) return [];
     const { producer } = this;
+    const target = wireTarget(to);
     const end = started + this.deadlineMs;
     const sequence = await producer.begin(end - performance.now());
     try {
       const request = {
-        ...wireTarget(to),
+        ...target,
         messages,
         producerId: producer.id,
         requestSequence: BigInt(sequence),
@@ -153,7 +154,7 @@ export class QueueStub {
     const batches = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
     const spans = batches.map(({ to, messages }) => tracing.send(to, messages, true));
     const request = {
-      acks,
+      acks: acks.map(({ queue, receipts }) => ({ queue, receipts: [...receipts] })),
       publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })),
       transactionId: transactionId || randomBytes(16).toString("hex"),
     };

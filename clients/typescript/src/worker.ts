@@ -6,10 +6,11 @@
 // - Every handler failure is reported to `onError`.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 import type { Delivery } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
+import { checkHandler, finish } from "./handlers.js";
 import type { Nack } from "./stub.js";
 import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
 import { Backoff, waitUpTo } from "./time.js";
@@ -69,11 +70,7 @@ export async function work(
   handler: Handler,
   options: WorkOptions,
 ): Promise<void> {
-  if (typeof handler !== "function")
-    throw invalidArgument("the handler must be a function; pass it without calling it");
-  if (types.isGeneratorFunction(handler)) {
-    throw invalidArgument("the handler is a generator function, so a call would not run it; remove the `*`");
-  }
+  checkHandler(handler);
   checkShape("the worker options", options, OPTIONS);
   const { signal, graceMs = GRACE_MS, onError = log, ...rest } = options;
   const concurrency = options.concurrency ?? CONCURRENCY;
@@ -150,7 +147,12 @@ class Jobs {
     let nack: Nack | undefined;
     try {
       const result = await this.handler(job);
-      if (result !== undefined) await finish(result, job.settlement);
+      // Read the settlement first, because a delivery forgets one that fails in the meantime.
+      const { settlement } = job;
+      if (result !== undefined) {
+        await finish(result);
+        await settlement;
+      }
       // A settlement that the handler started without awaiting is part of its work.
       await job.settlement;
       // The handler may have returned early because its signal aborted, so its work may be incomplete.
@@ -208,19 +210,6 @@ class Jobs {
       failed(callbackError);
     }
   }
-}
-
-/**
- * Waits for the promises in an array that a handler returned. Throws if it returned code that has not run.
- */
-async function finish(result: unknown, settlement: Promise<void> | undefined): Promise<void> {
-  if (typeof result === "function" || types.isGeneratorObject(result)) {
-    const kind = typeof result === "function" ? "a function" : "a generator";
-    throw new TypeError(`the handler returned ${kind}, whose code has not run; run it in the handler`);
-  }
-  if (Array.isArray(result)) await Promise.all(result);
-  // Read by the caller, because a delivery forgets a settlement that fails in the meantime.
-  await settlement;
 }
 
 /** The nack for a handler's error. */

@@ -5,6 +5,8 @@ import { test, type TestContext } from "node:test";
 import { runInNewContext } from "node:vm";
 
 import { Client } from "../src/client.js";
+import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
+import type { Message, Target } from "../src/message.js";
 import { bodies, connect, published, serve } from "./server.js";
 
 /** A client and a delivery. `sent` logs what reaches the server after that. */
@@ -26,9 +28,19 @@ async function setUp(context: TestContext) {
 const rejects = (call: () => unknown, message: RegExp) =>
   assert.rejects(async () => call(), { code: "INVALID_ARGUMENT", unprocessed: true, message });
 
+const detached = new Uint8Array(1);
+structuredClone(detached, { transfer: [detached.buffer] });
+
 const INVALID_MESSAGES: [unknown, RegExp][] = [
   [{ orderId: 7 }, /no `body`.*orderId.*JSON\.stringify/],
   [{}, /no `body`/],
+  [detached, /`body`.*detached/],
+  [{ body: detached }, /`body`.*detached/],
+  ["a\ud83d", /`body`.*lone surrogate/],
+  [{ body: "x", attributes: { a: "\ud83d" } }, /`attributes`.*lone surrogate/],
+  [{ body: "x", attributes: { "\ud83d": "a" } }, /`attributes`.*lone surrogate/],
+  [{ body: "x", orderingKey: "\ud83d" }, /`orderingKey`.*lone surrogate/],
+  [{ body: "x", deduplicationId: "\ud83d" }, /`deduplicationId`.*lone surrogate/],
   [{ body: undefined, priority: 1 }, /no `body`/],
   [{ body: "x", delay: 5 }, /unknown key `delay`.*delayMs/],
   [{ body: { orderId: 7 } }, /`body`.*got an object.*JSON\.stringify/],
@@ -122,4 +134,39 @@ test("empty bodies, buffers, class instances and values of another realm are pub
   ]);
   await client.publisher("q", { callsInFlight: undefined }).publish("e");
   assert.deepEqual(sent, ["", "a", "b", "c", "d", "", "e"]);
+});
+
+test("every way to publish copies its arguments before it returns", async (context) => {
+  const sent: string[] = [];
+  const record = (request: PublishRequest) => {
+    sent.push(`${request.routingKey} ${bodies(request)} ${request.messages[0]!.attributes["key"]}`);
+    return published(request);
+  };
+  const url = await serve(context, {
+    receive: () => ({ deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1 }] }),
+    publish: record,
+    transact: ({ publishes }) => ({ publishes: publishes.map(record) }),
+  });
+  const client = await connect(context, url);
+  const [job] = await client.receive("q");
+  const calls: ((to: Target, message: Message) => Promise<unknown>)[] = [
+    (to, message) => client.publish(to, message),
+    (to, message) => client.publishAll(to, [message]),
+    (to, message) => client.publisher(to).publish(message),
+    (to, message) => {
+      const publisher = client.publisher(to);
+      return publisher.send(message).then(() => publisher.close());
+    },
+    (to, message) => client.transact({ publishes: [{ to, messages: [message] }] }),
+    (to, message) => job!.ackAndPublish(to, message),
+  ];
+  for (const call of calls) {
+    const to = { topic: "t", routingKey: "old" };
+    const message = { body: Buffer.from("old"), attributes: { key: "old" } };
+    const confirmed = call(to, message);
+    message.body.write("new");
+    message.attributes.key = to.routingKey = "new";
+    await confirmed;
+  }
+  assert.deepEqual(sent, new Array(calls.length).fill("old old old"));
 });

@@ -1,6 +1,9 @@
 // Workers: how messages are settled when handlers fail, leases are lost, or the worker stops.
 
 import assert from "node:assert/strict";
+import { IncomingMessage } from "node:http";
+import { Socket } from "node:net";
+import { Readable } from "node:stream";
 import { test, type TestContext } from "node:test";
 
 import { Code } from "@connectrpc/connect";
@@ -120,7 +123,7 @@ test(
       generator: () => (function* () {})(),
       asyncGenerator: async () => (async function* () {})(),
       curried: () => () => {},
-      values: () => [1, new Map().keys()],
+      values: () => [1, new Map()],
     };
     const stop = new AbortController();
     const handler: Handler = (job) => handlers[job.text()]!(job);
@@ -139,6 +142,53 @@ test(
     ]);
   },
 );
+
+test("work is found inside containers, and data is acked", TIMEOUT, async (context) => {
+  const fail = async () => {
+    await new Promise((resolve) => setImmediate(resolve));
+    throw new Error("failed late");
+  };
+  const cycle: unknown[] = [];
+  cycle.push(cycle, Promise.resolve(cycle));
+  const unfinished: Record<string, Handler> = {
+    functions: () => [async () => {}],
+    generators: () => [(function* () {})()],
+    nested: () => [[fail()]],
+    set: () => new Set([fail()]),
+    map: () => new Map([[1, fail()]]),
+    object: () => ({ result: fail() }),
+    resolved: () => [Promise.resolve([fail()])],
+    mixed: () => [() => {}, fail()],
+    last: () => [...new Array(200_000).fill(0), fail()],
+    iterator: () => [1].values(),
+    readable: () => Readable.from([1]),
+    webStream: () => new ReadableStream(),
+  };
+  const data: Record<string, Handler> = {
+    cycle: () => cycle,
+    rows: () => Array.from({ length: 200_000 }, (_, id) => ({ id })),
+    fetchResponse: () => new Response("x"),
+    httpResponse: () => new IncomingMessage(new Socket()),
+    plainResponse: () => ({ body: Readable.from([1]), config: { transformRequest: [() => {}] } }),
+    getter: () => Object.defineProperty({}, "body", { enumerable: true, get: () => assert.fail() }),
+  };
+  const handlers = { ...unfinished, ...data };
+  const stop = new AbortController();
+  const handler: Handler = (job) => handlers[job.text()]!(job);
+  const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
+  stream.deliver(...Object.keys(handlers));
+  await until(Object.keys(handlers).length);
+  stop.abort();
+  await done;
+  const acked = settled.filter((line) => line.endsWith(" acked")).map((line) => line.split(" ")[0]);
+  assert.deepEqual(acked.sort(), Object.keys(data).sort());
+});
+
+test("a callback-style handler is rejected before subscribing", TIMEOUT, async (context) => {
+  const client = await connect(context, await serve(context, {}));
+  const handler = (_job: Delivery, done: () => void) => done();
+  await assert.rejects(client.work("q", handler as never), { code: "INVALID_ARGUMENT", message: /callback/ });
+});
 
 test("a generator function is rejected before subscribing", TIMEOUT, async (context) => {
   const client = await connect(context, await serve(context, {}));
