@@ -1,8 +1,10 @@
 package bbq
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"maps"
 	"runtime"
 	"sync"
 	"weak"
@@ -94,8 +96,9 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 // Publish queues a message, blocking while [MaxUnconfirmed] messages are unconfirmed. The message was
 // accepted if and only if the error is nil.
 //
-// Body and Attributes are not copied. Do not modify them until the message is confirmed.
+// Body and Attributes are copied, so the caller may reuse them as soon as Publish returns.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
+	message.Body, message.Attributes = bytes.Clone(message.Body), maps.Clone(message.Attributes)
 	select {
 	case p.window <- struct{}{}:
 	case <-p.closing:

@@ -245,3 +245,25 @@ func taken(t *testing.T, publisher *Publisher, message Message) *Confirmation {
 	}
 	return confirmation
 }
+
+func TestPublishCopiesTheBodyAndAttributes(t *testing.T) {
+	server := newServer()
+	release := make(chan struct{})
+	server.onPublish = func(context.Context, []*bbqv1.Message) error {
+		<-release
+		return nil
+	}
+	// With one message per call, the second cannot be encoded before the first is released.
+	publisher := server.serve(t).Publisher("q", MaxCallMessages(1))
+	taken(t, publisher, Message{Body: []byte("first")})
+	message := Message{Body: []byte("old"), Attributes: map[string]string{"key": "old"}}
+	taken(t, publisher, message)
+	copy(message.Body, "new")
+	message.Attributes["key"] = "new"
+	close(release)
+	if err := publisher.Close(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	sent := server.calls[1].GetMessages()[0]
+	same(t, "sent", []string{string(sent.GetBody()), sent.GetAttributes()["key"]}, []string{"old", "old"})
+}

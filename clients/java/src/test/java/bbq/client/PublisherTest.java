@@ -57,6 +57,20 @@ class PublisherTest {
   }
 
   @Test
+  void aBodyMayBeReusedWhileItsMessageIsQueued() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
+      Publisher publisher = client.publisher("q");
+      held(server, publisher);
+      byte[] body = {'a'};
+      publisher.publish(Message.of(body));
+      body[0] = 'b';
+      server.gate.countDown();
+      publisher.flush();
+      assertEquals(List.of(List.of("first"), List.of("a")), List.copyOf(server.publishes));
+    }
+  }
+
+  @Test
   void aBatchIsNotBisectedForAnErrorOfTheWholeCall() throws Exception {
     try (Server server = Server.gated(); Client client = server.client()) {
       server.refuses = bodies -> !bodies.contains("first");
