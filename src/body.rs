@@ -20,9 +20,11 @@ struct WrappedBody<F> {
     poll: F,
 }
 
-/// Returns a body whose frames come from `poll`. To end early, `poll` replaces `inner` with an empty body.
+/// Returns a body whose frames come from `poll`. To end the body early, `poll` should replace `inner` with
+/// `Body::empty()`.
 ///
-/// The closure is dropped after `inner`, or immediately if `inner` is already empty.
+/// When the body is dropped, `inner` is dropped before `poll`. If `inner` is already empty, `poll` is dropped
+/// immediately and never called.
 pub(crate) fn wrap(
     inner: Body,
     poll: impl FnMut(&mut Body, &mut Context<'_>) -> FramePoll + Send + Unpin + 'static,

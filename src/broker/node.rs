@@ -34,7 +34,7 @@ pub enum Leadership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitRole {
     Leader,
-    /// Holds the index of the last entry in the journal.
+    /// The value is the index of the last entry in this node's journal.
     Follower(u64),
 }
 
@@ -56,7 +56,7 @@ pub struct NodeHandle {
 }
 
 impl NodeTask {
-    /// Recovers the replica. Without `options`, the node is a standalone server.
+    /// Recovers the replica and builds the task. Without [`RaftOptions`], the node is a standalone server.
     ///
     /// # Errors
     /// If the journal is damaged or Raft cannot be initialized.
@@ -127,7 +127,7 @@ impl NodeTask {
             if self.driver.next_log_id(&self.replica).is_some() {
                 return Ok(None);
             }
-            let leader = self.driver.leader().filter(|_| self.driver.leader_term().is_none());
+            let leader = self.driver.leader().filter(|_| self.driver.term_if_leader().is_none());
             self.leadership.send_if_modified(|leadership| {
                 let current =
                     if let Leadership::Remote(current) = leadership { Some(*current) } else { None };

@@ -104,7 +104,7 @@ impl Broker {
             stats,
             reads: BackgroundReader::new(event_sender),
             clock,
-            term: driver.leader_term(),
+            term: driver.term_if_leader(),
             driver,
             inbox: Inbox { calls: sender, events },
             outbox: Outbox::default(),
@@ -152,7 +152,7 @@ impl Broker {
     }
 
     fn is_deposed(&self) -> bool {
-        self.driver.leader_term() != self.term
+        self.driver.term_if_leader() != self.term
     }
 
     fn is_checkpoint_hung(&self) -> bool {
@@ -371,7 +371,7 @@ impl Broker {
                 self.driver.on_command(self.coordinator.replica_mut(), command);
                 if was_standalone && !self.driver.is_standalone() {
                     self.driver.advance(self.coordinator.replica_mut())?;
-                    self.term = self.driver.leader_term();
+                    self.term = self.driver.term_if_leader();
                 }
                 self.is_stopping |= self.driver.is_stopping();
             }

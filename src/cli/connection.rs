@@ -38,6 +38,7 @@ pub(super) async fn with_client(
     if global.http2 {
         profile.transport = Transport::Http2;
     }
+    // A zero retry period means a single attempt.
     let client = Client::connect_within(Duration::ZERO, profile).await?;
     let outcome = work(client.clone()).await;
     client.close().await;

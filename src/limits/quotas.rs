@@ -105,10 +105,10 @@ impl NamespaceUsage {
         for (index, limit) in [quota.queues, quota.messages, quota.bytes].into_iter().enumerate() {
             let Some(limit) = limit.filter(|_| added[index] > 0) else { continue };
             let projected = u64::try_from(used[index] + added[index] - removed[index]).unwrap_or(u64::MAX);
-            // A request that does not grow the usage may exceed the quota, but only up to twice the quota.
-            // The cap is needed because dead-lettering is exempt from the quota and makes a message larger by
-            // adding a reason. A caller could otherwise ack that message, publish a body of the larger size,
-            // and repeat this without bound.
+            // A request that adds no more than it removes is allowed even if the namespace is over its quota,
+            // up to twice the quota. Without that cap, usage could grow forever: dead-lettering ignores the
+            // quota and appends the failure reason to the message. A caller could dead-letter a message,
+            // replace it (ack and publish) with one of the larger size, dead-letter that one, and so on.
             let allowed = if added[index] > removed[index] { limit } else { limit.saturating_mul(2) };
             if projected > allowed {
                 return Err(QuotaExceeded {

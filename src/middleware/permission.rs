@@ -1,7 +1,8 @@
 //! A coarse permission check that runs before the request body is read.
 //!
-//! It rejects a caller that does not have the RPC's permission on any queue, so that such a caller cannot
-//! make the server buffer a large request. The service checks again once it knows the queue or topic.
+//! It rejects a caller unless the caller has the required permission on at least one queue. Other callers
+//! thus cannot make the server buffer a large request. The service checks again once it knows the queue or
+//! topic.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::rejection::{MaybeRejected, Rejection};
 /// An RPC path and its permissions, any one of which suffices. An empty list allows every caller.
 pub type RequiredPermissions = (&'static str, &'static [Permission]);
 
-/// Rejects calls that the caller is not allowed to make on any queue.
+/// Rejects a call unless the caller may make it on at least one queue.
 #[derive(Clone, Debug)]
 pub struct PermissionLayer {
     required: Arc<HashMap<&'static str, &'static [Permission]>>,

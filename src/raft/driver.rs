@@ -195,7 +195,7 @@ impl RaftDriver {
         node.tick();
         node.set_disk_status(store.disk_space(), store.disk_free_bytes());
         status::record_metrics(node);
-        if node.leader_term().is_none() {
+        if node.term_if_leader().is_none() {
             return;
         }
         let config = node.config();
@@ -245,7 +245,7 @@ impl RaftDriver {
             (NodeCommand::TransferLeader(_), None) => {}
             // A follower drops the request. That closes the reply channel, so the requester sees a failure.
             (NodeCommand::Snapshot(request), node) => {
-                if node.as_ref().is_some_and(|node| node.leader_term().is_some()) {
+                if node.as_ref().is_some_and(|node| node.term_if_leader().is_some()) {
                     replica.store.back_up_last_checkpoint(request);
                 }
             }
@@ -260,7 +260,7 @@ impl RaftDriver {
         let Some(node) = &mut self.node else { return Ok(()) };
         node.advance(replica)?;
         if let Some(mailbox) = &self.mailbox {
-            let now = self.leader_clock.filter(|_| node.leader_term().is_some()).map(|(now, _)| now);
+            let now = self.leader_clock.filter(|_| node.term_if_leader().is_some()).map(|(now, _)| now);
             for message in node.take_messages() {
                 mailbox.transport.send(message.with_leader_time(now));
             }
@@ -297,8 +297,8 @@ impl RaftDriver {
     }
 
     /// The current term if this node is the leader. Always `Some(0)` on a standalone server.
-    pub(crate) fn leader_term(&self) -> Option<u64> {
-        self.node.as_ref().map_or(Some(0), RaftNode::leader_term)
+    pub(crate) fn term_if_leader(&self) -> Option<u64> {
+        self.node.as_ref().map_or(Some(0), RaftNode::term_if_leader)
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {

@@ -1,8 +1,8 @@
 //! Messages between Raft nodes, and their wire format.
 //!
 //! A message is a raft-rs `Message` plus the sender's [`NodeReport`]. A leader also attaches its clock.
-//! It is encoded with prost: the protobuf 2 decoder that raft-rs uses can be crashed by crafted input
-//! (RUSTSEC-2024-0437), so it must never see bytes from the network.
+//! Messages are encoded with prost, because the protobuf 2 decoder that raft-rs uses can be crashed by
+//! crafted input (RUSTSEC-2024-0437) and must never see bytes from the network.
 
 use bbq_types::{LogId, Timestamp};
 use bytes::Bytes;
@@ -52,7 +52,8 @@ struct WireMessage {
     commit: u64,
     #[prost(uint64, tag = "9")]
     commit_term: u64,
-    /// The metadata of a `MsgSnapshot`: the entry just before the leader's log, and the membership.
+    /// The metadata of a `MsgSnapshot`: the term and index of the last entry that the leader has compacted
+    /// away, and the membership.
     #[prost(message, optional, tag = "10")]
     snapshot: Option<WireSnapshot>,
     #[prost(bool, tag = "11")]

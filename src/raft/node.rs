@@ -183,7 +183,7 @@ impl RaftNode {
     /// How far this node is behind the leader.
     #[must_use]
     pub fn sync_state(&self) -> SyncState {
-        if self.leader_term().is_some() { SyncState::CaughtUp } else { self.peers.sync_state() }
+        if self.term_if_leader().is_some() { SyncState::CaughtUp } else { self.peers.sync_state() }
     }
 
     /// The id of the next entry, if this node is the leader and ready to append.
@@ -216,7 +216,7 @@ impl RaftNode {
 
     /// The current term, if this node is the leader.
     #[must_use]
-    pub fn leader_term(&self) -> Option<u64> {
+    pub fn term_if_leader(&self) -> Option<u64> {
         let raft = &self.raft.raft;
         (raft.state == StateRole::Leader).then_some(raft.term)
     }
@@ -274,7 +274,7 @@ impl RaftNode {
     /// The match index of `node` and whether it is reachable; `None` unless this node is the leader.
     #[must_use]
     pub fn progress(&self, node: u64) -> Option<(u64, bool)> {
-        let progress = self.raft.raft.prs().get(node).filter(|_| self.leader_term().is_some())?;
+        let progress = self.raft.raft.prs().get(node).filter(|_| self.term_if_leader().is_some())?;
         Some((progress.matched, self.is_reachable(node)))
     }
 
@@ -283,7 +283,7 @@ impl RaftNode {
     #[must_use]
     pub fn is_reachable(&self, node: u64) -> bool {
         let ticks =
-            if self.leader_term().is_some() { UNREACHABLE_TICKS } else { UNREACHABLE_TICKS_NOT_LEADER };
+            if self.term_if_leader().is_some() { UNREACHABLE_TICKS } else { UNREACHABLE_TICKS_NOT_LEADER };
         node == self.id() || self.peers.had_contact_within(node, ticks)
     }
 

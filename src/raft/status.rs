@@ -49,7 +49,7 @@ pub(super) fn record_metrics(raft: &RaftNode) {
         )
     });
     let gauges = [
-        ("bbq_cluster_is_leader", raft.leader_term().is_some().into()),
+        ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
         ("bbq_cluster_has_leader", raft.leader().is_some().into()),
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
@@ -77,7 +77,7 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> Clus
 }
 
 fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
-    let is_follower = raft.leader().is_some() && raft.leader_term().is_none();
+    let is_follower = raft.leader().is_some() && raft.term_if_leader().is_none();
     let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
     nodes.map(|node| {
         let (match_index, is_reachable) = raft.progress(node).unwrap_or_else(|| (0, raft.is_reachable(node)));

@@ -1,4 +1,4 @@
-//! Runs the scenarios of one client on one transport, and carries out the runners' requests to the host.
+//! Runs the scenarios of one client on one transport, and executes the runners' requests to the host.
 
 use std::path::Path;
 use std::process::Stdio;

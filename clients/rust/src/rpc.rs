@@ -15,7 +15,7 @@ use crate::proto::queue_service_client::QueueServiceClient;
 use crate::retry::{Backoff, RetryPolicy};
 use crate::{Error, spans};
 
-/// The largest response that is decoded. Responses stay below 4 MiB unless a single message is larger.
+/// The size limit for responses. Most stay below 4 MiB, but one large queue message can exceed that.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Makes a unary call on an [`Rpc`], retrying as the method's `idempotency_level` allows.
@@ -61,7 +61,7 @@ impl Rpc {
         ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Makes a unary call, and retries it until the deadline as far as `policy` allows.
+    /// Makes a unary call. If `policy` allows, retries it until the deadline.
     pub(crate) async fn call_with_retries<M, R, F, Fut>(
         &self,
         policy: RetryPolicy,

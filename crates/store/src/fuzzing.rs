@@ -32,7 +32,8 @@ pub fn keys(bytes: &[u8]) {
     }
 }
 
-/// Decodes a row. The input is a tree selector byte, a key length byte, the key and the value.
+/// Decodes a row of the state database. The input is a tree selector byte, a key length byte, the key and the
+/// value.
 pub fn records(bytes: &[u8]) {
     let [tree_selector, key_length, rest @ ..] = bytes else { return };
     let (key, value) = rest.split_at(usize::from(*key_length).min(rest.len()));
@@ -107,7 +108,7 @@ pub fn journal(bytes: &[u8]) {
     journal::fuzzing::segment(usize::from(*position), *flip, payloads);
 }
 
-/// Restores a backup file as it is, and again at each `RepairLevel`.
+/// Restores the input unchanged, then again after recomputing its checksums at each `RepairLevel`.
 pub fn backup(bytes: &[u8]) {
     backup::fuzzing::restore(bytes);
     for level in [RepairLevel::File, RepairLevel::Rows] {

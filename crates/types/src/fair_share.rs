@@ -1,8 +1,8 @@
 //! Sharing a limited resource: the fair-share rule, and the quotas that operators configure.
 //!
-//! An *owner* is the identity that usage is charged to, usually a caller as identified by its token name. The
-//! rule is that an owner may not hold more of the resource than is still free. A single owner can therefore
-//! use half of the limit, a second owner a quarter, and so on. The rule needs no configuration per owner.
+//! Usage is charged to an *owner*, usually a caller. An owner may take more only while its total stays at or
+//! below the amount that is left free afterwards. A single owner can therefore use half of the limit, a
+//! second owner a quarter, and so on. The rule needs no configuration per owner.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -118,8 +118,8 @@ pub fn remaining_share(limit: u64, held_by_all: u64, held_by_owner: u64) -> u64 
     free.saturating_sub(held_by_owner).div_ceil(2)
 }
 
-/// How much of an owner's `remaining` share a single queue may take. A sixteenth of the share is reserved for
-/// the owner's other queues.
+/// How much more one queue may take. It may hold at most 15/16 of `remaining + held_by_queue`, which leaves
+/// some of the owner's share for its other queues.
 #[must_use]
 pub fn remaining_queue_share(remaining: u64, held_by_queue: u64) -> u64 {
     remaining.saturating_mul(15).saturating_sub(held_by_queue).div_ceil(16)
