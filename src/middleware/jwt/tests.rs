@@ -44,7 +44,7 @@ fn an_invalid_jwt_is_rejected_with_the_reason() {
         (JwtIssuer::new("1").sign(&json!({})), "signature"),
         (JwtIssuer::new("2").sign(&json!({})), "`kid`"),
         (issuer.sign_as("none", &json!({})), "not signed"),
-        (issuer.sign_as("HS256", &json!({})), "not for HS256"),
+        (issuer.sign_as("HS256", &json!({})), "not for the algorithm HS256"),
         ("..".to_owned(), "malformed"),
     ];
     for (jwt, problem) in

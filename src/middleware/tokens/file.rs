@@ -71,8 +71,9 @@ pub(super) fn read(path: &Path) -> Result<TokensById, TokenFileError> {
 
 pub(super) fn parse(text: &[u8]) -> Result<TokensById, String> {
     let contents: Contents = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if contents.version != VERSION {
-        return Err(format!("its version is {}, but only {VERSION} is supported", contents.version));
+    // Version 1 has the same layout, without some optional fields.
+    if !(1..=VERSION).contains(&contents.version) {
+        return Err(format!("its version is {}, but only 1 to {VERSION} are supported", contents.version));
     }
     let checksum = checksum(&contents.tokens).map_err(|error| error.to_string())?;
     if contents.xxh3 != checksum {

@@ -124,6 +124,17 @@ fn the_file_is_private_and_holds_no_secret() {
 }
 
 #[test]
+fn a_file_of_version_1_is_read() {
+    let fixture = Fixture::new();
+    fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
+    let text = fs::read_to_string(fixture.path()).unwrap();
+    let version_1 = text.replace("\"version\": 2", "\"version\": 1");
+    assert_ne!(version_1, text);
+    fs::write(fixture.path(), version_1).unwrap();
+    TokenTable::open(&fixture.path()).unwrap();
+}
+
+#[test]
 fn a_corrupt_file_is_named_in_the_error() {
     let fixture = Fixture::new();
     fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
@@ -131,7 +142,7 @@ fn a_corrupt_file_is_named_in_the_error() {
     for bad in [
         String::new(),
         good[..good.len() / 2].to_owned(),
-        good.replace("\"version\": 2", "\"version\": 1"),
+        good.replace("\"version\": 2", "\"version\": 0"),
         good.replace("\"version\": 2", "\"version\": 3"),
         good.replace("\"sha256\": \"", "\"sha256\": \"x"),
         good.replace("admin", "root"),
