@@ -106,7 +106,10 @@ async fn an_unusable_certificate_is_reported() {
         (with(&damaged, &key_of_a), [text(&damaged), "PEM".to_owned()]),
         (with(&key_of_a, &key_of_a), [text(&key_of_a), "no certificate".to_owned()]),
         (with(&certificate_of_a, &certificate_of_a), [text(&certificate_of_a), "no private key".to_owned()]),
-        (with(&certificate_of_a, &key_of_b), [text(&key_of_b), "not the key".to_owned()]),
+        (
+            with(&certificate_of_a, &key_of_b),
+            [text(&key_of_b), "does not match the first certificate".to_owned()],
+        ),
     ] {
         assert_fails(&setup.run().await, &[&fragments[0], &fragments[1]]);
     }

@@ -110,9 +110,11 @@ async fn a_stale_receipt_aborts_the_transaction() {
     client.publish_all("in", vec![Message::new("a"), Message::new("b")]).await.unwrap();
     let receipts = receive(&client, "in", 2).await;
     client.ack("in", &[&receipts[1]]).await.unwrap();
-    for (bad, expected) in
-        [(receipts[1].as_str(), "gone"), ("nonsense", "not a receipt"), ("1.1.1.99", "not a receipt")]
-    {
+    for (bad, expected) in [
+        (receipts[1].as_str(), "acked or removed"),
+        ("nonsense", "not a receipt"),
+        ("1.1.1.99", "not a receipt"),
+    ] {
         let acks = vec![ack("in", &[&receipts[0], bad])];
         let error = client.transact(request("", acks, vec![to_queue("out", &["x"])])).await.unwrap_err();
         assert!(matches!(error, Error::Aborted(_)) && error.reason() == Some("STALE_RECEIPT"), "{error:?}");
