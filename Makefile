@@ -31,6 +31,8 @@ PEERS_NATS := $(BBQ_TOOLS)/nats-server-$(shell cat benches/peers/nats/go.mod ben
 
 SHA256SUM = $(if $(shell command -v sha256sum),sha256sum,shasum -a 256)
 STEP := @tools/step
+# The store's fault-injection tests take over a minute, so only `make test` runs them.
+SLOW_UNIT_TESTS := backup compaction corruption crash faults
 CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
 # A check that cannot run on this machine appends a line to this file, which `make test` prints at the end.
 export BBQ_NOTICES := $(CURDIR)/target/notices.txt
@@ -61,7 +63,7 @@ help: ## List the targets
 check: ## The quick check after an edit: format, lints and unit tests; needs only Rust
 	$(STEP) 'format: Rust' cargo fmt --all --check
 	$(STEP) 'lint: Rust' $(CLIPPY)
-	$(STEP) 'unit tests' cargo test --locked --workspace --lib
+	$(STEP) 'unit tests' cargo test --locked --workspace --lib -- $(SLOW_UNIT_TESTS:%=--skip tests::%::)
 
 test: tools lint ## Everything that must hold before a commit: formats, lints, licences, all tests
 	$(STEP) 'build the tests' cargo test --locked --workspace --no-run
