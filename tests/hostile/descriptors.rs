@@ -49,7 +49,8 @@ async fn assert_store_progresses(server: &Server) {
 async fn silent_connections_do_not_exhaust_descriptors() {
     attack_on(low_descriptor_setup(), "1,000 TCP connections, 200 descriptors", async |server: &Server| {
         let lowered = "http2.connections_max is 8192, but was lowered to 104";
-        assert!(server.log().contains(lowered) && server.log().contains("ulimit -n"), "{}", server.log());
+        server.process.stderr.contains(lowered).await;
+        server.process.stderr.contains("ulimit -n").await;
         let mut held = Vec::new();
         for n in 0..1000 * scale() {
             let to = if n % 4 == 0 { server.operations } else { server.address };

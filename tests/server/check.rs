@@ -241,13 +241,12 @@ async fn a_torn_tail_is_reported() {
     let offset: usize = torn["location"].as_str().unwrap().strip_prefix("byte ").unwrap().parse().unwrap();
     assert!(offset < at && at - offset < 200, "{torn}");
     let server = server.restart().await;
-    let log = server.log();
     for fragment in [
         "incomplete tail of the journal",
         journal.to_str().unwrap(),
         &format!("\"offset\":{offset},"),
         "torn-",
     ] {
-        assert!(log.contains(fragment), "{fragment:?} is not in {log}");
+        server.process.stderr.contains(fragment).await;
     }
 }

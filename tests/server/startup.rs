@@ -262,8 +262,7 @@ async fn a_restart_creates_no_second_admin_token_and_restores_file_permissions()
     assert_eq!(std::fs::read(&tokens).unwrap(), before, "the tokens are unchanged");
     assert!(!server.profile_path().exists());
     assert_eq!(std::fs::metadata(&tokens).unwrap().permissions().mode() & 0o777, 0o600);
-    let log = server.log();
     for expected in ["the admin profile is missing", "other users could have written this file"] {
-        assert!(log.contains(expected), "{expected}: {log}");
+        server.process.stderr.contains(expected).await;
     }
 }

@@ -272,7 +272,8 @@ impl Server {
         eventually("all threads to stop", async || stopped().then_some(())).await;
     }
 
-    /// The log so far.
+    /// The log so far. It is complete only after the process has exited; before that, a line can arrive later
+    /// than its effect. To wait for a line, use `process.stderr.contains`.
     pub fn log(&self) -> String {
         self.process.stderr.text()
     }

@@ -205,11 +205,7 @@ async fn a_node_far_behind_gets_a_snapshot_and_a_removed_node_exits() {
         cluster.restart(lagging).await;
         cluster.until_caught_up(lagging).await;
     });
-    assert!(
-        cluster.server(lagging).log().contains("too far behind; downloading a snapshot"),
-        "{}",
-        cluster.server(lagging).log()
-    );
+    cluster.server(lagging).process.stderr.contains("too far behind; downloading a snapshot").await;
     cluster.make_leader(lagging).await;
     assert_eq!(client.get_queue("q").await.unwrap().stats.unwrap().ready, 45);
 
