@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&anyhow::Error::new(error).context("cannot start the runtime")),
     };
-    let outcome = runtime.block_on(cli.run());
+    let outcome = cli.run(&runtime);
     // Do not wait for a blocked read of standard input.
     runtime.shutdown_background();
     match outcome {

@@ -126,8 +126,15 @@ enum CliCommand {
 }
 
 impl Cli {
-    /// Runs the command. Needs a multi-threaded tokio runtime, because printing can block a thread.
-    pub async fn run(self) -> Result<()> {
+    /// Runs the command. `runtime` must be multi-threaded, because printing can block a thread.
+    ///
+    /// This is not an `async fn`, because rustc would then compile every command, and much of the server, a
+    /// second time in the calling crate.
+    pub fn run(self, runtime: &tokio::runtime::Runtime) -> Result<()> {
+        runtime.block_on(self.dispatch())
+    }
+
+    async fn dispatch(self) -> Result<()> {
         let global = &self.global;
         match self.command {
             CliCommand::Serve(command) => command.run().await,
