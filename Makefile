@@ -71,8 +71,8 @@ test: tools lint ## Everything that must hold before a commit: formats, lints, l
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
 test-clients: tools ## Run every client, transport and scenario at full size
-	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::all_languages; \
-	tools/step 'C++: packages' clients/examples/cpp/install; \
+	$(STEP) 'examples: packages' clients/examples/install
+	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
 packages: ## Build each client's package in target/packages

@@ -45,7 +45,7 @@ impl Latencies {
 }
 
 async fn subscribe(client: &Client) -> Subscription {
-    let builder = client.subscribe(QUEUE).max_in_flight(HELD).auto_extend(false);
+    let builder = client.subscribe(QUEUE).max_in_flight(HELD).auto_extend(false).without_session();
     within("subscribing", builder.start()).await.unwrap()
 }
 

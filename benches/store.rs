@@ -87,16 +87,9 @@ impl Run {
         if wanted && !self.store.checkpoint_running() {
             let mut sub_queues = SubQueues::default();
             sub_queues.get_mut(Priority::default()).cursor = self.cursor;
-            let record = QueueRecord {
-                id: QUEUE,
-                name: "q".parse().expect("a name"),
-                settings: QueueSettings::default(),
-                created_at: Timestamp(1),
-                sub_queues,
-                next_sequence: self.next,
-                deduplication_start: Sequence(1),
-                message_ttl_end: Sequence(0),
-            };
+            let name = "q".parse().expect("a name");
+            let empty = QueueRecord::new(QUEUE, name, QueueSettings::default(), Timestamp(1));
+            let record = QueueRecord { sub_queues, next_sequence: self.next, ..empty };
             self.store.begin_checkpoint(self.last, EngineRecord::default(), [record].into_iter().collect());
         }
     }
@@ -195,7 +188,7 @@ fn backlog(path: &Path, messages: u64, size: usize) {
         let delivery_state = DeliveryState {
             attempt: Attempt(1),
             uncounted: 0,
-            suspect: false,
+            history: None,
             epoch: Epoch(1),
             size: 256,
             sub_queue: SubQueue::default(),

@@ -9,6 +9,7 @@ pub mod broker;
 pub mod cli;
 pub mod cluster;
 pub mod config;
+pub mod disconnect;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod limits;

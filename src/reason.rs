@@ -65,7 +65,7 @@ reasons! {
     InvalidField = "INVALID_FIELD", InvalidArgument, None, ["field"],
         "A field is malformed or out of range." => "Fix the request.";
     DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, None, ["queue", "field"],
-        "The delay is not shorter than the queue's time to live." => "Shorten the delay.";
+        "The message would expire before its delay, or the queue's, ends." => "Shorten the delay.";
     DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, None, ["queue", "field"],
         "The message has a delay, but the queue is FIFO or BY_KEY." => "Remove the delay.";
     SequenceReused = "SEQUENCE_REUSED", InvalidArgument, None, [],
@@ -150,9 +150,6 @@ reasons! {
         "The queue to delete is bound to a topic." => "Delete the binding first.";
     DeadLetterCycle = "DEAD_LETTER_CYCLE", FailedPrecondition, None, [],
         "The dead-letter queues would form a cycle." => "Choose another dead-letter queue.";
-    DeadLettersPending = "DEAD_LETTERS_PENDING", FailedPrecondition, None, ["queue", "dead_letter_queue"],
-        "Messages are waiting for the dead-letter queue that the update removes."
-            => "Create that queue, or delete the messages.";
     LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, None, ["token"],
         "This is the last ADMIN token that never expires." => "Create another one first.";
     BackupRunning = "BACKUP_RUNNING", FailedPrecondition, None, [],

@@ -6,19 +6,20 @@ use std::fs;
 use std::path::Path;
 
 /// Each module of `src/`, with the modules that it may import.
-const LAYERS: [(&str, &[&str]); 14] = [
+const LAYERS: [(&str, &[&str]); 15] = [
     ("body", &[]),
+    ("disconnect", &[]),
     ("limits", &[]),
     ("raft", &[]),
     ("reason", &[]),
     ("telemetry", &[]),
-    ("broker", &["limits", "raft"]),
+    ("broker", &["disconnect", "limits", "raft"]),
     ("middleware", &["body", "limits", "reason"]),
-    ("transport", &["body", "limits"]),
-    ("service", &["body", "broker", "limits", "reason"]),
+    ("transport", &["body", "disconnect", "limits"]),
+    ("service", &["body", "broker", "disconnect", "limits", "reason"]),
     ("web", &["reason", "service"]),
     ("config", &["broker", "middleware", "service", "telemetry", "transport"]),
-    ("cluster", &["body", "broker", "config", "middleware", "raft", "service", "transport"]),
+    ("cluster", &["body", "broker", "config", "disconnect", "middleware", "raft", "service", "transport"]),
     ("server", &["broker", "cluster", "config", "middleware", "service", "telemetry", "transport", "web"]),
     ("cli", &["config", "server"]),
 ];

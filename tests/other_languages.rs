@@ -30,7 +30,7 @@ fn has_prerequisites(label: &str, needed: &[&str]) -> bool {
     if !missing.is_empty() {
         let missing = missing.join(", ");
         report_skipped(&format!(
-            "{label}: {missing} failed or is missing; clients/examples/cpp/install gets it on Debian"
+            "{label}: {missing} failed or is missing; clients/examples/install gets it on Debian"
         ));
     }
     missing.is_empty()

@@ -26,6 +26,10 @@ pub struct Raw {
 
 /// A client endpoint that trusts the CA in `profile`.
 pub fn endpoint(profile: &Profile) -> quinn::Endpoint {
+    endpoint_with(profile, quinn::TransportConfig::default())
+}
+
+fn endpoint_with(profile: &Profile, transport: quinn::TransportConfig) -> quinn::Endpoint {
     let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile names the authority's file") };
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).expect("the server wrote it")).expect("it is a certificate");
@@ -39,7 +43,9 @@ pub fn endpoint(profile: &Profile) -> quinn::Endpoint {
     let crypto = QuicClientConfig::try_from(tls).expect("TLS 1.3 fits QUIC");
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let mut endpoint = quinn::Endpoint::client(any).expect("a socket");
-    endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(crypto)));
+    let mut config = quinn::ClientConfig::new(Arc::new(crypto));
+    config.transport_config(Arc::new(transport));
+    endpoint.set_default_client_config(config);
     endpoint
 }
 
@@ -53,7 +59,12 @@ pub fn message(request: &impl prost::Message) -> Vec<u8> {
 impl Raw {
     /// Connects, and opens the control stream with empty SETTINGS.
     pub async fn connect(server: &Server) -> Self {
-        let mut raw = Self::connect_without_streams(server).await;
+        Self::connect_at(server, server.address, quinn::TransportConfig::default()).await
+    }
+
+    /// Like [`Self::connect`], with `server`'s credentials at another address, such as a relay's.
+    pub async fn connect_at(server: &Server, address: SocketAddr, transport: quinn::TransportConfig) -> Self {
+        let mut raw = Self::handshake(server, address, transport).await;
         let mut control = raw.connection.open_uni().await.expect("a stream");
         control.write_all(&[0]).await.expect("the server reads");
         control.write_all(&frames::frame(frames::SETTINGS, &[])).await.expect("the server reads");
@@ -63,9 +74,13 @@ impl Raw {
 
     /// Connects without opening any stream.
     pub async fn connect_without_streams(server: &Server) -> Self {
+        Self::handshake(server, server.address, quinn::TransportConfig::default()).await
+    }
+
+    async fn handshake(server: &Server, address: SocketAddr, transport: quinn::TransportConfig) -> Self {
         let profile = server.profile();
-        let endpoint = endpoint(&profile);
-        let connecting = endpoint.connect(server.address, "localhost").expect("a good address");
+        let endpoint = endpoint_with(&profile, transport);
+        let connecting = endpoint.connect(address, "localhost").expect("a good address");
         let connection = within("a connection", connecting).await.expect("the server takes connections");
         Self { connection, profile, control: None, endpoint }
     }

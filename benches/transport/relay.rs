@@ -55,6 +55,7 @@ impl Relay {
             let index = self.next.fetch_add(1, Ordering::Relaxed) % subscribers;
             batches[index].push(proto::Delivery {
                 lease_remaining: None,
+                lease_duration: None,
                 last_attempt: false,
                 receipt: format!("1.{sequence:x}.1.1"),
                 sequence,

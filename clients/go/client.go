@@ -8,9 +8,7 @@ package bbq
 import (
 	"cmp"
 	"context"
-	"maps"
 	"net/http"
-	"slices"
 	"sync"
 	"time"
 	"weak"
@@ -21,9 +19,9 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// closeSettlements is how long Close waits for pending acks and nacks. Abandoning one only causes a
-// redelivery.
-const closeSettlements = time.Second
+// closeTimeout is how long Close waits for pending acks and nacks, and then for a session to end. Abandoning
+// either only causes a redelivery. It is a variable so that tests do not depend on speed.
+var closeTimeout = 2 * time.Second
 
 // closePublishers is how long Close waits for unconfirmed publishes. Abandoning one can lose a message. It is
 // a variable so that a test can shorten it.
@@ -97,13 +95,16 @@ func newClient(connection *connection) *Client {
 	return client
 }
 
-// Close stops all workers gracefully and waits for them. It then waits up to 10 s for unconfirmed publishes
-// and up to 1 s for pending acks and nacks. Finally it cancels all subscriptions and calls and closes the
-// connection, and the server requeues the messages that they held. Later calls fail with an error that wraps
-// [ErrClosed].
+// Close stops all workers gracefully and waits for them. It then waits up to 10 s for unconfirmed publishes,
+// and closes all subscriptions like [Subscription.Close], also in a panic. Finally it cancels all calls and
+// closes the connection. Later calls fail with an error that wraps [ErrClosed].
 //
 // Close returns the first error of a [Publisher]'s message that was still unconfirmed.
 func (c *Client) Close() error {
+	panicValue := recover()
+	if panicValue != nil {
+		defer panic(panicValue)
+	}
 	c.mutex.Lock()
 	if !c.closed {
 		c.closed = true
@@ -117,11 +118,8 @@ func (c *Client) Close() error {
 		published = append(published, publisher.batcher.flushed())
 	}
 	waitAll(closePublishers, published...)
-	subscriptions := c.stopSubscriptions()
+	c.closeSubscriptions(panicValue)
 	c.cancel(errClientClosed)
-	for _, subscription := range subscriptions {
-		subscription.end()
-	}
 	var failed error
 	for _, publisher := range publishers {
 		// The context is cancelled, so any unconfirmed messages fail now.
@@ -148,25 +146,22 @@ func (c *Client) stopPublishers() []*Publisher {
 	return publishers
 }
 
-// stopSubscriptions stops all subscriptions, waits for pending settlements, and returns the subscriptions.
-func (c *Client) stopSubscriptions() []*Subscription {
-	var subscriptions []*Subscription
-	var done []<-chan struct{}
+// closeSubscriptions closes all subscriptions in parallel, and waits for pending settlements.
+func (c *Client) closeSubscriptions(panicValue any) {
+	var closing sync.WaitGroup
 	for each := range c.subscriptions.Range {
-		if subscription, ok := each.(*Subscription); ok {
-			subscription.stop()
-			subscriptions = append(subscriptions, subscription)
-			done = append(done, subscription.emptied)
+		subscription, _ := each.(*Subscription)
+		if panicValue != nil {
+			subscription.nackTaken(panicValue)
 		}
+		closing.Go(subscription.Close)
 	}
 	c.mutex.Lock()
-	settlers := slices.Collect(maps.Values(c.settlers))
-	c.mutex.Unlock()
-	for _, settler := range settlers {
-		done = append(done, settler.flushed())
+	for _, settler := range c.settlers {
+		closing.Go(func() { waitAll(closeTimeout, settler.flushed()) })
 	}
-	waitAll(closeSettlements, done...)
-	return subscriptions
+	c.mutex.Unlock()
+	closing.Wait()
 }
 
 // waitAll waits up to bound for all channels to be closed, and reports whether they were.

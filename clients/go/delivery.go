@@ -25,7 +25,7 @@ type Delivery struct {
 	Queue string
 	// Sequence is the message's sequence number in its queue.
 	Sequence uint64
-	// Attempt starts at 1. Deliveries that were returned unstarted do not count.
+	// Attempt starts at 1. Snoozed deliveries, and those that were returned by a stop, do not count.
 	Attempt uint32
 	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt.
 	LastAttempt bool
@@ -36,18 +36,18 @@ type Delivery struct {
 	LeaseExpiresAt time.Time
 
 	client *Client
+	// leases is nil for a delivery from Receive.
 	leases *leases
-	// subscription is nil for a delivery from Receive.
-	subscription *Subscription
 	// transactor is nil unless a worker runs several handlers concurrently.
 	transactor *transactor
 	batchUntil time.Time
 
 	mutex   sync.Mutex
 	settled *settleResult
-	lost    bool
-	// cancel cancels the handler's context; nil if no handler runs.
-	cancel context.CancelCauseFunc
+	// lost is why the lease was lost, or nil.
+	lost error
+	// cancel cancels the handler; nil outside a worker.
+	cancel func(cause error)
 }
 
 // settleResult is the outcome of settling a delivery. err is valid once done is closed.
@@ -89,8 +89,8 @@ func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, disposi
 // many times faster.
 //
 // A failure is logged with [log/slog], and the message may be redelivered. It is also redelivered if the
-// process exits before the ack is sent. Closing the subscription or the client waits up to a second for
-// pending acks.
+// process exits before the ack is sent. Closing the subscription or the client waits up to 2 s for pending
+// acks.
 func (d *Delivery) AckLater(ctx context.Context) {
 	if d.Receipt != "" {
 		d.startSettlement(ctx, disposition{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
@@ -101,6 +101,12 @@ func (d *Delivery) AckLater(ctx context.Context) {
 // [Delivery.Ack] for errors and retries.
 func (d *Delivery) Nack(ctx context.Context, options ...NackOption) error {
 	return d.settle(ctx, nackDisposition(options))
+}
+
+// Snooze returns the message for another delivery after this delay, without counting the attempt. See
+// [Delivery.Ack] for errors and retries.
+func (d *Delivery) Snooze(ctx context.Context, delay time.Duration) error {
+	return d.Nack(ctx, Snooze(delay))
 }
 
 // DeadLetter moves the message to the dead-letter queue with this reason. See [Delivery.Ack] for errors and
@@ -122,7 +128,8 @@ func (d *Delivery) AckAndPublishToTopic(
 	return d.transact(ctx, toTopic(topic, routingKey, messages))
 }
 
-// Extend makes the lease end this long from now: 1 s to 12 h, or 0 for the queue's lease duration.
+// Extend makes the lease end this long from now: 1 s to 12 h, or 0 for the queue's lease duration. It is for
+// deliveries from [Client.Receive]; a subscription's next extension overrides it.
 func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	if d.Receipt == "" {
 		return nil
@@ -139,6 +146,14 @@ func (d *Delivery) Settled() bool {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	return d.settled != nil
+}
+
+// Lost reports whether the lease has ended before the message was settled, so that another consumer may have
+// it. It is always false for a delivery from [Client.Receive].
+func (d *Delivery) Lost() bool {
+	d.mutex.Lock()
+	defer d.mutex.Unlock()
+	return d.lost != nil && d.settled == nil
 }
 
 func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
@@ -168,10 +183,6 @@ func (d *Delivery) startSettlement(
 	}
 	current := &settleResult{done: make(chan struct{})}
 	d.settled = current
-	resume := func() {}
-	if d.subscription != nil && d.isAtRisk() {
-		resume = d.subscription.pause()
-	}
 	_, span := startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
 	item := tracedSettlement{settlement{d.Receipt, disposition}, span.SpanContext()}
 	d.client.settler(d.Queue).put(item, func(outcome outcome[struct{}]) {
@@ -181,16 +192,11 @@ func (d *Delivery) startSettlement(
 		if outcome.err != nil && onFailure != nil {
 			onFailure(outcome.err)
 		}
-		resume()
 		current.err = outcome.err
 		close(current.done)
 	})
 	return current
 }
-
-// isAtRisk reports whether this is a retry or the last attempt, so that crashes may be using up the message's
-// attempts.
-func (d *Delivery) isAtRisk() bool { return d.Attempt > 1 || d.LastAttempt }
 
 func (d *Delivery) logUnsettled(ctx context.Context, err error) {
 	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
@@ -210,16 +216,17 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 		request.Acks = []*bbqv1.AckRequest{{Queue: d.Queue, Receipts: []string{d.Receipt}}}
 	}
 	err := d.callTransact(ctx, request)
-	if err == nil {
+	if errors.Is(err, ErrLeaseLost) {
+		d.markLost(err)
+	}
+	if err == nil || errors.Is(err, ErrLeaseLost) {
 		d.leases.release(d.Receipt)
-	} else {
+	}
+	if err != nil {
 		d.mutex.Lock()
 		d.settled = nil
+		d.cancelIfLost()
 		d.mutex.Unlock()
-		if errors.Is(err, ErrLeaseLost) {
-			d.leases.release(d.Receipt)
-			d.markLost()
-		}
 	}
 	current.err = err
 	close(current.done)
@@ -244,30 +251,27 @@ func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequ
 }
 
 // onLoss registers the function that cancels the handler when the lease is lost.
-func (d *Delivery) onLoss(cancel context.CancelCauseFunc) {
+func (d *Delivery) onLoss(cancel func(cause error)) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	d.cancel = cancel
-	if d.lost {
-		cancel(ErrLeaseLost)
-	}
+	d.cancelIfLost()
 }
 
-// markLost marks the lease as lost, unless a settlement is in flight, whose response then decides.
-func (d *Delivery) markLost() {
+// markLost marks the lease as lost, and reports whether a handler or a settlement is using the delivery.
+func (d *Delivery) markLost(cause error) (isInUse bool) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
-	if d.settled != nil {
-		return
+	if d.lost == nil {
+		d.lost = cause
+		d.cancelIfLost()
 	}
-	d.lost = true
-	if d.cancel != nil {
-		d.cancel(ErrLeaseLost)
-	}
+	return d.cancel != nil || d.settled != nil
 }
 
-func (d *Delivery) isLost() bool {
-	d.mutex.Lock()
-	defer d.mutex.Unlock()
-	return d.lost
+// cancelIfLost spares a handler that has settled its message, because the settlement itself ends the lease.
+func (d *Delivery) cancelIfLost() {
+	if d.lost != nil && d.settled == nil && d.cancel != nil {
+		d.cancel(d.lost)
+	}
 }

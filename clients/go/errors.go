@@ -18,8 +18,8 @@ import (
 var (
 	// ErrClosed is wrapped by the errors of a closed subscription, publisher or client.
 	ErrClosed = errors.New("closed")
-	// ErrLeaseLost means that this consumer no longer holds a message. It is the cause of the handler's
-	// context in that case, and is wrapped by the error of a late settlement.
+	// ErrLeaseLost means that this consumer no longer holds a message. It is wrapped by the cause of the
+	// handler's context in that case, and by the error of a late settlement.
 	ErrLeaseLost = errors.New("the lease is lost: another consumer may have the message")
 )
 
@@ -30,12 +30,20 @@ type Permanent string
 // Error returns the reason.
 func (p Permanent) Error() string { return string(p) }
 
-// RetryAfter is a handler's error that retries the message after this delay (at most 12 h) instead of the
-// queue's backoff. It may be wrapped.
+// RetryAfter is a handler's error that retries the message after this delay (at most 30 days) instead of the
+// queue's backoff. The attempt counts. It may be wrapped.
 type RetryAfter time.Duration
 
 // Error returns a text with the delay.
 func (r RetryAfter) Error() string { return "retry after " + time.Duration(r).String() }
+
+// Snooze is a handler's error for a message that has not failed but cannot be processed yet. It comes back
+// after this delay (at most 30 days), and the attempt does not count. It may be wrapped, and is also a
+// [NackOption].
+type Snooze time.Duration
+
+// Error returns a text with the delay.
+func (s Snooze) Error() string { return "snooze for " + time.Duration(s).String() }
 
 // Error is the failure of a call.
 type Error struct {
@@ -58,6 +66,7 @@ type Error struct {
 
 var (
 	errSubscriptionClosed = fmt.Errorf("the subscription is %w", ErrClosed)
+	errLeft               = fmt.Errorf("%w (the subscription has ended)", ErrLeaseLost)
 	errPublisherClosed    = closedError("the publisher is closed")
 	errClientClosed       = closedError("the client is closed")
 )
@@ -102,7 +111,7 @@ func (e *Error) endsSubscription() bool {
 type ReceiptError struct {
 	// Receipt is the rejected receipt.
 	Receipt string
-	// Reason is SUPERSEDED, EXPIRED, GONE or INVALID.
+	// Reason is SUPERSEDED, EXPIRED, TIMED_OUT, DEAD_LETTERED, GONE or INVALID.
 	Reason string
 }
 

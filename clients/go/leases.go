@@ -2,6 +2,9 @@ package bbq
 
 import (
 	"context"
+	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -11,223 +14,208 @@ import (
 // leaseMin is the shortest lease that the server grants.
 const leaseMin = time.Second
 
-// leases tracks the leases of one subscription, and extends each at half its duration until it is settled or
-// lost. It uses only the monotonic clock, because the server's wall clock may differ from ours. release may
-// be called on a nil *leases.
+var errNotExtended = fmt.Errorf("%w (no extension succeeded within its duration)", ErrLeaseLost)
+
+// leases tracks the leases of one session. It extends them all three times per lease duration, whatever the
+// state of the stream, and marks a delivery as lost when the server says so or when its lease runs out. It
+// times them by the monotonic clock, because the server's wall clock may differ from ours.
 type leases struct {
 	client *Client
 	queue  string
+	// timer fires at extendAt or at the next expiry, whichever is first.
+	timer *time.Timer
+	// decided is signalled when a stale lease may have been confirmed or given up.
+	decided chan struct{}
 
 	mutex sync.Mutex
-	// length is the lease duration: the requested one or the longest seen, whichever is greater.
-	length time.Duration
-	held   map[string]*lease
-	// changed is signalled when a lease is added.
-	changed chan struct{}
-	// used is set by the first lease.
-	used bool
-	// empty is closed when the last lease is gone; nil unless whenEmpty was called.
-	empty chan struct{}
+	held  map[string]*lease
+	// length is the lease duration of the latest delivery.
+	length   time.Duration
+	extendAt time.Time
 }
 
 type lease struct {
-	delivery       *Delivery
-	due, expiresAt time.Time
+	delivery  *Delivery
+	expiresAt time.Time
+	// taken is set when the application gets the delivery.
+	taken bool
+	// stale is set until an Extend confirms a delivery that arrived late by our wall clock. It may have
+	// waited in a socket buffer while the process was frozen, so that another consumer has its message.
+	stale bool
 }
 
-func newLeases(client *Client, queue string, length time.Duration) *leases {
-	return &leases{
-		client: client, queue: queue, length: max(length, leaseMin), held: map[string]*lease{},
-		changed: make(chan struct{}, 1),
-	}
+func newLeases(client *Client, queue string, decided chan struct{}) *leases {
+	return &leases{client: client, queue: queue, timer: time.NewTimer(0), decided: decided,
+		held: map[string]*lease{}}
 }
 
-// hold tracks a lease that expires after remaining; 0 means the current lease duration.
-func (l *leases) hold(delivery *Delivery, remaining time.Duration) {
-	if delivery.Receipt == "" {
-		return
-	}
+// hold tracks the lease of a new delivery.
+func (l *leases) hold(delivery *Delivery, wire *bbqv1.Delivery) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	if remaining == 0 {
-		remaining = l.length
-	}
-	l.length, l.used = max(l.length, remaining), true
-	now := time.Now()
-	l.held[delivery.Receipt] = &lease{delivery: delivery, due: now.Add(remaining / 2),
-		expiresAt: now.Add(remaining)}
-	select {
-	case l.changed <- struct{}{}:
-	default:
+	now, remaining := time.Now(), wire.GetLeaseRemaining().AsDuration()
+	l.length = max(wire.GetLeaseDuration().AsDuration(), leaseMin)
+	stale := wire.GetLeaseExpiresAt() != nil && delivery.LeaseExpiresAt.Sub(now) < remaining/2
+	l.held[delivery.Receipt] = &lease{delivery: delivery, expiresAt: now.Add(remaining), stale: stale}
+	if due := now.Add(remaining / 3); stale {
+		l.extendAt = now
+		l.timer.Reset(0)
+	} else if due.Before(l.extendAt) {
+		l.extendAt = due
+		l.timer.Reset(0)
 	}
 }
 
-// release stops tracking the lease of a settled message.
-func (l *leases) release(receipt string) {
-	if l == nil {
-		return
-	}
+// take records that the application gets a buffered delivery. It does not if the lease is over, or
+// if it is stale, in which case the delivery must stay in the buffer.
+func (l *leases) take(receipt string) (taken, stale bool) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	l.forget(receipt)
-}
-
-func (l *leases) forget(receipt string) *lease {
 	lease := l.held[receipt]
-	delete(l.held, receipt)
-	if len(l.held) == 0 && l.empty != nil {
-		close(l.empty)
-		l.empty = nil
+	if lease == nil || lease.stale {
+		return false, lease != nil
 	}
-	return lease
+	if lease.taken = time.Now().Before(lease.expiresAt); !lease.taken {
+		l.expire(lease)
+	}
+	return lease.taken, false
 }
 
-// markLost stops tracking these leases and cancels their handlers.
-func (l *leases) markLost(receipts ...string) {
-	var lost []*lease
+// release stops extending a lease. It may be called on a nil *leases.
+func (l *leases) release(receipt string) {
+	if l != nil {
+		l.mutex.Lock()
+		defer l.mutex.Unlock()
+		delete(l.held, receipt)
+	}
+}
+
+// releaseBuffered stops extending the leases of untaken deliveries, and returns the taken ones.
+func (l *leases) releaseBuffered() (taken []*Delivery) {
 	l.mutex.Lock()
-	for _, receipt := range receipts {
-		if lease := l.forget(receipt); lease != nil {
-			lost = append(lost, lease)
+	defer l.mutex.Unlock()
+	for receipt, lease := range l.held {
+		if lease.taken {
+			taken = append(taken, lease.delivery)
+		} else {
+			delete(l.held, receipt)
 		}
 	}
-	l.mutex.Unlock()
-	for _, lease := range lost {
-		lease.delivery.markLost()
-	}
-}
-
-// isValid reports whether a message may still be passed to the application. It drops an expired lease.
-func (l *leases) isValid(receipt string) bool {
-	if receipt == "" {
-		return true
-	}
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	lease, ok := l.held[receipt]
-	if ok && time.Now().After(lease.expiresAt) {
-		l.forget(receipt)
-		return false
-	}
-	return ok
-}
-
-func (l *leases) deliveries() []*Delivery {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	var deliveries []*Delivery
-	for _, lease := range l.held {
-		deliveries = append(deliveries, lease.delivery)
-	}
-	return deliveries
+	return taken
 }
 
 func (l *leases) receipts() []string {
-	var receipts []string
-	for _, delivery := range l.deliveries() {
-		receipts = append(receipts, delivery.Receipt)
-	}
-	return receipts
-}
-
-func (l *leases) isEmpty() bool {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	return len(l.held) == 0
+	return slices.Collect(maps.Keys(l.held))
 }
 
-// wasUsed reports whether there ever was a lease. An [AtMostOnce] queue has none.
-func (l *leases) wasUsed() bool {
+// lose handles the server's report that a lease is lost.
+func (l *leases) lose(failure *ReceiptError) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	return l.used
-}
-
-// whenEmpty returns a channel that is closed when no lease is left. Call it only once no more can arrive.
-func (l *leases) whenEmpty() <-chan struct{} {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	if l.empty == nil {
-		l.empty = make(chan struct{})
-	}
-	empty := l.empty
-	if len(l.held) == 0 {
-		close(empty)
-		l.empty = nil
-	}
-	return empty
-}
-
-// extendLoop extends leases as they become due, until ctx ends.
-func (l *leases) extendLoop(ctx context.Context) {
-	for ctx.Err() == nil {
-		wait, length, due := l.due()
-		if len(due) > 0 {
-			l.extend(ctx, length, due)
-			continue
+	if lease := l.held[failure.Receipt]; lease != nil {
+		delete(l.held, failure.Receipt)
+		lease.delivery.markLost(failure)
+		if failure.Reason == "EXPIRED" || failure.Reason == "TIMED_OUT" {
+			l.refundIfBuffered(lease)
 		}
+	}
+}
+
+// expire handles a lease that has run out by our clock. While a handler or a settlement is still at work, the
+// extensions go on, because a late one keeps the message from a second consumer.
+func (l *leases) expire(lease *lease) {
+	if isInUse := lease.delivery.markLost(errNotExtended); !isInUse {
+		delete(l.held, lease.delivery.Receipt)
+		notify(l.decided)
+		l.refundIfBuffered(lease)
+	}
+}
+
+// refundIfBuffered tells the server not to count the attempt of a message that was never started.
+func (l *leases) refundIfBuffered(lease *lease) {
+	if !lease.taken {
+		item := tracedSettlement{settlement: settlement{lease.delivery.Receipt, disposition{unstarted: true}}}
+		l.client.settler(l.queue).put(item, func(outcome[struct{}]) {})
+	}
+}
+
+// resumed records that a stream which was requested at sent has taken over these leases. The server renews
+// them by the queue's current lease duration, which may have changed, so an Extend follows immediately.
+func (l *leases) resumed(receipts []string, sent time.Time) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	l.renew(receipts, sent.Add(l.length))
+	l.extendAt = sent
+	l.timer.Reset(0)
+}
+
+func (l *leases) renew(receipts []string, expiresAt time.Time) {
+	for _, receipt := range receipts {
+		if lease := l.held[receipt]; lease != nil && lease.expiresAt.Before(expiresAt) {
+			lease.expiresAt = expiresAt
+		}
+	}
+}
+
+// run extends and expires leases until ctx ends. Each call has its own goroutine, so that one which hangs
+// delays neither an expiry nor the next call.
+func (l *leases) run(ctx context.Context) {
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	for {
 		select {
-		case <-time.After(wait):
-		case <-l.changed:
-			// The new lease may be due first, but rarely sooner than leaseMin/2. Sleeping avoids a scan per
-			// message.
-			_ = sleep(ctx, min(wait, leaseMin/4))
+		case <-l.timer.C:
+			if due, length := l.tick(time.Now()); len(due) > 0 {
+				calls.Go(func() { l.extend(ctx, due, length) })
+			}
 		case <-ctx.Done():
+			return
 		}
 	}
 }
 
-// due returns the time until the next extension or, if one is due, all receipts that are due or nearly due.
-// It also returns the lease duration.
-func (l *leases) due() (wait, length time.Duration, receipts []string) {
+// tick expires leases and sets the timer. It returns the receipts to extend now, and by how much.
+func (l *leases) tick(now time.Time) (due []string, length time.Duration) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	now := time.Now()
-	wait = time.Hour
+	wait := time.Hour
 	for _, lease := range l.held {
-		wait = min(wait, lease.due.Sub(now))
-	}
-	if wait > 0 {
-		return wait, l.length, nil
-	}
-	for receipt, lease := range l.held {
-		if lease.due.Before(now.Add(l.length / 8)) {
-			receipts = append(receipts, receipt)
+		if left := lease.expiresAt.Sub(now); left > 0 {
+			wait = min(wait, left)
+		} else {
+			l.expire(lease)
 		}
 	}
-	return 0, l.length, receipts
+	if len(l.held) == 0 {
+		l.extendAt = now.Add(wait)
+	} else if !now.Before(l.extendAt) {
+		due, l.extendAt = slices.Collect(maps.Keys(l.held)), now.Add(l.length/3)
+	}
+	l.timer.Reset(min(wait, l.extendAt.Sub(now)))
+	return due, l.length
 }
 
-func (l *leases) extend(ctx context.Context, length time.Duration, receipts []string) {
+func (l *leases) extend(ctx context.Context, receipts []string, length time.Duration) {
 	// The server starts the new lease later than this, so counting from here is conservative.
-	started := time.Now()
-	// An extension is sent at half the lease, so a later response would come too late.
-	ctx, cancel := context.WithTimeout(ctx, length/2)
+	expiresAt := time.Now().Add(length)
+	ctx, cancel := context.WithDeadline(ctx, expiresAt)
 	defer cancel()
 	failed, err := l.client.Extend(ctx, l.queue, receipts, length)
-	var lost []string
-	for _, failure := range failed {
-		lost = append(lost, failure.Receipt)
+	if err != nil {
+		return
 	}
-	l.markLost(lost...)
+	for _, failure := range failed {
+		l.lose(failure)
+	}
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
+	l.renew(receipts, expiresAt)
 	for _, receipt := range receipts {
-		lease, ok := l.held[receipt]
-		switch {
-		case !ok:
-		case err != nil:
-			lease.due = time.Now().Add(length / 8)
-		default:
-			lease.due, lease.expiresAt = started.Add(length/2), started.Add(length)
+		if lease := l.held[receipt]; lease != nil {
+			lease.stale = false
 		}
 	}
-}
-
-func lostReceipts(failures []*bbqv1.ReceiptFailure) []string {
-	var receipts []string
-	for _, failure := range failures {
-		receipts = append(receipts, failure.GetReceipt())
-	}
-	return receipts
+	notify(l.decided)
 }

@@ -27,7 +27,7 @@ type ReceiveOption interface {
 type GraceTime time.Duration
 
 // Concurrency is how many messages are processed at once: by default 8 for [Client.Work] and 1 for
-// [Client.Subscribe]; 0 means 1. If the consumer crashes, only that many messages are charged an attempt.
+// [Client.Subscribe]; 0 means 1.
 type Concurrency uint32
 
 // MaxInFlight is the most messages leased at once, up to 10,000. The default, 0, means 1.25 times the
@@ -38,8 +38,7 @@ type MaxInFlight uint32
 type MaxInFlightBytes uint64
 
 // LeaseDuration is how long a lease lasts unless it is extended: 1 s to 12 h. It is a setting of a queue, 30
-// s by default, and
-// an option of each consumer.
+// s by default, and an option of each consumer.
 type LeaseDuration time.Duration
 
 // ConsumerName is the name shown by `bbq leases`; at most 128 bytes.

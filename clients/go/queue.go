@@ -7,6 +7,7 @@ import (
 
 	"connectrpc.com/connect"
 	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -56,12 +57,13 @@ type Overflow bbqv1.Overflow
 const (
 	// Reject fails the publish; it is the default.
 	Reject = Overflow(bbqv1.Overflow_OVERFLOW_REJECT)
-	// DropOldest drops the oldest ready messages.
+	// DropOldest accepts the publish, and drops the oldest ready messages of the lowest priority.
 	DropOldest = Overflow(bbqv1.Overflow_OVERFLOW_DROP_OLDEST)
 )
 
-// RetryBackoff is the delay before the next attempt. It grows by Multiplier, 1 by default, up to Max, 12 h by
-// default.
+// RetryBackoff is the delay before the next attempt, with jitter. It starts at Initial and grows by
+// Multiplier (0 means 2) up to Max (0 means 1 h). An Initial of zero means no backoff. A queue without this
+// setting starts at 1 s.
 type RetryBackoff struct {
 	Initial    time.Duration
 	Multiplier float64
@@ -69,11 +71,17 @@ type RetryBackoff struct {
 }
 
 type (
-	// MaxAttempts is the number of attempts after which a message is dead-lettered, or dropped if there is no
-	// dead-letter queue.
+	// MaxAttempts is the number of attempts after which a message is dead-lettered. A queue without this
+	// setting allows 25 if it is [Unordered], and has no limit otherwise.
 	MaxAttempts uint32
-	// DeadLetterQueue is the name of the queue that receives dead letters.
+	// ProcessingTimeout fails an attempt after this time, however often its lease was extended.
+	ProcessingTimeout time.Duration
+	// DeadLetterQueue is the name of the queue that receives dead letters; empty means NAME.dead.
 	DeadLetterQueue string
+	// DiscardDeadLetters deletes dead letters instead of keeping them.
+	DiscardDeadLetters bool
+	// DeadLetterExpired dead-letters a message whose [TimeToLive] has passed, instead of deleting it.
+	DeadLetterExpired bool
 	// TimeToLive is how long a message may wait to be delivered.
 	TimeToLive time.Duration
 	// MaxMessages is the most messages that the queue may hold.
@@ -111,14 +119,14 @@ func (l LeaseDuration) set(settings *bbqv1.QueueSettings) string {
 }
 
 func (m MaxAttempts) set(settings *bbqv1.QueueSettings) string {
-	settings.MaxAttempts = uint32(m)
+	settings.MaxAttempts = new(uint32(m))
 	return "max_attempts"
 }
 
 func (r RetryBackoff) set(settings *bbqv1.QueueSettings) string {
-	if r != (RetryBackoff{}) {
-		settings.RetryBackoff = &bbqv1.RetryBackoff{Initial: duration(r.Initial), Multiplier: r.Multiplier,
-			Max: duration(r.Max)}
+	settings.RetryBackoff = &bbqv1.RetryBackoff{Initial: durationpb.New(r.Initial)}
+	if r.Initial != 0 {
+		settings.RetryBackoff.Multiplier, settings.RetryBackoff.Max = r.Multiplier, duration(r.Max)
 	}
 	return "retry_backoff"
 }
@@ -126,6 +134,26 @@ func (r RetryBackoff) set(settings *bbqv1.QueueSettings) string {
 func (d DeadLetterQueue) set(settings *bbqv1.QueueSettings) string {
 	settings.DeadLetterQueue = string(d)
 	return "dead_letter_queue"
+}
+
+func (d DiscardDeadLetters) set(settings *bbqv1.QueueSettings) string {
+	settings.DiscardDeadLetters = bool(d)
+	return "discard_dead_letters"
+}
+
+func (d DeadLetterExpired) set(settings *bbqv1.QueueSettings) string {
+	settings.DeadLetterExpired = bool(d)
+	return "dead_letter_expired"
+}
+
+func (p ProcessingTimeout) set(settings *bbqv1.QueueSettings) string {
+	settings.ProcessingTimeout = duration(time.Duration(p))
+	return "processing_timeout"
+}
+
+func (d Delay) set(settings *bbqv1.QueueSettings) string {
+	settings.Delay = duration(time.Duration(d))
+	return "delay"
 }
 
 func (t TimeToLive) set(settings *bbqv1.QueueSettings) string {

@@ -54,8 +54,8 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 		MaxAttempts(5), DeadLetterQueue("dead"), LeaseDuration(time.Minute), Paused(false),
 		RetryBackoff{Initial: time.Second},
 	}
-	existing := &bbqv1.QueueSettings{MaxAttempts: 5, LeaseDuration: durationpb.New(time.Minute), Paused: true,
-		MaxBytes: 7}
+	existing := &bbqv1.QueueSettings{MaxAttempts: new(uint32(5)), LeaseDuration: durationpb.New(time.Minute),
+		Paused: true, MaxBytes: 7}
 	for _, of := range []struct {
 		there   *bbqv1.QueueSettings
 		updated []string
@@ -80,12 +80,29 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 	}
 }
 
+func TestNoLimitAndNoBackoffAreSentExplicitlyAndRecognised(t *testing.T) {
+	server, admin := newServer(), new(admin)
+	server.admin = admin
+	client := server.serve(t)
+	for range 2 {
+		if err := client.EnsureQueue(t.Context(), "q", MaxAttempts(0), RetryBackoff{}); err != nil {
+			t.Fatal(err)
+		}
+		// Another setting differs, so the second call compares the fields.
+		admin.settings.Paused = true
+	}
+	if admin.settings.MaxAttempts == nil || admin.settings.GetRetryBackoff().GetInitial() == nil {
+		t.Fatal(admin.settings)
+	}
+	same(t, "updated", admin.updated, nil)
+}
+
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
 		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1},
 		DeadLetterQueue("x"), TimeToLive(1),
 		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true),
-		Description("x"),
+		Description("x"), ProcessingTimeout(1), Delay(1), DiscardDeadLetters(true), DeadLetterExpired(true),
 	}
 	fields := new(bbqv1.QueueSettings).ProtoReflect().Descriptor().Fields()
 	if len(all) != fields.Len() {

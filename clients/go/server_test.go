@@ -44,7 +44,15 @@ type server struct {
 	// calls records every Publish request, including failed ones.
 	calls   []*bbqv1.PublishRequest
 	settled []string
-	// subscribed records every Subscribe request, in order.
+	// extended records the extensions, and leaves what had been settled whenever a session was left.
+	extended []string
+	leaves   [][]string
+	onExtend func(context.Context) error
+	// extendFailures are the failures in every response to Extend.
+	extendFailures []*bbqv1.ReceiptFailure
+	// rejectsAcks makes every ack fail for this reason.
+	rejectsAcks bbqv1.ReceiptFailureReason
+	// subscribed records the other Subscribe requests, in order.
 	subscribed []*bbqv1.SubscribeRequest
 	onPublish  func(context.Context, []*bbqv1.Message) error
 	onSettle   func(context.Context) error
@@ -92,6 +100,11 @@ func (s *server) Subscribe(
 	stream *connect.ServerStream[bbqv1.SubscribeResponse],
 ) error {
 	s.mutex.Lock()
+	if request.GetClosing() && len(request.GetReceipts()) == 0 {
+		defer s.mutex.Unlock()
+		s.leaves = append(s.leaves, slices.Clone(s.settled))
+		return nil
+	}
 	s.subscribed = append(s.subscribed, request)
 	refusing := s.refusing
 	s.mutex.Unlock()
@@ -130,6 +143,26 @@ func (s *server) subscriptions() []*bbqv1.SubscribeRequest {
 	return slices.Clone(s.subscribed)
 }
 
+// leftAfter waits until a session is left, and checks what had been settled by then, in any order.
+func (s *server) leftAfter(t *testing.T, expected ...string) {
+	t.Helper()
+	var leaves [][]string
+	until(t, "the session is left", func() bool {
+		s.mutex.Lock()
+		defer s.mutex.Unlock()
+		leaves = s.leaves
+		return len(leaves) > 0
+	})
+	slices.Sort(expected)
+	same(t, "settled before leaving", slices.Sorted(slices.Values(leaves[0])), expected)
+}
+
+func (s *server) extensions() []string {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return slices.Clone(s.extended)
+}
+
 func (s *server) Receive(_ context.Context, request *bbqv1.ReceiveRequest) (*bbqv1.ReceiveResponse, error) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
@@ -138,13 +171,21 @@ func (s *server) Receive(_ context.Context, request *bbqv1.ReceiveRequest) (*bbq
 }
 
 func (s *server) Ack(ctx context.Context, request *bbqv1.AckRequest) (*bbqv1.AckResponse, error) {
-	return &bbqv1.AckResponse{}, s.settle(ctx, "ack", request.GetReceipts())
+	response := &bbqv1.AckResponse{}
+	if s.rejectsAcks != 0 {
+		failure := &bbqv1.ReceiptFailure{Receipt: request.GetReceipts()[0], Reason: s.rejectsAcks}
+		response.Failures = append(response.Failures, failure)
+	}
+	return response, s.settle(ctx, "ack", request.GetReceipts())
 }
 
 func (s *server) Nack(ctx context.Context, request *bbqv1.NackRequest) (*bbqv1.NackResponse, error) {
 	how := "nack"
 	if request.GetDeadLetter() {
 		how = "dead-letter"
+	}
+	if request.GetSnooze() {
+		how = "snooze"
 	}
 	if request.GetDelay() != nil {
 		how += " for " + request.GetDelay().AsDuration().String()
@@ -159,8 +200,17 @@ func (s *server) Nack(ctx context.Context, request *bbqv1.NackRequest) (*bbqv1.N
 }
 
 func (s *server) Extend(ctx context.Context, request *bbqv1.ExtendRequest) (*bbqv1.ExtendResponse, error) {
-	return &bbqv1.ExtendResponse{},
-		s.settle(ctx, "extend by "+request.GetLeaseDuration().AsDuration().String(), request.GetReceipts())
+	s.mutex.Lock()
+	for _, receipt := range request.GetReceipts() {
+		s.extended = append(s.extended, receipt+" by "+request.GetLeaseDuration().AsDuration().String())
+	}
+	s.mutex.Unlock()
+	if s.onExtend != nil {
+		if err := s.onExtend(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return &bbqv1.ExtendResponse{Failures: s.extendFailures}, nil
 }
 
 func (s *server) Transact(
@@ -225,21 +275,23 @@ func (s *server) hasOnly(t *testing.T, expected ...string) {
 }
 
 // deliver sends one response; an empty receipt is a message of an at-most-once queue.
-func (s *server) deliver(receipts ...string) {
+func (s *server) deliver(receipts ...string) { s.deliverFor(time.Hour, receipts...) }
+
+func (s *server) deliverFor(lease time.Duration, receipts ...string) {
 	response := &bbqv1.SubscribeResponse{}
 	for i, receipt := range receipts {
 		response.Deliveries = append(response.Deliveries, &bbqv1.Delivery{
 			Receipt: receipt, Sequence: uint64(i), Message: &bbqv1.Message{Body: []byte(receipt)},
-			LeaseRemaining: durationpb.New(time.Hour),
+			LeaseRemaining: durationpb.New(lease), LeaseDuration: durationpb.New(lease),
 		})
 	}
 	s.outgoing <- response
 }
 
 // markLost tells the consumer that it has lost a lease.
-func (s *server) markLost(receipt string) {
-	lost := &bbqv1.ReceiptFailure{Receipt: receipt,
-		Reason: bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED}
+func (s *server) markLost(receipt, reason string) {
+	number := bbqv1.ReceiptFailureReason_value["RECEIPT_FAILURE_REASON_"+reason]
+	lost := &bbqv1.ReceiptFailure{Receipt: receipt, Reason: bbqv1.ReceiptFailureReason(number)}
 	s.outgoing <- &bbqv1.SubscribeResponse{Lost: []*bbqv1.ReceiptFailure{lost}}
 }
 

@@ -19,6 +19,8 @@ const (
 	receiptsMax = 10_000
 	// reasonBytesMax is the server's limit on the length of a reason.
 	reasonBytesMax = 1024
+	// delayMax is the server's limit on the delay of a nack.
+	delayMax = 30 * 24 * time.Hour
 	// settleTimeout is how long a settlement is retried: the longest possible lease.
 	settleTimeout = 12 * time.Hour
 )
@@ -28,15 +30,20 @@ type NackOption interface {
 	nack(disposition *disposition)
 }
 
-// Delay is the time before a nacked message's next attempt, instead of the queue's backoff. It is at most 12
-// h; 0 means immediately.
+// Delay is the time before a nacked message's next attempt, instead of the queue's backoff. It is clamped to
+// the range from 0 to 30 days. As a setting of a queue, it is the time from a publish until the message is
+// ready.
 type Delay time.Duration
 
-// Reason is stored with the message if it is dead-lettered. It is truncated to 1 KiB.
+// Reason is kept as the message's last failure, and with its dead letter. It is truncated to 1 KiB.
 type Reason string
 
 func (d Delay) nack(disposition *disposition) {
-	disposition.delayed, disposition.delay = true, time.Duration(d)
+	disposition.delayed, disposition.delay = true, min(max(time.Duration(d), 0), delayMax)
+}
+func (s Snooze) nack(disposition *disposition) {
+	disposition.snooze = true
+	Delay(s).nack(disposition)
 }
 func (r Reason) nack(disposition *disposition) { disposition.reason = truncateReason(string(r)) }
 
@@ -57,6 +64,7 @@ type disposition struct {
 	ack bool
 	// unstarted means that processing never began, so the attempt does not count.
 	unstarted  bool
+	snooze     bool
 	delayed    bool
 	delay      time.Duration
 	deadLetter bool
@@ -129,7 +137,7 @@ func (c *Client) settle(
 			return response.GetFailures(), err
 		}
 		request := &bbqv1.NackRequest{Queue: queue, Receipts: part, DeadLetter: disposition.deadLetter,
-			Reason: disposition.reason, Unstarted: disposition.unstarted}
+			Reason: disposition.reason, Unstarted: disposition.unstarted, Snooze: disposition.snooze}
 		if disposition.delayed {
 			request.Delay = durationpb.New(disposition.delay)
 		}

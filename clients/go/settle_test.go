@@ -3,6 +3,7 @@ package bbq
 import (
 	"context"
 	"errors"
+	"math"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -10,7 +11,6 @@ import (
 	"unicode/utf8"
 
 	"connectrpc.com/connect"
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -89,29 +89,30 @@ func TestAckLaterIsBatched(t *testing.T) {
 	}
 }
 
-func TestDeliveryPausesUntilTheAckOfARetriedMessageCompletes(t *testing.T) {
-	for _, first := range []*bbqv1.Delivery{{Receipt: "a", Attempt: 2}, {Receipt: "a", Attempt: 1,
-		LastAttempt: true}} {
-		server := newServer()
-		subscription := server.serve(t).Subscribe(t.Context(), "q")
-		answer := make(chan struct{})
-		server.onSettle = func(context.Context) error {
-			<-answer
-			return nil
-		}
-		first.LeaseRemaining = durationpb.New(time.Hour)
-		second := &bbqv1.Delivery{Receipt: "b", LeaseRemaining: first.GetLeaseRemaining()}
-		server.outgoing <- &bbqv1.SubscribeResponse{Deliveries: []*bbqv1.Delivery{first, second}}
-		next(t, subscription).AckLater(t.Context())
-		over, cancel := context.WithCancel(t.Context())
-		cancel()
-		early, _ := subscription.Next(over)
-		close(answer)
-		if early != nil {
-			t.Fatal("handed out too early")
-		}
-		same(t, "next", []string{next(t, subscription).Receipt}, []string{"b"})
+func TestNoDelayOrReasonMakesANackFail(t *testing.T) {
+	server := newServer()
+	subscription := server.serve(t).Subscribe(t.Context(), "q")
+	server.deliver("a", "b")
+	if err := errors.Join(
+		next(t, subscription).Snooze(t.Context(), math.MaxInt64),
+		next(t, subscription).Nack(t.Context(), Delay(-1), Reason("\xff")),
+	); err != nil {
+		t.Fatal(err)
 	}
+	server.hasOnly(t, "snooze for 720h0m0s a", "nack for 0s \"\uFFFD\" b")
+}
+
+func TestARejectedAckIsReturnedOrLogged(t *testing.T) {
+	server, logs := newServer(), logged(t)
+	server.rejectsAcks = bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_DEAD_LETTERED
+	subscription := server.serve(t).Subscribe(t.Context(), "q")
+	server.deliver("a", "b")
+	err := next(t, subscription).Ack(t.Context())
+	if failed, ok := errors.AsType[*ReceiptError](err); !ok || failed.Reason != "DEAD_LETTERED" {
+		t.Fatal(err)
+	}
+	next(t, subscription).AckLater(t.Context())
+	until(t, "it is logged", func() bool { return logs.lines("DEAD_LETTERED") == 1 })
 }
 
 func TestAFailedAckLaterIsLoggedOnce(t *testing.T) {

@@ -3,8 +3,10 @@ package bbq
 import (
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,50 +18,48 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// A stream that lasted this long resets the reconnect backoff.
-const stableAfter = 10 * time.Second
+const (
+	// inFlightDefault is the server's default for MaxInFlight.
+	inFlightDefault = 100
+	// reconnectWindow is how long the server waits for a session after it has seen its connection close.
+	reconnectWindow = 3 * time.Second
+	// urgentBackoffMax bounds the delay between attempts to resubscribe while leases are at stake.
+	urgentBackoffMax = 400 * time.Millisecond
+)
 
-// inFlightDefault is the server's default for MaxInFlight.
-const inFlightDefault = 100
+var errStreamEnded = &Error{Code: connect.CodeUnavailable, Message: "the server ended the subscription"}
 
 // Subscription is a stream of deliveries. It lasts until it is closed, its context ends or a permanent error
-// occurs.
-//
-// After a transient failure it opens a new stream, and keeps the leases of the messages that the application
-// has taken. Messages that were only buffered return to the queue.
+// occurs. Its leases belong to a session, so after a transient failure it opens a new stream and keeps them.
 type Subscription struct {
 	client  *Client
 	request *bbqv1.SubscribeRequest
 	leases  *leases
-	// Cancelling ctx cancels the stream.
+	// Cancelling ctx makes the subscription leave its session.
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 	// readyMax is the number of buffered deliveries above which the stream is not read.
 	readyMax int
-	// wasOpen is set once the server has accepted a stream. Only the goroutine of streamLoop uses it.
-	wasOpen bool
+	// unreachable is set while the latest attempt to open a stream has failed.
+	unreachable atomic.Bool
+	// failure is the permanent error that ended the subscription, if any.
+	failure atomic.Pointer[Error]
+	// stopping ends with ctx or on drain. From then on, no leased message is accepted or passed on.
+	stopping context.Context
+	// drain returns the buffered messages to the queue, but keeps the leases of the taken ones.
+	drain context.CancelFunc
+	// ended is closed when the session is over and all goroutines have ended.
+	ended chan struct{}
 
 	mutex sync.Mutex
 	ready []*Delivery
-	// pauses is the number of in-flight settlements that block ready; see pause.
-	pauses atomic.Int64
-	// readable is signalled when a delivery may be available.
-	readable chan struct{}
-	// writable is signalled when ready may have space again.
-	writable chan struct{}
-	// stopping is closed by stop.
-	stopping chan struct{}
-	stopped  bool
-	// emptied is closed when the server has requeued all deliveries that the application never took.
-	emptied chan struct{}
-	// ended is closed after err was set.
-	ended chan struct{}
-	err   error
+	// readable is signalled when a delivery may be available, and writable when ready may have space again.
+	readable, writable chan struct{}
 }
 
-// Subscribe opens a subscription. If ctx ends, the server immediately requeues its unsettled messages. If the
-// server rejects the subscription, [Subscription.Next] returns that error.
+// Subscribe opens a subscription. The end of ctx closes it. If the server rejects the subscription,
+// [Subscription.Next] returns that error.
 func (c *Client) Subscribe(ctx context.Context, queue string, options ...SubscribeOption) *Subscription {
 	opts := consumerOptions{concurrency: 1}
 	for _, option := range options {
@@ -69,32 +69,23 @@ func (c *Client) Subscribe(ctx context.Context, queue string, options ...Subscri
 }
 
 func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptions) *Subscription {
-	ctx, cancel := context.WithCancel(ctx)
-	subscription := &Subscription{
+	s := &Subscription{
 		client:   c,
 		request:  opts.subscribe(queue),
-		leases:   newLeases(c, queue, opts.lease),
-		ctx:      ctx,
-		cancel:   cancel,
 		readyMax: inFlightDefault,
 		readable: make(chan struct{}, 1),
 		writable: make(chan struct{}, 1),
-		stopping: make(chan struct{}),
-		emptied:  make(chan struct{}),
 		ended:    make(chan struct{}),
 	}
+	s.leases = newLeases(c, queue, s.readable)
 	if opts.inFlight > 0 {
-		subscription.readyMax = int(opts.inFlight)
+		s.readyMax = int(opts.inFlight)
 	}
-	c.subscriptions.Store(subscription, nil)
-	subscription.tasks.Go(func() { subscription.leases.extendLoop(ctx) })
-	// A client that is closed ends it too.
-	stop := context.AfterFunc(c.ctx, cancel)
-	subscription.tasks.Go(func() {
-		defer stop()
-		subscription.run()
-	})
-	return subscription
+	s.ctx, s.cancel = context.WithCancel(ctx)
+	s.stopping, s.drain = context.WithCancel(s.ctx)
+	c.subscriptions.Store(s, nil)
+	go s.run()
+	return s
 }
 
 // Next waits for a delivery. After Close, or the end of the subscription's context, its error wraps
@@ -115,14 +106,42 @@ func (s *Subscription) next(ctx context.Context) (*Delivery, error) {
 		}
 		select {
 		case <-s.readable:
-		case <-s.stopping:
+		case <-s.stopping.Done():
+			if failure := s.failure.Load(); failure != nil {
+				return nil, failure
+			}
 			return nil, errSubscriptionClosed
-		case <-s.ended:
-			return nil, s.err
 		case <-ctx.Done():
 			return nil, toError(ctx, ctx.Err())
 		}
 	}
+}
+
+// pop returns the next buffered delivery that may be started, or nil. Those of an [AtMostOnce] queue cannot
+// be returned to it, so they stay available after a stop.
+func (s *Subscription) pop() *Delivery {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	for len(s.ready) > 0 {
+		delivery := s.ready[0]
+		taken, stale := delivery.Receipt == "", false
+		if !taken && s.stopping.Err() == nil {
+			if taken, stale = s.leases.take(delivery.Receipt); stale {
+				return nil
+			}
+		}
+		s.ready = s.ready[1:]
+		if len(s.ready) > 0 {
+			notify(s.readable)
+		}
+		if len(s.ready) <= s.readyMax {
+			notify(s.writable)
+		}
+		if taken {
+			return delivery
+		}
+	}
+	return nil
 }
 
 // All iterates over deliveries until the subscription ends. If an error ends it, the last pair has that
@@ -139,81 +158,24 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 	}
 }
 
-// Close stops receiving, returns the buffered messages to the queue, and waits up to a second for pending
-// settlements. Messages that the application has taken stay leased until it settles them or closes the
-// client.
+// Close sends the pending acks and nacks, and then returns all unsettled messages to the queue without
+// counting their attempt. It waits up to 2 s for each of the two steps.
+//
+// If a panic runs it, as in `defer subscription.Close()`, it first nacks the unsettled messages that the
+// application has taken, so that a poison message uses up its attempts. The panic then continues.
 func (s *Subscription) Close() {
-	s.stop()
-	waitAll(closeSettlements, s.emptied, s.client.settler(s.request.GetQueue()).flushed())
-}
-
-// stop stops receiving and nacks the buffered messages. Those of an [AtMostOnce] queue cannot be returned, so
-// they stay available to Next.
-func (s *Subscription) stop() {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	if s.stopped {
-		return
+	if value := recover(); value != nil {
+		defer panic(value)
+		s.nackTaken(value)
 	}
-	s.stopped = true
-	close(s.stopping)
-	for _, receipt := range s.dropReady() {
-		item := tracedSettlement{settlement: settlement{receipt, disposition{unstarted: true}}}
-		s.client.settler(s.request.GetQueue()).put(item, func(outcome[struct{}]) {})
-	}
-	if !s.leases.wasUsed() {
-		s.cancel()
-	}
-}
-
-// end cancels the stream, which makes the server requeue the unsettled messages.
-func (s *Subscription) end() {
 	s.cancel()
-	s.tasks.Wait()
+	<-s.ended
 }
 
-// dropReady removes the buffered deliveries that have a lease, and returns their receipts.
-func (s *Subscription) dropReady() []string {
-	var kept []*Delivery
-	var dropped []string
-	for _, delivery := range s.ready {
-		if delivery.Receipt == "" {
-			kept = append(kept, delivery)
-		} else {
-			s.leases.release(delivery.Receipt)
-			dropped = append(dropped, delivery.Receipt)
-		}
-	}
-	s.ready = kept
-	return dropped
-}
-
-func (s *Subscription) pop() *Delivery {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	for len(s.ready) > 0 && s.pauses.Load() == 0 {
-		delivery := s.ready[0]
-		s.ready = s.ready[1:]
-		if len(s.ready) > 0 {
-			notify(s.readable)
-		}
-		if len(s.ready) <= s.readyMax {
-			notify(s.writable)
-		}
-		if s.leases.isValid(delivery.Receipt) {
-			return delivery
-		}
-	}
-	return nil
-}
-
-// pause withholds deliveries until resume is called, once a settlement has completed. If the next message
-// crashed the process first, the finished one would be charged another attempt.
-func (s *Subscription) pause() (resume func()) {
-	s.pauses.Add(1)
-	return func() {
-		s.pauses.Add(-1)
-		notify(s.readable)
+func (s *Subscription) nackTaken(panicValue any) {
+	failed := disposition{reason: truncateReason(fmt.Sprint("panic: ", panicValue))}
+	for _, delivery := range s.leases.releaseBuffered() {
+		delivery.startSettlement(s.ctx, failed, nil)
 	}
 }
 
@@ -225,123 +187,119 @@ func notify(channel chan struct{}) {
 	}
 }
 
+// run is the life of the session. The last stream stays open until the session is left, because the server
+// takes a session that just disappears for a crash.
 func (s *Subscription) run() {
-	s.err = s.streamLoop()
+	calls, cancelCalls := context.WithCancel(context.WithoutCancel(s.ctx))
+	loopEnded := make(chan struct{})
+	s.tasks.Go(func() { s.leases.run(calls) })
+	s.tasks.Go(func() {
+		defer close(loopEnded)
+		s.failure.Store(s.streamLoop(calls))
+		s.cancel()
+	})
+	<-s.ctx.Done()
+	waitAll(closeTimeout, s.client.settler(s.request.GetQueue()).flushed())
+	for _, delivery := range s.takenAtStop() {
+		delivery.markLost(errLeft)
+	}
+	if !s.unreachable.Load() {
+		defer time.AfterFunc(closeTimeout, cancelCalls).Stop()
+		// A stream that is still being opened could overtake the last one, and get new messages.
+		<-loopEnded
+		s.leave(calls)
+	}
+	cancelCalls()
+	s.tasks.Wait()
 	s.client.subscriptions.Delete(s)
-	s.cancel()
 	close(s.ended)
-	s.leases.markLost(s.leases.receipts()...)
 }
 
-// streamLoop keeps a stream open until the subscription ends, and returns the reason.
-//
-// On a stop, it opens a final stream with Closing set, which takes over the application's leases before the
-// previous stream is cancelled. The server then requeues the messages in transit without counting an attempt,
-// and sends no more.
-func (s *Subscription) streamLoop() error {
-	var previous *activeStream
-	defer func() { previous.end() }()
-	var emptied sync.Once
-	defer emptied.Do(func() { close(s.emptied) })
-	pause, failures, warnedOfCertificate := newBackoff(), 0, false
-	for {
-		opened, stopped := time.Now(), s.isStopped()
-		current, err := s.open(stopped)
-		if err == nil {
-			previous.end()
-			previous = nil
-			if stopped {
-				emptied.Do(func() { close(s.emptied) })
-			}
-			err = s.await(current, stopped)
-			if err == nil && !stopped {
-				previous = current
-				continue
-			}
-			current.end()
-			if err == nil {
-				return errSubscriptionClosed
-			}
+// takenAtStop gives up the buffered messages and returns the others. The lock waits for a concurrent pop or
+// buffer that has not seen the stop.
+func (s *Subscription) takenAtStop() []*Delivery {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return s.leases.releaseBuffered()
+}
+
+// leave ends the session. It tries twice, because the first call may only find that the connection is lost.
+func (s *Subscription) leave(ctx context.Context) {
+	request := proto.CloneOf(s.request)
+	request.Closing = true
+	for range 2 {
+		if ended, _ := s.open(ctx, request); errors.Is(<-ended, errStreamEnded) {
+			return
 		}
-		if s.ctx.Err() != nil || errors.Is(err, ErrClosed) {
-			return errSubscriptionClosed
+	}
+}
+
+// streamLoop keeps a stream open until the subscription stops and needs none, or returns a permanent error.
+// On a drain it opens a stream with Closing set, which keeps the listed leases and gets no new messages.
+func (s *Subscription) streamLoop(ctx context.Context) *Error {
+	pause, brokeAt, warned := newBackoff(), time.Time{}, ""
+	for s.ctx.Err() == nil {
+		request, stop := proto.CloneOf(s.request), s.stopping.Done()
+		if s.stopping.Err() != nil {
+			if len(s.takenAtStop()) == 0 {
+				return nil
+			}
+			request.Closing, stop = true, s.ctx.Done()
 		}
-		failure := toError(s.ctx, err)
+		request.Receipts = s.leases.receipts()
+		ended, opened := s.open(ctx, request)
+		s.unreachable.Store(!opened)
+		var failure *Error
+		select {
+		case err := <-ended:
+			failure = toError(ctx, err)
+		case <-stop:
+			continue
+		}
+		if opened {
+			pause, brokeAt, warned = newBackoff(), time.Now(), ""
+		}
 		// An expired client certificate may be about to be replaced on disk, so keep retrying.
-		awaitsRenewal := s.wasOpen && isClientCertificateError(failure.cause)
-		if failure.endsSubscription() && !awaitsRenewal {
+		awaitsRenewal := !brokeAt.IsZero() && isClientCertificateError(failure.cause)
+		if s.ctx.Err() != nil || errors.Is(failure, ErrClosed) {
+			return nil
+		} else if failure.endsSubscription() && !awaitsRenewal {
 			return failure
 		}
-		if stopped && s.leases.isEmpty() {
-			return errSubscriptionClosed
-		}
-		s.mutex.Lock()
-		s.dropReady()
-		s.mutex.Unlock()
-		if time.Since(opened) >= stableAfter {
-			pause, failures, warnedOfCertificate = newBackoff(), 0, false
-		}
-		if failures++; failures == 2 || (awaitsRenewal && !warnedOfCertificate) {
-			warnedOfCertificate = awaitsRenewal
+		if !opened && (warned == "" || (awaitsRenewal && warned != failure.Message)) {
+			warned = failure.Message
 			slog.Warn("bbq: subscription interrupted, reconnecting",
 				"queue", s.request.GetQueue(), "error", failure)
 		}
-		_ = sleep(s.ctx, pause.after(failure))
+		// After an outage, the server sees the old connection close only when the network is back. So the
+		// window may open at any time while there are leases.
+		if time.Since(brokeAt) < reconnectWindow || len(request.GetReceipts()) > 0 {
+			pause.bound = min(pause.bound, urgentBackoffMax)
+		}
+		waitAll(pause.after(failure), stop)
 	}
+	return nil
 }
 
-// await returns the error that ended the stream, or nil when the subscription stops or, once stopped, has no
-// lease left.
-func (s *Subscription) await(current *activeStream, stopped bool) error {
-	next := (<-chan struct{})(s.stopping)
-	if stopped {
-		next = s.leases.whenEmpty()
-	}
-	select {
-	case err := <-current.ended:
-		return err
-	case <-next:
-		return nil
-	}
-}
-
-func (s *Subscription) isStopped() bool {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return s.stopped
-}
-
-// activeStream is a Subscribe call that a goroutine is reading.
-type activeStream struct {
-	cancel context.CancelFunc
-	// ended receives the error that ended the stream.
-	ended chan error
-}
-
-func (r *activeStream) end() {
-	if r != nil {
-		r.cancel()
-	}
-}
-
-// open opens a stream that takes over the leases of the previous ones.
-func (s *Subscription) open(stopped bool) (*activeStream, error) {
-	request := proto.CloneOf(s.request)
-	request.Receipts = s.leases.receipts()
-	request.Closing = stopped
-	ctx, cancel := context.WithCancel(s.ctx)
+// open starts a stream and reports whether the server accepted it. ended receives the error that ends it.
+func (s *Subscription) open(
+	ctx context.Context, request *bbqv1.SubscribeRequest,
+) (ended chan error, opened bool) {
+	ended, sent := make(chan error, 1), time.Now()
 	stream, err := s.client.Queues.Subscribe(ctx, request)
 	if err != nil {
-		cancel()
-		return nil, err
+		ended <- err
+		return ended, false
 	}
-	// The server sends the headers once the stream has taken over the leases.
-	if len(stream.ResponseHeader()) > 0 {
-		s.wasOpen = true
+	// The server sends the headers once the stream has taken over the leases. A refusal is a trailers-only
+	// response, whose status is among the headers.
+	header := stream.ResponseHeader()
+	opened = len(header) > 0 && header.Get("Grpc-Status") == ""
+	if opened {
+		s.leases.resumed(request.GetReceipts(), sent)
 	}
-	opened := &activeStream{cancel: cancel, ended: make(chan error, 1)}
-	s.tasks.Go(func() { opened.ended <- s.read(ctx, stream) })
-	return opened, nil
+	s.tasks.Go(func() { ended <- s.read(ctx, stream) })
+	return ended, opened
 }
 
 // read buffers deliveries until the stream ends, and returns the reason.
@@ -350,7 +308,7 @@ func (s *Subscription) read(
 ) error {
 	defer func() { _ = stream.Close() }()
 	for stream.Receive() {
-		s.take(stream.Msg())
+		s.buffer(stream.Msg())
 		for s.waiting() > s.readyMax && ctx.Err() == nil {
 			select {
 			case <-s.writable:
@@ -361,25 +319,29 @@ func (s *Subscription) read(
 	if err := stream.Err(); err != nil {
 		return err
 	}
-	return &Error{Code: connect.CodeUnavailable, Message: "the server ended the subscription"}
+	return errStreamEnded
 }
 
-func (s *Subscription) take(response *bbqv1.SubscribeResponse) {
-	s.leases.markLost(lostReceipts(response.GetLost())...)
+func (s *Subscription) buffer(response *bbqv1.SubscribeResponse) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	for _, wire := range response.GetDeliveries() {
 		delivery := s.client.delivery(s.request.GetQueue(), wire, s.leases)
-		delivery.subscription = s
-		if s.stopped && delivery.Receipt != "" {
-			continue
+		if delivery.Receipt != "" {
+			if s.stopping.Err() != nil {
+				continue
+			}
+			s.leases.hold(delivery, wire)
 		}
-		s.leases.hold(delivery, wire.GetLeaseRemaining().AsDuration())
 		s.ready = append(s.ready, delivery)
 	}
-	if len(s.ready) > 0 {
-		notify(s.readable)
+	for _, failure := range response.GetLost() {
+		s.leases.lose(receiptError(failure))
 	}
+	if len(s.ready) > s.readyMax {
+		s.ready = slices.DeleteFunc(s.ready, (*Delivery).Lost)
+	}
+	notify(s.readable)
 }
 
 func (s *Subscription) waiting() int {

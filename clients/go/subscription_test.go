@@ -3,80 +3,129 @@ package bbq
 import (
 	"context"
 	"errors"
+	"io"
+	"net/http"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"connectrpc.com/connect"
+	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestABrokenStreamKeepsTheApplicationsLeases(t *testing.T) {
+func TestABrokenStreamKeepsTakenAndBufferedMessages(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
 	server.deliver("a", "b")
 	held := next(t, subscription)
 	server.outgoing <- nil
 	until(t, "it is open again", func() bool { return len(server.subscriptions()) == 2 })
-	server.deliver("c")
-	if delivery := next(t, subscription); delivery.Receipt != "c" {
-		t.Fatalf("%s comes from a stream that has ended", delivery.Receipt)
-	}
+	same(t, "next", []string{next(t, subscription).Receipt}, []string{"b"})
 	first, second := server.subscriptions()[0], server.subscriptions()[1]
 	if first.GetSession() == "" || first.GetSession() != second.GetSession() {
 		t.Fatal("the new stream has a different session")
 	}
-	same(t, "kept", second.GetReceipts(), []string{"a"})
+	same(t, "kept", slices.Sorted(slices.Values(second.GetReceipts())), []string{"a", "b"})
 	if err := held.Ack(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestCloseReturnsOnlyBufferedMessages(t *testing.T) {
-	server := newServer()
-	client := server.serve(t)
-	subscription := client.Subscribe(t.Context(), "q")
-	server.deliver("a", "b")
-	held := next(t, subscription)
+func TestMain(m *testing.M) {
+	// So that pending acks precede the end of a session on a slow machine too.
+	closeTimeout = 10 * time.Second
+	m.Run()
+}
+
+func TestEveryCleanStopSendsThePendingAcksAndThenLeavesTheSession(t *testing.T) {
+	for how, stop := range map[string]func(*Client, *Subscription, context.CancelFunc){
+		"Close":        func(_ *Client, s *Subscription, _ context.CancelFunc) { s.Close() },
+		"the context":  func(_ *Client, _ *Subscription, cancel context.CancelFunc) { cancel() },
+		"Client.Close": func(client *Client, _ *Subscription, _ context.CancelFunc) { _ = client.Close() },
+		"the loop": func(_ *Client, s *Subscription, _ context.CancelFunc) {
+			for range s.All() {
+				break
+			}
+		},
+	} {
+		t.Run(how, func(t *testing.T) {
+			server := newServer()
+			client := server.serve(t)
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			subscription := client.Subscribe(ctx, "q")
+			server.onSettle = func(context.Context) error {
+				<-subscription.stopping.Done()
+				return nil
+			}
+			server.deliver("a", "b", "c", "d")
+			next(t, subscription).AckLater(ctx)
+			held := next(t, subscription)
+			stop(client, subscription, cancel)
+			server.leftAfter(t, "ack a")
+			if _, err := subscription.Next(t.Context()); !errors.Is(err, ErrClosed) || !held.Lost() {
+				t.Fatal(err, held.Lost())
+			}
+		})
+	}
+}
+
+func TestAPanicNacksTheTakenMessagesAndContinues(t *testing.T) {
+	for how, consume := range map[string]func(*Client, *Subscription){
+		"the loop": func(_ *Client, s *Subscription) {
+			for range s.All() {
+				panic("poison")
+			}
+		},
+		"Close": func(_ *Client, s *Subscription) {
+			defer s.Close()
+			next(t, s)
+			panic("poison")
+		},
+		"Client.Close": func(client *Client, s *Subscription) {
+			defer client.Close()
+			next(t, s)
+			panic("poison")
+		},
+	} {
+		t.Run(how, func(t *testing.T) {
+			server := newServer()
+			client := server.serve(t)
+			server.deliver("a", "b")
+			defer func() {
+				if value := recover(); value != "poison" {
+					t.Fatal(value)
+				}
+				server.leftAfter(t, `nack "panic: poison" a`)
+			}()
+			consume(client, client.Subscribe(t.Context(), "q"))
+		})
+	}
+}
+
+func TestASessionIsNotLeftIfTheServerIsKnownToBeUnreachable(t *testing.T) {
+	var attempts, leaves atomic.Int64
+	// A proxy that has lost the server.
+	proxy := listening(t, http.HandlerFunc(func(response http.ResponseWriter, call *http.Request) {
+		const frameHeader = 5
+		request := new(bbqv1.SubscribeRequest)
+		if body, _ := io.ReadAll(call.Body); len(body) > frameHeader {
+			if _ = proto.Unmarshal(body[frameHeader:], request); request.GetClosing() {
+				leaves.Add(1)
+			}
+			attempts.Add(1)
+		}
+		response.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	subscription := connected(t, &Profile{URL: proxy}).Subscribe(t.Context(), "q")
+	until(t, "it tries again", func() bool { return attempts.Load() > 1 })
 	subscription.Close()
-	if _, err := subscription.Next(t.Context()); !errors.Is(err, ErrClosed) {
-		t.Fatal(err)
+	if leaves.Load() > 0 {
+		t.Fatal("it has called the server")
 	}
-	// The final stream takes over the application's leases and receives nothing new.
-	last := server.subscriptions()[1]
-	same(t, "kept", last.GetReceipts(), []string{"a"})
-	if !last.GetClosing() {
-		t.Fatal("the final stream does not have Closing set")
-	}
-	select {
-	case <-subscription.ended:
-		t.Fatal("ended while the application has a message")
-	default:
-	}
-	if err := held.Ack(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	soon(t, "the end", func() { <-subscription.ended })
-	server.hasOnly(t, "unstarted b", "ack a")
-}
-
-func TestLeavingTheLoopClosesTheSubscription(t *testing.T) {
-	server := newServer()
-	client := server.serve(t)
-	subscription := client.Subscribe(t.Context(), "q")
-	server.deliver("a", "b")
-	for delivery, err := range subscription.All() {
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := delivery.Ack(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		break
-	}
-	soon(t, "the end", func() { <-subscription.ended })
-	server.hasOnly(t, "ack a", "unstarted b")
 }
 
 func TestARejectionEndsASubscription(t *testing.T) {
@@ -187,7 +236,7 @@ func TestClosingTheClientWaitsForSettlements(t *testing.T) {
 	go func() { acked <- delivery.Ack(t.Context()) }()
 	until(t, "it is on its way", delivery.Settled)
 	go func() {
-		<-subscription.stopping
+		<-subscription.stopping.Done()
 		close(goOn)
 	}()
 	if err := client.Close(); err != nil {

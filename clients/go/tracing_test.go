@@ -74,7 +74,8 @@ func is[Value comparable](t *testing.T, what string, actual, expected Value) {
 func (s *server) deliverTraced(receipt string) {
 	s.outgoing <- &bbqv1.SubscribeResponse{Deliveries: []*bbqv1.Delivery{{
 		Receipt: receipt, Sequence: 7, Attempt: 1, LeaseRemaining: duration(time.Hour),
-		Message: &bbqv1.Message{Attributes: map[string]string{"traceparent": elsewhere}},
+		LeaseDuration: duration(time.Hour),
+		Message:       &bbqv1.Message{Attributes: map[string]string{"traceparent": elsewhere}},
 	}}}
 }
 

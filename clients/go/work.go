@@ -22,22 +22,29 @@ const (
 // errGraceOver is the cause of a handler's context when the grace period ends.
 var errGraceOver = errors.New("the worker is stopping and its grace period has ended")
 
-var errNilHandler = errors.New("the handler is nil")
+var (
+	errNilHandler = errors.New("the handler is nil")
+	errGoexit     = errors.New("the handler called runtime.Goexit")
+)
 
 // Handler processes one message. The work must be finished when it returns, because a nil error acks the
-// message. Its context is cancelled if the lease is lost or the grace period ends.
+// message. Its context is cancelled if the lease is lost or the grace period ends; then nil does not ack.
 type Handler func(ctx context.Context, job *Delivery) error
 
 // Work runs the handler for each message of a queue, several at a time, until ctx ends.
 //
-// If the handler returns nil, the message is acked. After an error or a panic it is retried after the queue's
-// backoff. [RetryAfter] sets another delay, and [Permanent] dead-letters it. Errors are logged with
-// [log/slog]. If the handler settles the delivery itself, Work does nothing more. If the lease is lost, the
-// handler's context is cancelled and its result ignored.
+// If the handler returns nil, the message is acked. After an error, a panic or [runtime.Goexit] it is retried
+// after the queue's backoff. [RetryAfter] sets another delay, [Snooze] postpones it without using an attempt,
+// and [Permanent] dead-letters it. Failures are logged with [log/slog]. If the handler settles the delivery
+// itself, Work does nothing more.
+//
+// If the lease is lost, the handler's context is cancelled. A cancelled handler's result settles nothing,
+// even if it is nil: the message is redelivered, unless the handler has settled it itself. It no longer
+// counts towards the [Concurrency], even if it keeps running.
 //
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
 // started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, their messages
-// are returned too, and Work returns nil.
+// are returned too, and Work returns nil. No returned message loses an attempt.
 //
 // Work survives lost connections and server restarts. It returns an error if the handler is nil, the queue
 // does not exist, or the token may not consume from it.
@@ -71,21 +78,22 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 		worker.transactor = newTransactor(c)
 	}
 	finished := make(chan struct{})
-	go func() {
-		defer close(finished)
-		worker.run(opts.concurrency)
-	}()
+	go worker.run(opts.concurrency, finished)
 	select {
 	case <-ctx.Done():
 	case <-c.closing:
 	case <-worker.subscription.ended:
 	}
-	worker.subscription.stop()
+	worker.subscription.drain()
 	if !waitAll(opts.grace, finished) {
 		cancel(errGraceOver)
 		waitAll(cancelTimeout, finished)
 	}
-	return worker.end()
+	worker.subscription.Close()
+	if failure := worker.subscription.failure.Load(); failure != nil {
+		return failure
+	}
+	return nil
 }
 
 // worker is the state of one call of [Client.Work].
@@ -97,55 +105,55 @@ type worker struct {
 	ctx context.Context
 }
 
-// run processes messages until the subscription stops.
-func (w *worker) run(concurrency uint32) {
+// run starts a handler for each message until the subscription stops, and closes finished once all end.
+func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
+	defer close(finished)
 	var running sync.WaitGroup
-	for range concurrency {
-		running.Go(func() {
-			for {
-				job, err := w.subscription.next(context.Background())
-				if err != nil {
-					return
-				}
-				w.process(job)
-			}
-		})
+	defer running.Wait()
+	for slots := make(chan struct{}, concurrency); ; {
+		slots <- struct{}{}
+		job, err := w.subscription.next(context.Background())
+		if err != nil {
+			return
+		}
+		running.Go(func() { w.process(job, sync.OnceFunc(func() { <-slots })) })
 	}
-	running.Wait()
 }
 
-// end returns the messages of unfinished handlers, and reports the subscription's error, if any.
-func (w *worker) end() error {
-	for _, job := range w.subscription.leases.deliveries() {
-		job.startSettlement(w.ctx, interrupted, nil)
-	}
-	waitAll(closeSettlements, w.subscription.ended)
-	w.subscription.end()
-	if errors.Is(w.subscription.err, ErrClosed) {
-		return nil
-	}
-	return w.subscription.err
-}
-
-// interrupted returns a message without counting the attempt, because the message did not cause the stop.
-var interrupted = disposition{unstarted: true}
-
-func (w *worker) process(job *Delivery) {
+// process frees its slot as soon as the lease is lost, because the server then sends another message.
+func (w *worker) process(job *Delivery, freeSlot func()) {
+	defer freeSlot()
 	ctx, span := startDeliverySpan(w.ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	job.transactor, job.batchUntil = w.transactor, time.Now().Add(batchWindow)
-	job.onLoss(cancel)
-	err := w.call(ctx, job)
-	if job.isLost() || (job.Settled() && errors.Is(err, ErrLeaseLost)) {
-		span.end(ErrLeaseLost)
-		log(ctx, slog.LevelWarn, "bbq: a lease was lost, so its handler's result is ignored", job, err)
-		return
-	}
-	span.end(err)
+	job.onLoss(func(cause error) {
+		what := "bbq: a lease was lost, so its handler is cancelled; if it ignores that, it keeps running"
+		log(ctx, slog.LevelWarn, what, job, cause)
+		cancel(cause)
+		freeSlot()
+	})
+	err := errGoexit
+	defer func() {
+		if value := recover(); value != nil {
+			err = panicError{value, string(debug.Stack())}
+		}
+		span.end(err)
+		w.settle(ctx, job, err)
+	}()
+	err = w.handler(ctx, job)
+}
+
+// settle reports a handler's result to the server, and waits for the response.
+func (w *worker) settle(ctx context.Context, job *Delivery, err error) {
 	disposition := disposition{ack: true}
-	if err != nil {
-		disposition = w.handleFailure(ctx, job, err)
+	if ctx.Err() != nil {
+		// The server has taken the message back, or will when the lease expires or the session ends.
+		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, err)
+		job.leases.release(job.Receipt)
+		return
+	} else if err != nil {
+		disposition = handleFailure(ctx, job, err)
 	}
 	if job.Receipt == "" || job.Settled() {
 		return
@@ -158,27 +166,27 @@ func (w *worker) process(job *Delivery) {
 }
 
 // handleFailure logs a handler's error and chooses the nack for it.
-func (w *worker) handleFailure(ctx context.Context, job *Delivery, err error) disposition {
-	if w.ctx.Err() != nil {
-		log(ctx, slog.LevelWarn, "bbq: a handler was interrupted, and its message returns to the queue", job,
-			err)
-		return interrupted
-	}
-	disposition := disposition{reason: truncateReason(err.Error())}
-	later, isLater := errors.AsType[RetryAfter](err)
-	_, disposition.deadLetter = errors.AsType[Permanent](err)
+func handleFailure(ctx context.Context, job *Delivery, err error) disposition {
+	// Unlike err.Error, Sprint survives a nil pointer in the interface.
+	nack := disposition{reason: truncateReason(fmt.Sprint(err))}
+	_, nack.deadLetter = errors.AsType[Permanent](err)
+	snooze, isSnooze := errors.AsType[Snooze](err)
 	switch {
-	case disposition.deadLetter:
+	case nack.deadLetter:
 		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
 	case job.Receipt == "":
 		log(ctx, slog.LevelError, "bbq: a handler failed, and its at-most-once message is lost", job, err)
+	case isSnooze:
+		return nackDisposition([]NackOption{snooze})
 	case job.LastAttempt:
 		log(ctx, slog.LevelError, "bbq: a handler failed at the last attempt", job, err)
 	default:
-		disposition.delayed, disposition.delay = isLater, time.Duration(later)
+		if later, ok := errors.AsType[RetryAfter](err); ok {
+			Delay(later).nack(&nack)
+		}
 		log(ctx, slog.LevelWarn, "bbq: a handler failed, and its message will be retried", job, err)
 	}
-	return disposition
+	return nack
 }
 
 // panicError is the value and stack of a handler's panic.
@@ -188,15 +196,6 @@ type panicError struct {
 }
 
 func (p panicError) Error() string { return fmt.Sprintf("panic: %v", p.value) }
-
-func (w *worker) call(ctx context.Context, job *Delivery) (err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			err = panicError{value, string(debug.Stack())}
-		}
-	}()
-	return w.handler(ctx, job)
-}
 
 func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
 	attrs := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt, "error", err}

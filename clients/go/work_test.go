@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -99,6 +100,9 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 		"a later attempt": {func(context.Context, *Delivery) error {
 			return RetryAfter(time.Minute)
 		}, `nack for 1m0s "retry after 1m0s" a`, 1},
+		"a snooze": {func(context.Context, *Delivery) error {
+			return fmt.Errorf("rate limit: %w", Snooze(time.Minute))
+		}, "snooze for 1m0s a", 0},
 		"a panic":    {func(context.Context, *Delivery) error { panic("no") }, `nack "panic: no" a`, 1},
 		"an own ack": {func(ctx context.Context, job *Delivery) error { return job.Ack(ctx) }, "ack a", 0},
 		"an own nack": {func(ctx context.Context, job *Delivery) error {
@@ -129,6 +133,19 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 	}
 }
 
+func TestGoexitFailsTheMessageAndTheWorkerGoesOn(t *testing.T) {
+	server := newServer()
+	working := begin(t, server.serve(t), func(_ context.Context, job *Delivery) error {
+		if job.Receipt == "a" {
+			runtime.Goexit()
+		}
+		return nil
+	}, Concurrency(1))
+	server.deliver("a", "b")
+	server.hasOnly(t, `nack "the handler called runtime.Goexit" a`, "ack b")
+	working.end(t)
+}
+
 func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
 	server := newServer()
 	client := server.serve(t)
@@ -147,29 +164,62 @@ func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
 	}
 }
 
-func TestAHandlerIsCancelledWhenItsLeaseIsLost(t *testing.T) {
-	server := newServer()
-	began, causes := make(chan struct{}), make(chan error, 1)
+func TestACancelledHandlerIsSettledOnlyByItsOwnCall(t *testing.T) {
+	logs, server := logged(t), newServer()
+	began, causes := make(chan struct{}, 3), make(chan error, 3)
 	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
-		if job.Receipt == "a" {
+		began <- struct{}{}
+		<-ctx.Done()
+		causes <- context.Cause(ctx)
+		switch job.Receipt {
+		case "returns":
+			return nil
+		case "acks":
+			return job.Ack(context.WithoutCancel(ctx))
+		}
+		return ctx.Err()
+	})
+	server.deliver("returns", "acks", "fails")
+	for range 3 {
+		<-began
+	}
+	server.markLost("returns", "TIMED_OUT")
+	server.markLost("acks", "TIMED_OUT")
+	server.markLost("fails", "EXPIRED")
+	for range 3 {
+		soon(t, "the cancel", func() {
+			if cause := <-causes; !errors.Is(cause, ErrLeaseLost) {
+				t.Error(cause)
+			}
+		})
+	}
+	working.end(t)
+	server.leftAfter(t, "ack acks")
+	if logs.lines("a lease was lost") != 3 {
+		t.Fatal(logs.text.String())
+	}
+}
+
+func TestACancelledHandlerGivesUpItsSlotAndDoesNotOutlastTheGraceTime(t *testing.T) {
+	logs, server := logged(t), newServer()
+	began, runaway := make(chan struct{}), make(chan struct{})
+	defer close(runaway)
+	working := begin(t, server.serve(t), func(_ context.Context, job *Delivery) error {
+		if job.Receipt == "deaf" {
 			close(began)
-			<-ctx.Done()
-			causes <- context.Cause(ctx)
+			<-runaway
 		}
 		return nil
-	})
-	server.deliver("a")
+	}, Concurrency(1), GraceTime(10*time.Millisecond))
+	server.deliver("deaf")
 	<-began
-	server.markLost("a")
-	soon(t, "the cancel", func() {
-		if cause := <-causes; !errors.Is(cause, ErrLeaseLost) {
-			t.Error(cause)
-		}
-	})
+	server.markLost("deaf", "TIMED_OUT")
 	server.deliver("b")
-	server.has(t, "ack b")
+	server.hasOnly(t, "ack b")
 	working.end(t)
-	same(t, "settled", server.settlements(), []string{"ack b"})
+	if logs.lines("keeps running") == 0 {
+		t.Fatal(logs.text.String())
+	}
 }
 
 func TestALateTransactionLosesTheLease(t *testing.T) {
@@ -247,7 +297,7 @@ func TestAStoppingWorkerFinishesOnlyStartedMessages(t *testing.T) {
 			close(goOn)
 			working.wait(t)
 			stopping.Wait()
-			server.hasOnly(t, "unstarted b", "ack a")
+			server.leftAfter(t, "ack a")
 		})
 	}
 }
@@ -262,13 +312,13 @@ func TestAHandlerHasNoMoreThanTheGraceTime(t *testing.T) {
 		if job.Receipt == "b" {
 			<-runaway
 		}
-		return ctx.Err()
+		return nil
 	}, GraceTime(10*time.Millisecond))
 	server.deliver("a", "b")
 	<-began
 	<-began
 	working.end(t)
-	server.hasOnly(t, "unstarted a", "unstarted b")
+	server.leftAfter(t)
 }
 
 func TestWorkFailsIfTheQueueDoesNotExist(t *testing.T) {

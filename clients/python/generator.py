@@ -100,7 +100,7 @@ def field_types(field: FieldDescriptorProto, maps: dict[str, DescriptorProto]) -
     if field.label == FieldDescriptorProto.LABEL_REPEATED:
         container = "RepeatedCompositeFieldContainer" if is_message else "RepeatedScalarFieldContainer"
         return f"{container}[{element}]", f"Iterable[{element}]"
-    return element, f"{element} | None" if is_message else element
+    return element, f"{element} | None" if is_message or field.proto3_optional else element
 
 
 def values(enum: EnumDescriptorProto) -> Iterator[tuple[str, int]]:

@@ -17,7 +17,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A message in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
-          description: "Consumers are too slow or too few. `bbq queue watch {{ $labels.queue }}` shows what they do. Add consumers, or look at their logs."
+          description: "Consumers are too slow or too few, or the message keeps failing. `bbq explain {{ $labels.queue }}` says why. Add consumers, or look at their logs."
 
       - alert: BbqNoConsumer
         expr: >-
@@ -29,12 +29,33 @@ groups:
           summary: "{{ $value }} messages wait in {{ $labels.queue }}, and nobody consumes them."
           description: "Start the queue's consumers. If they run, look at their logs: they may have the wrong queue, token or address."
 
+      # In the next three alerts, the last term covers the queues and topics beyond broker.queues_in_metrics.
       - alert: BbqDeadLetters
-        expr: increase(bbq_queue_dead_lettered_total[15m]) > 0 or delta(bbq_queue_dead[15m]) > 0
+        expr: >-
+          increase(bbq_queue_dead_lettered_total[15m]) > 0
+          or on (instance) increase(bbq_messages_dead_lettered_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Messages of {{ $labels.queue }} were given up."
-          description: "Look at them in its dead-letter queue with `bbq peek`: the attribute bbq-dead-letter-reason says why. `bbq redrive` sends them back once the cause is gone."
+          summary: 'Messages of {{ or $labels.queue "a queue" }} were given up.'
+          description: "Look at them in its dead-letter queue with `bbq peek`, which shows why they failed. `bbq redrive` sends them back once the cause is gone."
+
+      - alert: BbqDeadLettersStalled
+        expr: bbq_queue_dead > 0 or on (instance) bbq_messages_dead > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $value }} dead letters cannot leave {{ or $labels.queue "their queue" }}.'
+          description: "The dead-letter queue is full, missing or cannot be created. `bbq explain {{ $labels.queue }}` and the server's log say which, and what to do."
+
+      # If a queue or topic is meant to drop messages, exclude it from the first terms and delete the last one.
+      - alert: BbqMessagesDropped
+        expr: >-
+          increase(bbq_queue_dropped_total[15m]) > 0 or increase(bbq_topic_dropped_total[15m]) > 0
+          or on (instance, reason) increase(bbq_messages_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: 'Messages of {{ or $labels.queue $labels.topic "a queue or topic" }} were deleted without an ack ({{ $labels.reason }}).'
+          description: "expired: add consumers, or set dead_letter_expired. overflow: add consumers, or raise the limit. discarded: unset discard_dead_letters. unroutable: bind a queue. The server's log names the queue or topic."
 
       - alert: BbqRedeliveries
         expr: rate(bbq_queue_redelivered_total[15m]) / rate(bbq_queue_delivered_total[15m]) > 0.1

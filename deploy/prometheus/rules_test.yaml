@@ -12,6 +12,8 @@ tests:
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '7x120' }
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="mails"}', values: '0+1x120' }
+      - { series: 'bbq_queue_dead{queue="mails"}', values: '2x120' }
+      - { series: 'bbq_queue_dropped_total{queue="mails",reason="expired"}', values: '0+1x120' }
       - { series: 'bbq_queue_delivered_total{queue="mails"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="mails"}', values: '0+20x120' }
       - { series: 'bbq_queue_limit_used_ratio{queue="mails"}', values: '0.9x120' }
@@ -33,6 +35,8 @@ tests:
           - { labels: '{alertname="BbqOldMessage"}', value: 1 }
           - { labels: '{alertname="BbqNoConsumer"}', value: 1 }
           - { labels: '{alertname="BbqDeadLetters"}', value: 1 }
+          - { labels: '{alertname="BbqDeadLettersStalled"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesDropped"}', value: 1 }
           - { labels: '{alertname="BbqRedeliveries"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
           - { labels: '{alertname="BbqPublishesRefused"}', value: 1 }
@@ -44,6 +48,28 @@ tests:
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
 
+  - name: a removal fires once, with its queue or topic if that has metrics of its own
+    interval: 1m
+    input_series:
+      - { series: 'bbq_queue_dropped_total{queue="jobs",reason="expired"}', values: '0+1x20' }
+      - { series: 'bbq_topic_dropped_total{topic="orders",reason="unroutable"}', values: '0+1x20' }
+      - { series: 'bbq_messages_dropped_total{reason="expired"}', values: '0+1x20' }
+      - { series: 'bbq_messages_dropped_total{reason="unroutable"}', values: '0+1x20' }
+      - { series: 'bbq_messages_dropped_total{reason="overflow"}', values: '0+1x20' }
+      - { series: 'bbq_messages_dropped_total{reason="discarded"}', values: '0+1x20' }
+      - { series: bbq_messages_dead_lettered_total, values: '0+1x20' }
+      - { series: bbq_messages_dead, values: '3x20' }
+    promql_expr_test:
+      - expr: group by (alertname, queue, topic, reason) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="BbqMessagesDropped",queue="jobs",reason="expired"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesDropped",topic="orders",reason="unroutable"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesDropped",reason="overflow"}', value: 1 }
+          - { labels: '{alertname="BbqMessagesDropped",reason="discarded"}', value: 1 }
+          - { labels: '{alertname="BbqDeadLetters"}', value: 1 }
+          - { labels: '{alertname="BbqDeadLettersStalled"}', value: 1 }
+
   - name: none fires while all is well, and dead letters may wait
     interval: 1m
     input_series:
@@ -54,6 +80,8 @@ tests:
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="jobs"}', values: '0+1x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="jobs"}', values: '3x120' }
+      - { series: 'bbq_queue_dead{queue="jobs"}', values: '0x100 1x3 0x20' }
+      - { series: 'bbq_queue_dropped_total{queue="jobs",reason="expired"}', values: '3x120' }
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_oldest_message_age_seconds{queue="jobs-failed"}', values: '0+60x120' }
       - { series: 'bbq_queue_ready{queue="jobs-failed"}', values: '3x120' }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::dispatch::delivery::StreamEvent;
 use super::error::BrokerError;
-use super::events::{BrokerEvent, DiskRead};
+use super::events::DiskRead;
 use super::types::Reply;
 
 /// The base work budget of an entry, counted in message changes. This much work takes roughly 5 to 15 ms.
@@ -28,6 +28,7 @@ pub(crate) enum Stage {
     /// Lease timeouts, delays and expiry.
     Timers = WORK_MAX / 2,
     Calls = WORK_MAX,
+    /// Moving dead letters, and trimming overfull queues.
     DeadLetters = WORK_MAX + WORK_MAX / 2,
     Deliveries = 2 * WORK_MAX,
 }
@@ -65,8 +66,6 @@ pub(crate) struct BatchParts {
     pub(crate) after_write: Vec<Outgoing>,
     /// Disk reads, which start without waiting for the commit.
     pub(crate) reads: Vec<DiskRead>,
-    /// Events that the broker posts to its own inbox, to continue in a later batch.
-    pub(crate) events: Vec<BrokerEvent>,
 }
 
 impl Batch {
@@ -76,7 +75,6 @@ impl Batch {
             after_commit: Vec::new(),
             after_write: Vec::new(),
             reads: Vec::new(),
-            events: Vec::new(),
         };
         Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, parts }
     }
@@ -94,10 +92,6 @@ impl Batch {
 
     pub(crate) fn start_read(&mut self, read: DiskRead) {
         self.parts.reads.push(read);
-    }
-
-    pub(crate) fn post_event(&mut self, event: BrokerEvent) {
-        self.parts.events.push(event);
     }
 
     /// Appends a command to the entry and applies it to the engine. Use `State::apply`, which also handles
@@ -149,6 +143,7 @@ fn is_chunked(command: &Command) -> bool {
         Command::StartEpoch { .. }
             | Command::ReleaseOldStreams { .. }
             | Command::Release { .. }
+            | Command::Detach { .. }
             | Command::FireTimers { .. }
             | Command::PurgeTracked { .. }
             | Command::Lease { .. }

@@ -11,13 +11,14 @@ use super::admin::explain::explain;
 use super::admin::{peek, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::dispatch::Dispatcher;
-use super::dispatch::streams::Streams;
+use super::dispatch::streams::{self, Streams};
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
 use super::inbox::{Request, SharedInbox};
-use super::maintenance::dead_letters::DeadLetters;
+use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
 use super::maintenance::{Backups, Purges};
+use super::overflow::Trimmer;
 use super::publish::Publisher;
 use super::settings::BrokerSettings;
 use super::state::State;
@@ -33,6 +34,7 @@ const PRUNE_MAX: u32 = 10_000;
 pub(crate) struct Coordinator {
     state: State,
     publisher: Publisher,
+    trimmer: Trimmer,
     streams: Streams,
     dispatcher: Dispatcher,
     expiry: Expiry,
@@ -47,6 +49,7 @@ impl Coordinator {
             streams: Streams::new(settings.unsent_bytes_max),
             state: State::new(replica, settings),
             publisher: Publisher::default(),
+            trimmer: Trimmer::default(),
             dispatcher: Dispatcher::default(),
             expiry: Expiry::default(),
             dead_letters: DeadLetters::default(),
@@ -94,9 +97,9 @@ impl Coordinator {
 
     /// When [`fire_timers`](Self::fire_timers) next has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        let Self { state, expiry, streams, .. } = self;
+        let Self { state, expiry, .. } = self;
         let deadlines =
-            [leases::next_deadline(state), expiry.next_expiry(state), streams.next_deadline(state)];
+            [leases::next_deadline(state), expiry.next_expiry(state), streams::next_deadline(state)];
         deadlines.into_iter().flatten().min()
     }
 
@@ -108,7 +111,7 @@ impl Coordinator {
         if self.streams.withdraw_unsent(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }
-        self.streams.expire_detached(state, batch);
+        streams::release_old_sessions(state, batch);
         self.expiry.expire_due(state, batch);
     }
 
@@ -134,6 +137,10 @@ impl Coordinator {
     pub(crate) fn on_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
         let state = &mut self.state;
         let response = match request {
+            Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {
+                Ok(()) => return self.on_request(batch, caller, *request),
+                Err(error) => return request.reject(batch, error),
+            },
             // The consumer has gone, and its `Disconnected` event may already have been handled.
             Request::Subscribe { reply, .. } if reply.is_closed() => return,
             Request::Receive { reply, .. } if reply.is_closed() => return,
@@ -155,6 +162,9 @@ impl Coordinator {
             }
             Request::Create { queue, settings, mode, reply } => {
                 prepare_response(reply, admin::create(state, batch, caller, queue, settings, mode))
+            }
+            Request::EnsureDeadLetterQueue { queue, reply } => {
+                prepare_response(reply, ensure_default(state, batch, &queue))
             }
             Request::Update { queue, patch, mode, reply } => {
                 prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
@@ -193,7 +203,11 @@ impl Coordinator {
                     peek::plan_find(store, queue, &sequences, bytes)
                 })
             }
-            Request::Oldest { queue, reply } => peek::plan_for_queue(state, &queue, reply, peek::plan_oldest),
+            Request::Oldest { queue, among, reply } => {
+                peek::plan_for_queue(state, &queue, reply, |store, queue| {
+                    peek::plan_oldest(store, queue, among)
+                })
+            }
             Request::CreateTopic { topic, reply } => {
                 prepare_response(reply, topics::create(state, batch, caller, topic))
             }
@@ -229,18 +243,18 @@ impl Coordinator {
     pub(crate) fn on_event(&mut self, batch: &mut Batch, event: BrokerEvent) -> Result<bool, Stopped> {
         let state = &mut self.state;
         match event {
-            BrokerEvent::Disconnected(lease_owner) => self.streams.on_disconnect(state, batch, lease_owner),
-            BrokerEvent::Detached(lease_owner) => self.streams.on_detach(state, batch, lease_owner),
+            BrokerEvent::Disconnected(lease_owner, disconnect) => {
+                self.streams.on_disconnect(state, batch, lease_owner, disconnect);
+            }
             BrokerEvent::Sent(lease_owner) => {
                 if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
                     state.schedule_mut().schedule_dispatch(queue);
                 }
             }
             BrokerEvent::ReadAhead(read) => dispatch::on_read_ahead_finished(state, read)?,
-            BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, &read)?,
+            BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, read)?,
             BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
-            BrokerEvent::SizesRead(read) => self.publisher.on_sizes_read(state, batch, read)?,
-            BrokerEvent::Trimmed(queue) => self.publisher.retry_waiting(state, batch, queue),
+            BrokerEvent::SizesRead(read) => self.trimmer.on_sizes_read(state, read)?,
             BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
             BrokerEvent::Stop => return Ok(true),
         }
@@ -274,12 +288,20 @@ impl Coordinator {
             && (!streams.is_idle() || !purges.is_empty() || state.engine().has_old_streams())
     }
 
-    /// The last stages of an entry: moves dead letters, then leases ready messages.
+    /// The last stages of an entry: moves dead letters, trims overfull queues, then leases ready messages.
     pub(crate) fn deliver(&mut self, batch: &mut Batch) {
         batch.begin_stage(Stage::DeadLetters);
         self.dead_letters.move_dead_letters(&mut self.state, batch);
+        self.trim(batch);
         batch.begin_stage(Stage::Deliveries);
         self.dispatcher.dispatch(&mut self.state, &mut self.expiry, batch);
+    }
+
+    /// Drops the excess of DROP_OLDEST queues, and responds to the publishes that caused it.
+    pub(crate) fn trim(&mut self, batch: &mut Batch) {
+        batch.begin_stage(Stage::DeadLetters);
+        self.trimmer.trim(&mut self.state, batch);
+        self.publisher.release_responses(&self.state, batch);
     }
 
     /// Whether [`deliver`](Self::deliver) or [`update_totals`](Self::update_totals) has work left.
@@ -326,8 +348,11 @@ impl Coordinator {
         self.streams.is_draining()
     }
 
-    /// Whether no publish, release or purge is waiting for a later entry.
+    /// Whether no publish, trim, release or purge is waiting for a later entry.
     pub(crate) fn is_idle(&self) -> bool {
-        self.publisher.is_idle() && self.streams.is_idle() && self.purges.is_empty()
+        self.publisher.is_idle()
+            && self.state.pending_drops().is_empty()
+            && self.streams.is_idle()
+            && self.purges.is_empty()
     }
 }

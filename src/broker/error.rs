@@ -42,10 +42,7 @@ pub enum Stopped {
 /// is the configured maximum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
-    #[error(
-        "there is no queue {0}; list the queues with ListQueues (`bbq queue list`), or create it with \
-         CreateQueue (`bbq queue create {0}`)"
-    )]
+    #[error("there is no queue {0}; {advice}", advice = missing_queue_advice(.0))]
     NoQueue(QueueName),
     #[error(
         "queue {0} exists with other settings ({names}); use its current settings, or change them with \
@@ -58,12 +55,9 @@ pub enum BrokerError {
         name = .1.name()
     )]
     NotEmpty(QueueName, SettingsField),
-    /// An update would remove the dead-letter queue `waits_for` while `dead` messages still need it.
-    #[error(
-        "queue {queue} has dead messages ({dead}) waiting for its dead-letter queue {waits_for}; create it \
-         (`bbq queue create {waits_for}`), set a different dead_letter_queue, or purge queue {queue}"
-    )]
-    DeadLettersPending { queue: QueueName, dead: u64, waits_for: QueueName },
+    /// The caller's grants cover a queue of this name only if it has the other origin.
+    #[error("token {token} lacks a permission on queue {queue}")]
+    Denied { token: String, any_of: Vec<&'static str>, queue: QueueName },
     #[error("dead_letter_queue: {}; dead-letter queues must not form a cycle", format_cycle(.0))]
     Cycle(Vec<QueueName>),
     /// `queue` cannot be deleted, because `by` sends its dead letters there.
@@ -102,6 +96,12 @@ pub enum BrokerError {
     #[error("queue {0} is full: {1}")]
     Full(QueueName, LimitExceeded),
     #[error(
+        "the redrive stopped, because queue {0} is full: {amounts}; the other messages stay where they \
+         are. Consume messages or raise the limit, and redrive again",
+        amounts = format_amounts(.1)
+    )]
+    RedriveTargetFull(QueueName, LimitExceeded),
+    #[error(
         "queue {0} has no deduplication_window, so a deduplication_id has no effect; set a window, or leave \
          the id unset"
     )]
@@ -109,8 +109,8 @@ pub enum BrokerError {
     #[error("queue {0} is ordered, so a priority has no effect; leave it at 0, or use an UNORDERED queue")]
     PriorityNotSupported(QueueName),
     #[error(
-        "queue {0} is ordered, so a delayed message would block later ones; leave delay unset, or use an \
-         UNORDERED queue"
+        "queue {0} is ordered, so a delayed message would block later ones; leave delay unset, and set \
+         the queue's delay or use an UNORDERED queue"
     )]
     DelayNotSupported(QueueName),
     /// A message would expire before its delay ends. `limit` is the queue's TTL.
@@ -119,6 +119,12 @@ pub enum BrokerError {
          shorten the delay, or raise the queue's time_to_live"
     )]
     DelayTooLong { queue: QueueName, delay: Duration, limit: Duration },
+    /// A message would expire before the queue's `delay` ends.
+    #[error(
+        "a message's time_to_live is {time_to_live}, but queue {queue} delays every message by {delay} \
+         (delay); raise the time_to_live, or shorten the queue's delay"
+    )]
+    TimeToLiveTooShort { queue: QueueName, time_to_live: Duration, delay: Duration },
     #[error(
         "queue {queue}: fair share of delayed messages reached: {own} are yours, {held} of {limit} in total \
          (broker.delayed_messages_max); publish without a delay, wait until some are consumed, or raise \
@@ -248,13 +254,34 @@ pub enum BrokerError {
     ReadFailed,
 }
 
+/// Depends on the name alone, so it doesn't reveal whether the source of a `NAME.dead` exists.
+fn missing_queue_advice(queue: &QueueName) -> String {
+    match queue.without_dead_letter_suffix() {
+        Some(source) => format!(
+            "if {source} exists and names no other dead-letter queue, it has no dead letters there yet, \
+             and the server creates {queue} when it is first needed"
+        ),
+        None => format!(
+            "list the queues with ListQueues (`bbq queue list`), or create it with CreateQueue \
+             (`bbq queue create {queue}`)"
+        ),
+    }
+}
+
 fn describe_receipt_failure(why: ReceiptFailure) -> &'static str {
     match why {
         ReceiptFailure::Superseded => "a later attempt has superseded it",
         ReceiptFailure::Expired => "its lease ended",
         ReceiptFailure::Gone => "the message has been acked or removed",
+        ReceiptFailure::DeadLettered => "the message has become a dead letter",
+        ReceiptFailure::TimedOut => "processing_timeout ended its lease",
         ReceiptFailure::Invalid => "it is not a receipt of this queue",
     }
+}
+
+fn format_amounts(&LimitExceeded { unit, current, incoming, limit }: &LimitExceeded) -> String {
+    let [current, incoming, limit] = [current, incoming, limit].map(|amount| unit.format(amount));
+    format!("it holds {current}, has no room for {incoming}, and its limit is {limit} ({})", unit.setting())
 }
 
 /// Rounds down, so that a value just below a limit is not displayed as equal to it.

@@ -8,27 +8,26 @@ use bbq_types::{LeaseOwnerId, QueueId, Sequence, StoredMessage, SubQueue, SubQue
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
+use super::maintenance::expiry::Window;
+use super::types::Disconnect;
+
 /// An event for the broker task.
 ///
 /// Events are sent from `Drop` and cannot be refused, so their channel is unbounded; each consumer and each
 /// read has only a few outstanding. An event can overtake a request that was sent before it.
 pub(crate) enum BrokerEvent {
-    /// A consumer cancelled its call or lost its connection.
-    Disconnected(LeaseOwnerId),
-    /// The server closed a stream, and its consumer may resume the session.
-    Detached(LeaseOwnerId),
+    /// A stream ended, or a Receive call ended before its response was sent.
+    Disconnected(LeaseOwnerId, Disconnect),
     /// A consumer that had reached its limit of unsent deliveries has sent some.
     Sent(LeaseOwnerId),
     /// A read for a queue's read-ahead buffer completed.
     ReadAhead(ReadResult),
-    /// A read for an expiry check completed.
-    ExpiryRead(ReadResult),
+    /// A read for the expiry scan completed.
+    ExpiryRead(Result<Window, String>),
     /// A read of dead messages completed.
     DeadLettersRead(ReadResult),
     /// A read of message sizes completed.
     SizesRead(SizesRead),
-    /// Messages were dropped from an overfull queue, so its waiting publishes can be retried.
-    Trimmed(QueueId),
     /// Close all consumers and refuse new ones.
     Drain(oneshot::Sender<()>),
     /// Finish pending work, take a last checkpoint, and exit.
@@ -41,6 +40,8 @@ pub(crate) enum DiskRead {
     Messages { queue: QueueId, request: ReadRequest, event: fn(ReadResult) -> BrokerEvent },
     /// Reads the sizes of the oldest messages, to decide how many to drop from a full queue.
     Sizes { sub_queue: SubQueueId, from: Sequence, count: usize },
+    /// Completes a window of the expiry scan.
+    Expiry(Window),
 }
 
 /// The messages to read from disk.
@@ -63,7 +64,7 @@ pub(crate) struct ReadResult {
     pub(crate) messages: Result<Vec<StoredMessage>, String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadKind {
     Tracked,
     Untracked,
@@ -98,11 +99,8 @@ impl BackgroundReader {
         Self { events }
     }
 
-    /// Starts a batch's reads and posts its events.
-    pub(super) fn start(&self, reads: Vec<DiskRead>, events: Vec<BrokerEvent>, store: &Store) {
-        for event in events {
-            _ = self.events.send(event);
-        }
+    /// Starts a batch's reads.
+    pub(super) fn start(&self, reads: Vec<DiskRead>, store: &Store) {
         for read in reads {
             match read {
                 DiskRead::Messages { queue, request, event } => {
@@ -111,6 +109,9 @@ impl BackgroundReader {
                     self.spawn(store, read, move |messages| {
                         event(ReadResult { queue, sub_queue, first, kind, messages })
                     });
+                }
+                DiskRead::Expiry(window) => {
+                    self.spawn(store, move |reader| window.read(reader), BrokerEvent::ExpiryRead);
                 }
                 DiskRead::Sizes { sub_queue, from, count } => {
                     let until = store.cold_end(sub_queue);

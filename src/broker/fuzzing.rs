@@ -10,7 +10,7 @@ use bbq_engine::Depth;
 use bbq_types::{
     Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, IdempotencyKey, LEASE_MAX,
     LEASE_MIN, QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure,
-    Retry, RetryBackoff, RoutingKey, RoutingPattern, Sequence, SubQueues, Timestamp, TopicName,
+    Retry, RetryBackoff, RoutingKey, RoutingPattern, Timestamp, TopicName,
 };
 use tokio::sync::mpsc;
 
@@ -117,6 +117,7 @@ impl Listener {
     fn check_request(&mut self, request: Request) {
         self.request_count += 1;
         match request {
+            Request::Conditional(_, request) => self.check_request(*request),
             Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => {
                 self.check_topic(&topic);
             }
@@ -146,6 +147,10 @@ impl Listener {
                 assert!(!patch.fields.is_empty());
                 let masked = QueueSettings::default().with(&patch.settings, &patch.fields);
                 assert_eq!(masked, patch.settings, "fields outside the update mask must keep their defaults");
+            }
+            Request::EnsureDeadLetterQueue { queue, reply } => {
+                self.check_queue(&queue);
+                let _ = reply.send(Ok(()));
             }
             Request::Show { queue, reply } => {
                 self.check_queue(&queue);
@@ -213,6 +218,7 @@ impl Listener {
         self.check_queue(queue);
         check_lease_duration(&settings.lease_duration);
         assert!(settings.deduplication_window <= DEDUPLICATION_MAX);
+        assert!(settings.delay <= DELAY_MAX && settings.processing_timeout <= DELAY_MAX);
         if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = settings.retry_backoff {
             assert!((Duration(1)..=max).contains(&initial) && max <= RETRY_DELAY_MAX);
             assert!((1000..=1_000_000).contains(&multiplier_thousandths));
@@ -243,7 +249,7 @@ fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlem
         Settlement::Nack { retry, reason } => {
             assert!(reason.len() <= 1 << 10);
             match retry {
-                Retry::After(delay) => assert!(*delay <= RETRY_DELAY_MAX),
+                Retry::After(delay) | Retry::Snooze(delay) => assert!(*delay <= RETRY_DELAY_MAX),
                 Retry::Backoff | Retry::Never | Retry::Unstarted => {}
             }
         }
@@ -268,15 +274,12 @@ fn check_attributes(attributes: &Attributes, count: usize, bytes: usize) {
 }
 
 fn empty_queue_view(name: QueueName) -> QueueView {
-    let record = QueueRecord {
-        id: QueueId(1),
-        name,
-        settings: QueueSettings::default(),
-        created_at: Timestamp(0),
-        sub_queues: SubQueues::default(),
-        next_sequence: Sequence(1),
-        deduplication_start: Sequence(1),
-        message_ttl_end: Sequence(1),
-    };
-    QueueView { record, depth: Depth::default(), consumers: 0 }
+    let record = QueueRecord::new(QueueId(1), name, QueueSettings::default(), Timestamp(0));
+    QueueView {
+        record,
+        depth: Depth::default(),
+        consumers: 0,
+        activity: super::Activity::default(),
+        is_dead_letter_queue: true,
+    }
 }

@@ -18,6 +18,8 @@ use bbq_types::{
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::admin::explain::{BlockedReason, ExplainTarget};
+use super::admin::peek::first_ready_at;
+use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
 use super::dispatch::delivery::{Delivery, DeliveryBatch, LeaseGuard, OpenedStream, Subscription};
 use super::error::BrokerError;
@@ -25,8 +27,8 @@ use super::events::BrokerEvent;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
     ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
-    PageRequest, Part, PartResult, Patch, PeekedMessage, PublishCall, QueueView, Reply, RunMode,
-    SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView,
+    PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
+    RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, Waiting,
 };
 use crate::limits::{CallerName, Closed, FairSemaphore, Permit};
 
@@ -41,6 +43,8 @@ pub struct Handle {
     shared: Arc<HandleState>,
     /// The caller whose fair share the requests count towards.
     caller: CallerName,
+    /// Checked with each request and publish. Almost always empty.
+    preconditions: Vec<Precondition>,
 }
 
 /// What all handles to one broker share.
@@ -81,6 +85,21 @@ macro_rules! requests {
             /// Completes a pending `Receive`. This is a request rather than an event, because an event could
             /// overtake that `Receive`.
             ReceiveTimeout(LeaseOwnerId),
+            /// A request that is handled only if the preconditions hold.
+            Conditional(Vec<Precondition>, Box<Request>),
+        }
+
+        impl Request {
+            /// Responds with `error` instead of handling the request.
+            pub(crate) fn reject(self, batch: &mut Batch, error: BrokerError) {
+                let response = match self {
+                    $(Self::$variant { reply, .. } => prepare_response(reply, Err(error)),)*
+                    Self::Receive { reply, .. } => prepare_response(reply, Err(error)),
+                    Self::ReceiveTimeout(_) => return,
+                    Self::Conditional(_, request) => return request.reject(batch, error),
+                };
+                batch.send_after_commit(response);
+            }
         }
 
         impl Handle {
@@ -101,6 +120,8 @@ requests! {
 
     /// Creates a queue, or validates its creation. Safe to retry; fails if it exists with other settings.
     Create => pub fn try_create(queue: QueueName, settings: QueueSettings, mode: RunMode) -> QueueView;
+    /// Creates `queue` if it is the missing default dead-letter queue of a queue that uses it. Safe to retry.
+    EnsureDeadLetterQueue => pub fn ensure_dead_letter_queue(queue: QueueName) -> ();
     /// Changes a queue's settings, or validates the change. Safe to retry; fails if the result is invalid.
     Update => pub fn try_update(queue: QueueName, patch: Patch, mode: RunMode) -> QueueView;
     /// Deletes a queue and returns the number of messages that it held. Fails if another queue or a topic
@@ -153,21 +174,29 @@ requests! {
     Subscribe => fn open_stream(
         queue: QueueName, lease_owner: LeaseOwnerId, options: ConsumerOptions
     ) -> OpenedStream;
-    Oldest => fn peek_oldest(queue: QueueName) -> Page<PeekedMessage, Sequence>;
+    Oldest => fn peek_oldest(queue: QueueName, among: Waiting) -> Page<PeekedMessage, Sequence>;
     StartWatch => fn start_watch() -> Timestamp;
     StartBackup => fn start_backup() -> oneshot::Receiver<Result<Backup, ReadError>>;
 }
 
 impl Handle {
     pub(super) fn new(shared: HandleState) -> Self {
-        Self { shared: Arc::new(shared), caller: CallerName::default() }
+        Self { shared: Arc::new(shared), caller: CallerName::default(), preconditions: Vec::new() }
     }
 
     /// Returns a handle whose requests count towards the fair share of the caller whose token name is
     /// `caller`.
     #[must_use]
     pub fn for_caller(&self, caller: &str) -> Self {
-        Self { shared: Arc::clone(&self.shared), caller: caller.into() }
+        Self { shared: Arc::clone(&self.shared), caller: caller.into(), preconditions: Vec::new() }
+    }
+
+    /// Makes all later requests and publishes through this handle, and its later clones, fail unless
+    /// `precondition` holds at the time that the broker handles them.
+    pub fn require(&mut self, precondition: Precondition) {
+        if self.preconditions.last() != Some(&precondition) {
+            self.preconditions.push(precondition);
+        }
     }
 
     /// The clock that the timestamps in responses refer to.
@@ -208,12 +237,13 @@ impl Handle {
         let bytes = messages.iter().map(|content: &Content| u64::from(content.size())).sum();
         let permit = self.shared.inbox.reserve(&self.caller, bytes).await.map_err(|_| self.stop_error())?;
         let (reply, response) = oneshot::channel();
-        let call = PublishCall { id, acks, targets, messages, reply, permit };
+        let preconditions = self.preconditions.clone();
+        let call = PublishCall { id, preconditions, acks, targets, messages, reply, permit };
         self.shared.inbox.enqueue_publish(&self.caller, call).map_err(|_| self.stop_error())?;
         self.wait(response).await
     }
 
-    /// Opens a stream of deliveries. Dropping it requeues its leased messages.
+    /// Opens a stream of deliveries. Dropping it requeues its leased messages, unless a session owns them.
     pub async fn subscribe(
         &self,
         queue: QueueName,
@@ -272,14 +302,10 @@ impl Handle {
         self.try_update(queue, patch, RunMode::Real).await
     }
 
-    /// When the oldest never-delivered message became ready: its publish time, or the end of its delay.
-    pub async fn oldest(&self, queue: QueueName) -> Result<Option<Timestamp>, BrokerError> {
-        let page = self.peek_oldest(queue).await?;
-        Ok(page.items.first().map(|PeekedMessage { message, .. }| {
-            let ready_at =
-                message.content.envelope().map(|envelope| message.published_at.after(envelope.delay));
-            ready_at.filter(|ready_at| self.clock().until(*ready_at).0 == 0).unwrap_or(message.published_at)
-        }))
+    /// When the oldest waiting message first became ready: its publish time, or the end of its delay.
+    pub async fn oldest(&self, queue: QueueName, among: Waiting) -> Result<Option<Timestamp>, BrokerError> {
+        let (page, now) = (self.peek_oldest(queue, among).await?, self.clock().now());
+        Ok(page.items.iter().map(|peeked| first_ready_at(&peeked.message, peeked.delay, now)).min())
     }
 
     /// Opens a watch on the statistics of all queues.
@@ -321,6 +347,11 @@ impl Handle {
     }
 
     async fn send(&self, request: Request) -> Result<(), BrokerError> {
+        let is_unconditional = self.preconditions.is_empty() || matches!(request, Request::ReceiveTimeout(_));
+        let request = match is_unconditional {
+            true => request,
+            false => Request::Conditional(self.preconditions.clone(), Box::new(request)),
+        };
         self.shared.inbox.enqueue_request(&self.caller, request).await.map_err(|_| self.stop_error())
     }
 

@@ -3,13 +3,8 @@
 //! A lease gives one consumer a message until a deadline; the consumer refers to the lease by its *receipt*.
 //! Releasing the leases of a disconnected consumer is in `dispatch::streams`.
 
-use std::collections::BTreeMap;
-
 use bbq_engine::Outcome;
-use bbq_types::{
-    Command, CountedAttempts, LeaseOwnerId, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry,
-    Timestamp,
-};
+use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Timestamp};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
@@ -62,44 +57,10 @@ pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
 /// Fires one chunk of due lease and delay timers, and further chunks while no caller is waiting.
 pub(crate) fn fire_timers(state: &mut State, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
     while next_deadline(state).is_some_and(|at| at <= batch.now) {
-        requeue_unstarted(state, batch);
         state.apply(batch, Command::FireTimers { limit: CHUNK_MESSAGES });
         if !batch.has_budget() || has_waiters() {
             break;
         }
-    }
-}
-
-/// Requeues timed-out messages that their consumers cannot have started to process, without counting the
-/// attempt.
-fn requeue_unstarted(state: &mut State, batch: &mut Batch) {
-    let mut timed_out: BTreeMap<(QueueId, LeaseOwnerId), Vec<LeaseRef>> = BTreeMap::new();
-    for (id, sequence) in state.engine().due_timers(batch.now).take(CHUNK_MESSAGES as usize) {
-        // In an ordered queue, requeuing a message also revokes later leases; leave that to the engine.
-        let Some(queue) = state.engine().queue(id).filter(|queue| !queue.is_ordered()) else {
-            continue;
-        };
-        let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
-        let Some(lease) = delivery_state.lease() else { continue };
-        let lease_owner = lease.lease_owner.id();
-        if state.consumers().has_declared_concurrency(lease_owner) {
-            let lease_ref = LeaseRef { sequence, attempt: delivery_state.attempt, epoch: lease.epoch };
-            timed_out.entry((id, lease_owner)).or_default().push(lease_ref);
-        }
-    }
-    for ((queue, lease_owner), mut lease_refs) in timed_out {
-        let started = state.consumers().started_attempts(state.engine(), lease_owner);
-        let Some(CountedAttempts::Only(started)) = started else { continue };
-        lease_refs.retain(|lease_ref| started.binary_search(&lease_ref.sequence).is_err());
-        if lease_refs.is_empty() {
-            continue;
-        }
-        let lost = lease_refs.iter().map(|&LeaseRef { sequence, attempt, epoch }| {
-            (Receipt { queue, sequence, attempt, epoch }, ReceiptFailure::Expired)
-        });
-        state.consumers().notify_lost(batch, lease_owner, lost.collect());
-        let (retry, reason) = (Retry::Unstarted, "".into());
-        state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
     }
 }
 

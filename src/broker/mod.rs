@@ -34,7 +34,9 @@ mod inbox;
 mod leases;
 mod maintenance;
 mod node;
+mod overflow;
 mod publish;
+mod removals;
 mod schedule;
 mod settings;
 mod state;
@@ -43,7 +45,7 @@ mod task;
 mod types;
 mod usage;
 
-pub use admin::explain::{BlockedReason, ExplainTarget};
+pub use admin::explain::{BlockedReason, DelayCause, ExplainTarget};
 pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
@@ -53,19 +55,24 @@ pub use dispatch::delivery::{
     DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent,
     UnsentCounters,
 };
-pub use dispatch::ring::ConsumerRing;
+pub use dispatch::ring::{ConsumerRing, NewConsumer};
 pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;
-pub(crate) use maintenance::dead_letters::{attribute_value as attribute, dead_letter_source};
+pub(crate) use maintenance::dead_letters::{
+    attribute_value as attribute, dead_letter_attribute, dead_letter_source,
+};
+pub use maintenance::stalled::Obstacle;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
+pub use removals::Dropped;
 pub use settings::BrokerSettings;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
-    ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
-    PageRequest, Part, PartResult, Patch, PeekedMessage, QueueView, Receipts, Routed, RunMode,
-    SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
+    ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState, MoveResult,
+    NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, QueueView,
+    Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
+    Waiting,
 };
 pub use usage::{Activity, RemainingCapacity};
 

@@ -21,10 +21,8 @@ const RECHECKS_MAX: usize = 512;
 pub(crate) struct Schedule {
     /// Queues to dispatch as soon as possible.
     to_dispatch: RoundRobinSet,
-    /// Queues to dispatch at the next checkpoint tick, because one of their consumers is temporarily excluded
-    /// from delivery. Such a consumer is either *suspended*, because one of its leases timed out, or
-    /// *reserved*: it is left to become idle so that it can take a message that must be processed alone. See
-    /// `dispatch::ring`.
+    /// Queues to dispatch at the next checkpoint tick, because one of their consumers is suspended after a
+    /// lease expired. See `dispatch::ring`.
     awaiting_tick: BTreeSet<QueueId>,
     /// Queues that cannot lease until a checkpoint has flushed the memtable.
     awaiting_checkpoint: BTreeSet<QueueId>,
@@ -37,7 +35,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules a queue for the dispatcher, which also checks it for expired messages.
+    /// Schedules a queue for the dispatcher, which also updates its expiry scan.
     pub(crate) fn schedule_dispatch(&mut self, queue: QueueId) {
         self.to_dispatch.insert(queue);
     }
@@ -174,6 +172,10 @@ pub(crate) struct RoundRobinSet {
 impl RoundRobinSet {
     pub(crate) fn insert(&mut self, queue: QueueId) {
         self.queues.insert(queue);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
     }
 
     /// Removes the first queue after the one served last, wrapping around.

@@ -61,6 +61,10 @@ pub struct BrokerSettings {
     /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
     /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.
     pub session_grace_ms: u64,
+    /// How long a session keeps its leases after its stream was cancelled or its connection closed, in
+    /// milliseconds. After that the consumer is taken to have crashed. A larger value tolerates slower
+    /// reconnects, but delays redelivery after a real crash. Default: 3,000.
+    pub session_reconnect_ms: u64,
     /// How many queues, in name order, have per-queue metrics. Each adds about 1 KB to a scrape. Default:
     /// 1000.
     pub queues_in_metrics: usize,
@@ -90,6 +94,7 @@ impl Default for BrokerSettings {
             tracked_messages_max: 8_000_000,
             unsent_bytes_max: 1 << 30,
             session_grace_ms: 15_000,
+            session_reconnect_ms: 3000,
             queues_in_metrics: 1000,
             state_hashes: None,
             quotas: BTreeMap::new(),

@@ -6,15 +6,18 @@
 
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
-use bbq_types::{Change, Command, DeliveryStatus, QueueId, QueueName, SubQueueId, Timestamp};
+use bbq_types::{Change, Command, DeliveryStatus, QueueId, QueueName, SubQueueId, Timestamp, TopicName};
 
 use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
 use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
+use super::maintenance::stalled::StalledQueues;
+use super::overflow::PendingDrops;
+use super::removals::{RemovalLog, RemovalReason};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
-use super::types::QueueView;
+use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
 use crate::raft::PeerDiskSpace;
@@ -27,6 +30,9 @@ pub(crate) struct State {
     consumers: Consumers,
     schedule: Schedule,
     usage: Usage,
+    removals: RemovalLog,
+    pending_drops: PendingDrops,
+    stalled: StalledQueues,
     peer_disk_space: PeerDiskSpace,
 }
 
@@ -38,6 +44,9 @@ impl State {
             settings,
             consumers: Consumers::default(),
             schedule: Schedule::default(),
+            removals: RemovalLog::new(),
+            pending_drops: PendingDrops::default(),
+            stalled: StalledQueues::default(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
         }
     }
@@ -59,6 +68,8 @@ impl State {
         let blocked_before = self.engine().blocked_count();
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
         self.consumers
+            .on_leases_restored(&effects.restored_leases, |queue| self.schedule.schedule_dispatch(queue));
+        self.consumers
             .on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.schedule_dispatch(queue));
         self.usage.record_effects(&self.replica.engine, &effects, publisher, |queue| {
             self.consumers.caller_of(queue)
@@ -71,15 +82,59 @@ impl State {
                 self.schedule.schedule_dispatch(*queue);
             }
             self.schedule_work_for(change);
+            self.track_limits(change);
         }
+        effects.queues_with_ended_delays.iter().for_each(|&queue| self.schedule.schedule_dispatch(queue));
         if self.engine().blocked_count() < blocked_before {
             self.schedule.on_blocked_capacity_freed();
         }
-        if effects.dropped > 0 {
-            metrics::counter!("bbq_messages_dropped_total").increment(effects.dropped);
+        for discarded in effects.discarded.chunk_by(|a, b| a == b) {
+            self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
         }
         self.replica.store_changes(effects.changes);
         outcome
+    }
+
+    /// Counts and logs that `messages` were removed from a queue without an ack.
+    pub(crate) fn record_removal(
+        &mut self,
+        now: Timestamp,
+        id: QueueId,
+        reason: RemovalReason,
+        messages: u64,
+    ) {
+        if let Some(queue) = self.replica.engine.queue(id).filter(|_| messages > 0) {
+            let dropped = &mut self.usage.activity_mut(id).dropped;
+            self.removals.record(now, &queue.record().name, dropped, reason, messages);
+        }
+    }
+
+    /// Counts and logs that `messages` matched no binding of `topic`.
+    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, messages: u64) {
+        if messages > 0 {
+            self.removals.record_unroutable(now, topic, messages);
+        }
+    }
+
+    /// Schedules the trim of a queue that has grown, and the moves that wait for a queue that has shrunk.
+    fn track_limits(&mut self, change: &Change) {
+        match change {
+            Change::Stored { queue, messages, .. } => {
+                if let Some(queue) = self.replica.engine.queue(*queue) {
+                    self.pending_drops.on_stored(queue, messages);
+                }
+            }
+            Change::Tracked { delivery_state, .. } if delivery_state.status != DeliveryStatus::Deleted => {}
+            Change::Tracked { queue, .. }
+            | Change::Settled { queue, .. }
+            | Change::Purged { queue, .. }
+            | Change::Deleted { queue } => {
+                for source in self.stalled.take_awaiting_room(*queue) {
+                    self.schedule.schedule_dead_lettering(source);
+                }
+            }
+            Change::DeduplicationIdAdded { .. } => {}
+        }
     }
 
     /// Schedules the work that a change makes possible.
@@ -107,11 +162,12 @@ impl State {
         }
     }
 
-    /// Handles a message that was removed or marked dead. In a parked or ordered queue, that may allow the
-    /// next delivery.
+    /// Handles a message that was removed or marked dead. That may allow the next delivery in a parked or
+    /// ordered queue, or if it was the last lease of a single active consumer from before a restart.
     fn on_message_removed_or_dead(&mut self, queue: QueueId) {
         let was_parked = self.schedule.on_tracked_capacity_freed(queue);
-        if was_parked || self.engine().queue(queue).is_some_and(Queue::is_ordered) {
+        let may_have_waited = |queue: &Queue| queue.is_ordered() || queue.settings().single_active_consumer;
+        if was_parked || self.engine().queue(queue).is_some_and(may_have_waited) {
             self.schedule.schedule_dispatch(queue);
         }
     }
@@ -138,13 +194,18 @@ impl State {
         }
     }
 
-    /// After a queue was created or updated, retries moving its own dead messages, and those of the queues
-    /// that use it as their dead-letter queue.
-    pub(crate) fn reschedule_dead_lettering(&mut self, name: &QueueName) {
-        let engine = &self.replica.engine;
-        for queue in engine.dead_letter_sources(name).chain(engine.queue_by_name(name)) {
-            self.schedule.schedule_dead_lettering(queue.record().id);
-        }
+    /// After a queue was created, updated or deleted, retries the dead letters that could not move.
+    pub(crate) fn retry_stalled_dead_letters(&mut self) {
+        self.stalled.queues().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
+    }
+
+    /// Fails with the error of the first precondition that does not hold.
+    pub(crate) fn check_preconditions(&self, preconditions: &[Precondition]) -> Result<(), BrokerError> {
+        let fails = |precondition: &&Precondition| match self.engine().queue_by_name(&precondition.queue) {
+            Some(queue) => queue.record().origin != precondition.origin,
+            None => precondition.if_missing == IfMissing::Fail,
+        };
+        preconditions.iter().find(fails).map_or(Ok(()), |failed| Err(failed.error.clone()))
     }
 
     /// How many more of a queue's messages may become tracked or blocked.
@@ -239,8 +300,15 @@ impl State {
     }
 
     pub(crate) fn queue_view(&self, queue: &Queue) -> QueueView {
-        let consumers = self.consumers.count(queue.record().id);
-        QueueView { record: queue.record().clone(), depth: queue.depth(), consumers }
+        let id = queue.record().id;
+        let (consumers, activity) = (self.consumers.count(id), self.usage.activity(id));
+        QueueView {
+            record: queue.record().clone(),
+            depth: queue.depth(),
+            consumers,
+            activity,
+            is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
+        }
     }
 
     /// Checks that callers are not charged for more than the engine holds. For debug assertions.
@@ -278,6 +346,30 @@ impl State {
 
     pub(crate) fn usage(&self) -> &Usage {
         &self.usage
+    }
+
+    pub(crate) fn pending_drops(&self) -> &PendingDrops {
+        &self.pending_drops
+    }
+
+    pub(crate) fn pending_drops_mut(&mut self) -> &mut PendingDrops {
+        &mut self.pending_drops
+    }
+
+    pub(crate) fn stalled(&self) -> &StalledQueues {
+        &self.stalled
+    }
+
+    pub(crate) fn stalled_mut(&mut self) -> &mut StalledQueues {
+        &mut self.stalled
+    }
+
+    pub(crate) fn removals(&self) -> &RemovalLog {
+        &self.removals
+    }
+
+    pub(crate) fn removals_mut(&mut self) -> &mut RemovalLog {
+        &mut self.removals
     }
 
     pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {

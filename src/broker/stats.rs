@@ -8,19 +8,24 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bbq_engine::{Depth, Queue};
 use bbq_store::{Lookup, Store};
-use bbq_types::{Overflow, QueueId, QueueName, Sequence, SubQueue, SubQueueId, Timestamp};
+use bbq_types::{
+    Overflow, Priority, QueueId, QueueName, QueueOrigin, Sequence, StoredMessage, SubQueue, SubQueueId,
+    SubQueueRecord, Timestamp, TopicName,
+};
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::admin::peek::first_with_ended_delay;
+use super::admin::peek::{delay_of, first_ready_at};
 use super::clock::ClockView;
 use super::error::BrokerError;
+use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::usage::Activity;
 
@@ -47,12 +52,13 @@ pub struct StatsRow {
     /// Ids are never reused, so the id distinguishes a recreated queue from its predecessor.
     pub id: QueueId,
     pub name: QueueName,
+    pub origin: QueueOrigin,
     pub created_at: Timestamp,
     pub depth: Depth,
     /// The number of Subscribe streams and pending Receive calls.
     pub consumers: u64,
-    /// The publish time of the oldest message that was never delivered and is not delayed. `None` if there is
-    /// no such message, or if it has to be read from disk.
+    /// When the oldest waiting message first became ready; see `Handle::oldest`. `None` if there is no such
+    /// message, or if it has to be read from disk.
     pub oldest: Option<Timestamp>,
     pub activity: Activity,
 }
@@ -63,39 +69,49 @@ impl StatsRow {
         Self {
             id: record.id,
             name: record.name.clone(),
+            origin: record.origin,
             created_at: record.created_at,
             depth: queue.depth(),
             consumers: state.consumers().count(record.id),
-            oldest: oldest_publish_time(queue, state.store()),
+            oldest: oldest_publish_time(queue, state.store(), state.engine().record().now),
             activity: state.usage().activity(record.id),
         }
     }
 }
 
 /// Computes [`StatsRow::oldest`] without reading from disk.
-fn oldest_publish_time(queue: &Queue, store: &Store) -> Option<Timestamp> {
-    if first_with_ended_delay(queue).is_some() {
-        // This message's age counts from the end of its delay, which only `Handle::oldest` computes.
-        return None;
-    }
+fn oldest_publish_time(queue: &Queue, store: &Store, now: Timestamp) -> Option<Timestamp> {
     let mut oldest = None;
-    if let Some((blocked, ..)) = queue.blocked_from(Sequence(0)).next() {
-        match store.lookup(SubQueueId::from(queue.record().id), blocked) {
-            Lookup::Hot(message) => oldest = Some((blocked, message.published_at)),
+    let mut include = |sub_queue, message: &StoredMessage| {
+        let at = first_ready_at(message, delay_of(message, sub_queue, queue.settings().delay), now);
+        oldest = oldest.into_iter().chain([at]).min();
+    };
+    let tracked = queue.oldest_waiting().map(|(sequence, state)| (state.sub_queue, sequence));
+    let blocked =
+        queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| (SubQueue::default(), sequence));
+    for (sub_queue, sequence) in tracked.chain(blocked) {
+        match store.lookup(SubQueueId::new(queue.record().id, sub_queue), sequence) {
+            Lookup::Hot(message) => include(sub_queue, &message),
             Lookup::Cold | Lookup::Gone => return None,
         }
     }
-    for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
+    for (priority, record) in ready_sub_queues(queue) {
         let id = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        if sub_queue.cursor < store.cold_end(id) {
+        if record.cursor < store.cold_end(id) {
             return None;
         }
-        let first = store
-            .hot_from(id, sub_queue.cursor)
-            .find(|message| !queue.is_deleted(priority, message.sequence))?;
-        oldest = oldest.into_iter().chain([(first.sequence, first.published_at)]).min();
+        let first =
+            store.hot_from(id, record.cursor).find(|message| !queue.is_deleted(priority, message.sequence));
+        if let Some(first) = first.filter(|first| !queue.is_held_back(first.sequence)) {
+            include(id.sub_queue, &first);
+        }
     }
-    oldest.map(|(_, at)| at)
+    oldest
+}
+
+/// The sub-queues that may have ready untracked messages.
+fn ready_sub_queues(queue: &Queue) -> impl Iterator<Item = (Priority, SubQueueRecord)> {
+    queue.record().sub_queues.non_empty().filter(|(_, record)| !queue.is_held_back(record.cursor))
 }
 
 /// A watcher's handle for requesting snapshots.
@@ -237,7 +253,8 @@ impl StatsPublisher {
     }
 }
 
-/// The metrics of the first `broker.queues_in_metrics` queues in name order. Clones share their data.
+/// The metrics of the first `broker.queues_in_metrics` queues, and as many topics, in name order. Clones
+/// share their data.
 #[derive(Clone, Debug)]
 pub struct QueueMetrics {
     snapshot: watch::Receiver<MetricsSnapshot>,
@@ -247,7 +264,12 @@ pub struct QueueMetrics {
 
 pub(super) type QueueMetricsSender = watch::Sender<MetricsSnapshot>;
 
-type MetricsSnapshot = Arc<[QueueRow]>;
+#[derive(Clone, Debug, Default)]
+pub(super) struct MetricsSnapshot {
+    queues: Arc<[QueueRow]>,
+    /// Each topic with the number of its messages that matched no binding.
+    topics: Arc<[(TopicName, u64)]>,
+}
 
 /// The metrics of one queue.
 #[derive(Clone, Debug)]
@@ -259,13 +281,10 @@ pub(super) struct QueueRow {
     head: Option<HeadFingerprint>,
 }
 
-/// A fingerprint of a queue's oldest never-leased message. It changes whenever that message does.
+/// A hash of the positions of the messages that may be a queue's oldest. It changes whenever that message
+/// does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct HeadFingerprint {
-    cursor_sum: u64,
-    blocked: Option<Sequence>,
-    first_ended_delay: Option<Sequence>,
-}
+pub(super) struct HeadFingerprint(u64);
 
 /// The publish time of a queue's oldest message, cached after a disk read.
 #[derive(Clone, Copy, Debug)]
@@ -321,7 +340,7 @@ impl QueueMetrics {
     /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn text(&self) -> String {
-        let snapshot = Arc::clone(&self.snapshot.borrow());
+        let MetricsSnapshot { queues: snapshot, topics } = self.snapshot.borrow().clone();
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
@@ -329,8 +348,9 @@ impl QueueMetrics {
         }
         let head_times = self.head_times();
         let ages = snapshot.iter().filter_map(|row| Some((row, self.age(row, &head_times)?)));
-        let help = "Age of the oldest message that has never been delivered";
+        let help = "Age of the oldest message that waits for a consumer or a retry";
         write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
+        write_removal_metrics(&mut text, &snapshot, &topics);
         text
     }
 
@@ -350,7 +370,7 @@ impl QueueMetrics {
     pub fn fill_oldest_times(&self, rows: &mut [StatsRow]) {
         let head_times = self.head_times();
         for row in
-            rows.iter_mut().filter(|row| row.oldest.is_none() && row.depth.ready + row.depth.blocked > 0)
+            rows.iter_mut().filter(|row| row.oldest.is_none() && row.depth.messages() > row.depth.leased)
         {
             row.oldest = head_times.get(&row.id).and_then(|time| time.published_at);
         }
@@ -363,7 +383,7 @@ impl QueueMetrics {
 
     /// Returns up to `limit` queues whose oldest message must be read from disk.
     pub(super) fn unread_heads(&mut self, limit: usize) -> Vec<(QueueId, QueueName, HeadFingerprint)> {
-        let snapshot = Arc::clone(&self.snapshot.borrow_and_update());
+        let snapshot = Arc::clone(&self.snapshot.borrow_and_update().queues);
         let mut head_times = self.head_times();
         let cold_rows = || snapshot.iter().filter(|row| row.stats.oldest.is_none());
         let heads: HashMap<QueueId, HeadFingerprint> =
@@ -408,16 +428,34 @@ fn write_metric<'a>(
     }
 }
 
+fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(TopicName, u64)]) {
+    let metric = "bbq_queue_dropped_total";
+    let _ = writeln!(text, "# HELP {metric} Messages removed without an ack\n# TYPE {metric} counter");
+    for QueueRow { stats: StatsRow { name, activity, .. }, .. } in queues {
+        for reason in RemovalReason::ALL {
+            let (label, count) = (reason.label(), activity.dropped.count(reason));
+            let _ = writeln!(text, "{metric}{{queue=\"{name}\",reason=\"{label}\"}} {count}");
+        }
+    }
+    let metric = "bbq_topic_dropped_total";
+    let _ = writeln!(text, "# HELP {metric} Messages that matched no binding\n# TYPE {metric} counter");
+    for (topic, count) in topics {
+        let _ = writeln!(text, "{metric}{{topic=\"{topic}\",reason=\"{UNROUTABLE}\"}} {count}");
+    }
+}
+
 /// Publishes a new metrics snapshot.
 pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
     let engine = state.engine();
     let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
         stats: StatsRow::new(state, queue),
-        is_dead_letter_queue: engine.is_dead_letter_queue(&queue.record().name),
+        is_dead_letter_queue: engine.is_dead_letter_queue(queue),
         limit_used_ratio: limit_used_ratio(queue),
         head: head_fingerprint(queue),
     });
-    sender.send_replace(rows.collect());
+    let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
+    let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));
+    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect() });
 }
 
 /// Clears the metrics after losing leadership, because the new leader reports them.
@@ -425,19 +463,15 @@ pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
     sender.send_replace(MetricsSnapshot::default());
 }
 
+/// `None` if no message is waiting.
 fn head_fingerprint(queue: &Queue) -> Option<HeadFingerprint> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let first_ended_delay = first_with_ended_delay(queue).map(|(sequence, _)| sequence);
-    let mut sub_queues = queue.record().sub_queues.non_empty().peekable();
-    if sub_queues.peek().is_none() && blocked.is_none() && first_ended_delay.is_none() {
-        return None;
-    }
-    // Cursors only grow, so their sum changes whenever one of them does.
-    Some(HeadFingerprint {
-        cursor_sum: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
-        blocked,
-        first_ended_delay,
-    })
+    let tracked = queue.oldest_waiting().map(|(sequence, _)| sequence);
+    let cursors = ready_sub_queues(queue).map(|(_, record)| record.cursor);
+    let positions: Vec<_> = tracked.chain(blocked).chain(cursors).collect();
+    let inputs = (&positions, queue.delay_barrier(), queue.settings().delay);
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(inputs);
+    (!positions.is_empty()).then_some(HeadFingerprint(hash))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the ratio need not be exact")]

@@ -23,6 +23,7 @@ use super::gauges::DiskSpaceReporter;
 use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
 use super::settings::BrokerSettings;
 use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
+use super::types::Waiting;
 use super::{gauges, stats};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{DriverEvent, RaftDriver};
@@ -192,7 +193,9 @@ impl Broker {
 
     /// Whether work is pending that no event or timer would wake the task for.
     fn has_pending_work(&self) -> bool {
-        self.coordinator.has_chunked_work() || !self.is_stopping && self.coordinator.has_background_work()
+        self.coordinator.has_chunked_work()
+            || self.coordinator.state().pending_drops().has_due()
+            || !self.is_stopping && self.coordinator.has_background_work()
     }
 
     /// Whether no entry can be appended now, because too many are in flight or Raft is not ready for one.
@@ -305,7 +308,9 @@ impl Broker {
         // Chunked work comes after the inbox, so that requests do not wait for it to finish.
         self.coordinator.run_chunked_work(batch, &|| has_waiters(&self.inbox, &self.outbox, &self.driver));
         // Dead-lettering and delivery could keep a shutdown from completing. The next start resumes them.
-        if !self.is_stopping {
+        if self.is_stopping {
+            self.coordinator.trim(batch);
+        } else {
             self.coordinator.deliver(batch);
         }
         Ok(())
@@ -319,8 +324,8 @@ impl Broker {
             "callers' usage exceeds the engine's totals"
         );
         let has_entry = !batch.is_empty();
-        let BatchParts { entry, mut after_commit, mut after_write, reads, events } = batch.into_parts();
-        self.reads.start(reads, events, &self.replica().store);
+        let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
+        self.reads.start(reads, &self.replica().store);
         if !self.driver.is_standalone() {
             // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
             after_commit.append(&mut after_write);
@@ -478,7 +483,7 @@ pub async fn refresh_oldest_message_times(broker: Handle) {
     let mut round = 1;
     while metrics.changed().await {
         for (id, name, head) in metrics.unread_heads(AGE_READS_MAX) {
-            match broker.oldest(name).await {
+            match broker.oldest(name, Waiting::All).await {
                 Ok(oldest) => {
                     metrics.set_head_time(id, head, oldest, round);
                 }

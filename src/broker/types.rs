@@ -7,13 +7,15 @@ use std::sync::Arc;
 use bbq_engine::Depth;
 use bbq_types::{
     Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, Published,
-    QueueName, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern,
-    Sequence, SettingsField, SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
+    QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey,
+    RoutingPattern, Sequence, SettingsField, SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
 };
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::BrokerError;
+use super::usage::Activity;
+pub use crate::disconnect::Disconnect;
 use crate::limits::{CallerName, Permit};
 
 /// The channel on which a request's response is sent.
@@ -28,7 +30,7 @@ pub enum Settlement {
     Nack {
         /// Whether and when to redeliver the messages.
         retry: Retry,
-        /// Recorded if the message is dead-lettered; may be empty.
+        /// Recorded as the messages' last failure; may be empty.
         reason: Arc<str>,
     },
     /// Extends the leases to this long from now; `None` uses the queue's lease duration.
@@ -42,7 +44,7 @@ pub type FailedReceipt = (usize, ReceiptFailure);
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
     /// The maximum number of messages and bytes that the consumer may hold at once. With zero, it gets no new
-    /// messages.
+    /// messages; if `receipts` is empty too, its session ends.
     pub credit: Credit,
     /// `None` uses the queue's lease duration.
     pub lease_duration: Option<Duration>,
@@ -60,6 +62,28 @@ pub struct QueueView {
     pub depth: Depth,
     /// The number of Subscribe streams and pending Receive calls.
     pub consumers: u64,
+    pub activity: Activity,
+    /// Whether the server created the queue for dead letters, or another queue names it for that.
+    pub is_dead_letter_queue: bool,
+}
+
+/// A condition on who created a queue. The broker checks it in the same step in which it handles a request,
+/// so the queue cannot be replaced in between.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Precondition {
+    pub queue: QueueName,
+    /// The origin that the queue must have.
+    pub origin: QueueOrigin,
+    pub if_missing: IfMissing,
+    /// The result of the request if the condition does not hold.
+    pub error: BrokerError,
+}
+
+/// Whether a [`Precondition`] holds for a queue that does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfMissing {
+    Pass,
+    Fail,
 }
 
 /// A message returned by a peek.
@@ -71,6 +95,17 @@ pub struct PeekedMessage {
     pub state: MessageState,
     /// The delivery state, if the message is tracked.
     pub delivery_state: Option<DeliveryState>,
+    /// The delay that applies to the message: its own or the queue's.
+    pub delay: Duration,
+}
+
+/// The messages among which to find the oldest. Those that are leased or dead, or whose delay from the
+/// publish has not ended, never count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Waiting {
+    All,
+    /// Without those that wait for a retry backoff or a snooze, which more consumers would not help.
+    ForConsumer,
 }
 
 /// An active lease.
@@ -119,18 +154,41 @@ pub struct Patch {
     pub fields: Vec<SettingsField>,
     /// The new values. Settings that are not listed in `fields` are ignored.
     pub settings: QueueSettings,
+    /// Those of `fields` that the caller left unset and whose default depends on the kind of queue.
+    pub unset_fields: Vec<SettingsField>,
+}
+
+impl Patch {
+    /// Sets `fields` to their values in `settings`.
+    #[must_use]
+    pub fn new(fields: Vec<SettingsField>, settings: QueueSettings) -> Self {
+        Self { fields, settings, unset_fields: Vec::new() }
+    }
+
+    /// The settings after the update. A retry setting that was left at its default follows a change of
+    /// `ordering` or `delivery` to the new default.
+    pub(crate) fn apply_to(&self, old: &QueueSettings) -> QueueSettings {
+        let new = old.clone().with(&self.settings, &self.fields);
+        let [old_defaults, new_defaults] =
+            [old, &new].map(|settings| QueueSettings::defaults_for(settings.ordering, settings.delivery));
+        let takes_default = |field: &SettingsField| match self.fields.contains(field) {
+            true => self.unset_fields.contains(field),
+            false => old.clone().with(&old_defaults, &[*field]) == *old,
+        };
+        let mut fields = vec![SettingsField::MaxAttempts, SettingsField::RetryBackoff];
+        fields.retain(takes_default);
+        new.with(&new_defaults, &fields)
+    }
 }
 
 /// A message to move (redrive) to another queue.
 #[derive(Clone, Debug)]
 pub struct MessageMove {
-    pub sequence: Sequence,
-    /// The stored size in bytes.
-    pub size: u32,
+    /// The message, as found by an earlier peek.
+    pub message: StoredMessage,
     /// The sub-queue that stores the message.
     pub sub_queue: SubQueue,
-    /// The target queue, and the content to store there.
-    pub to: (QueueName, Content),
+    pub to: QueueName,
 }
 
 /// A message selected for deletion, as found by an earlier peek.
@@ -165,8 +223,8 @@ pub enum RunMode {
 pub struct TopicView {
     pub name: TopicName,
     pub created_at: Timestamp,
-    /// Oldest first.
-    pub bindings: Vec<NamedBinding>,
+    /// Oldest first, each with the origin of its queue.
+    pub bindings: Vec<(NamedBinding, QueueOrigin)>,
 }
 
 /// A binding that refers to its queue by name.
@@ -230,6 +288,7 @@ pub struct TopicResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routed {
     pub queue: QueueName,
+    pub origin: QueueOrigin,
     /// The copy's sequence number in `queue`.
     pub sequence: Sequence,
 }
@@ -237,6 +296,7 @@ pub struct Routed {
 /// A [`Submission`] in the inbox, with the messages of all parts in one vector.
 pub(crate) struct PublishCall {
     pub(crate) id: Option<IdempotencyKey>,
+    pub(crate) preconditions: Vec<Precondition>,
     pub(crate) acks: Vec<Receipts>,
     pub(crate) targets: SmallList<TargetRange>,
     pub(crate) messages: Vec<Content>,
@@ -261,5 +321,38 @@ impl PublishCall {
             [TargetRange { target: Target::Topic(topic, _), .. }] => xxh3_64(topic.as_str().as_bytes()),
             _ => 0,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{DeliveryMode, Ordering};
+
+    use super::*;
+
+    fn defaults(ordering: Ordering) -> QueueSettings {
+        QueueSettings::defaults_for(ordering, DeliveryMode::AtLeastOnce)
+    }
+
+    #[test]
+    fn retry_settings_follow_the_kind_of_queue_unless_they_were_chosen() {
+        let to = |ordering| Patch::new(vec![SettingsField::Ordering], defaults(ordering));
+        assert_eq!(to(Ordering::Fifo).apply_to(&defaults(Ordering::Unordered)).max_attempts, 0);
+        assert_eq!(to(Ordering::Unordered).apply_to(&defaults(Ordering::Fifo)).max_attempts, 25);
+        let chosen = QueueSettings { max_attempts: 3, ..QueueSettings::default() };
+        assert_eq!(to(Ordering::Fifo).apply_to(&chosen).max_attempts, 3);
+
+        let at_most_once = QueueSettings::defaults_for(Ordering::Unordered, DeliveryMode::AtMostOnce);
+        let patch = Patch::new(vec![SettingsField::Delivery], at_most_once.clone());
+        assert_eq!(patch.apply_to(&QueueSettings::default()), at_most_once);
+    }
+
+    #[test]
+    fn an_unset_field_takes_the_default_for_the_kind_of_queue() {
+        let fifo = QueueSettings { max_attempts: 3, ..defaults(Ordering::Fifo) };
+        let set = Patch::new(vec![SettingsField::MaxAttempts], QueueSettings::default());
+        assert_eq!(set.apply_to(&fifo).max_attempts, 25);
+        let unset = Patch { unset_fields: vec![SettingsField::MaxAttempts], ..set };
+        assert_eq!(unset.apply_to(&fifo).max_attempts, 0);
     }
 }

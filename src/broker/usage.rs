@@ -12,6 +12,7 @@ use bbq_engine::{Deduplicated, Depth, Effects, Engine, Queue};
 use bbq_types::{Change, QueueId, QueueName, TopicName, remaining_queue_share, remaining_share};
 
 use super::error::BrokerError;
+use super::removals::Dropped;
 use super::settings::BrokerSettings;
 use crate::limits::{
     CallerName, CallerUsage, NamespaceChange, NamespaceUsage, ResourceUsage,
@@ -52,6 +53,8 @@ pub struct Activity {
     pub acked: u64,
     /// Messages moved to the dead-letter queue.
     pub dead_lettered: u64,
+    /// Messages removed without an ack, because a setting asked for it.
+    pub dropped: Dropped,
 }
 
 impl Usage {
@@ -95,6 +98,7 @@ impl Usage {
             }
             self.callers.record_change(change, publisher);
         }
+        effects.queues_with_ended_delays.iter().for_each(|&queue| self.totals.mark_changed(queue));
         for &queue in &effects.queues_with_pruned_ids {
             self.callers.record_pruning(engine, queue);
         }
@@ -185,6 +189,11 @@ impl Usage {
         let own = self.callers.queues.held_by(caller);
         let fits = remaining_share(limit as u64, total as u64, own) > 0;
         fits.then_some(()).ok_or(BrokerError::TooManyQueues { own, held: total, limit })
+    }
+
+    /// The caller that a queue is charged to. The default name, if it existed before this node became leader.
+    pub(crate) fn creator_of(&self, queue: QueueId) -> CallerName {
+        self.callers.queues.caller_of(&queue).cloned().unwrap_or_default()
     }
 
     /// Checks that there is room for one more topic or binding. A new topic is charged to `caller`. A binding

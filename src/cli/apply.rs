@@ -1,22 +1,28 @@
 //! `bbq apply`: creates and updates queues, topics and bindings to match a file.
 //!
 //! Before it changes anything, the command plans all steps and asks the server to validate those that concern
-//! queues. It never deletes anything, and applying the same file again changes nothing.
+//! queues. Settings and bindings that the file does not mention are listed, and removed only with `--prune`.
+//! It never deletes a queue or a topic, and applying the same file again changes nothing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use bbq_client::{Client, Error, proto};
+use bbq_client::{Client, Error, PageRequest, proto};
+use bbq_types::SettingsField;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::GlobalArgs;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
-use super::output::Output;
-use super::record::unquoted;
-use super::settings::{merge_backoff, settings_json};
+use super::output::{Output, confirm_on_terminal, print_stderr};
+use super::record::{count_with_noun, unquoted};
+use super::settings::{merge_backoff, settings_json, with_defaults};
+
+/// The number of messages after which counting those that a shorter time to live would delete stops.
+const COUNT_MAX: u64 = 100_000;
 
 /// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
@@ -33,18 +39,35 @@ pub(super) struct Apply {
     /// The server validates the file before any change is made, also without this flag.
     #[arg(long)]
     dry_run: bool,
+    /// Reset the settings of the file's queues, and remove the bindings of its topics, that the file omits
+    #[arg(long)]
+    prune: bool,
+    /// Do not ask on a terminal before a change that deletes messages
+    #[arg(short, long)]
+    yes: bool,
 }
+
+/// How to treat the settings and bindings that exist but are not in the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Undeclared {
+    List,
+    Prune,
+}
+
+/// The name, current value and desired value of a setting or binding.
+type Change = (String, Value, Value);
 
 /// A declared queue, topic or binding, and the operation that brings the server in line with it.
 struct ApplyStep {
     kind: &'static str,
     name: String,
     operation: Operation,
-    /// The field name, current value and desired value of each difference.
-    changes: Vec<(String, Value, Value)>,
+    changes: Vec<Change>,
+    /// The further changes that `--prune` would make.
+    undeclared: Vec<Change>,
+    /// How many messages the changes delete, counted up to [`COUNT_MAX`].
+    deleted_messages: u64,
 }
-
-const BOOLEAN_SETTINGS: [&str; 2] = ["single_active_consumer", "paused"];
 
 enum Operation {
     Nothing,
@@ -52,6 +75,7 @@ enum Operation {
     UpdateQueue(proto::QueueSettings),
     CreateTopic,
     Bind(proto::Binding),
+    Unbind(proto::Binding),
 }
 
 impl Apply {
@@ -61,7 +85,12 @@ impl Apply {
             let mut output = Output::new(global);
             let mut has_changes = false;
             // Plan all steps before changing anything.
-            let steps = plan(&client, declaration).await?;
+            let undeclared = if self.prune { Undeclared::Prune } else { Undeclared::List };
+            let steps = plan(&client, declaration, undeclared).await?;
+            warn_about_default_names(&client, &steps).await;
+            if !self.dry_run {
+                self.announce_deletions(&steps)?;
+            }
             let count = steps.len();
             for (done, step) in steps.into_iter().enumerate() {
                 has_changes |= !matches!(step.operation, Operation::Nothing);
@@ -82,19 +111,50 @@ impl Apply {
         })
         .await
     }
+
+    /// Says which steps delete messages before any is applied, and asks on a terminal.
+    fn announce_deletions(&self, steps: &[ApplyStep]) -> Result<()> {
+        let deleting: Vec<_> = steps.iter().filter(|step| step.deleted_messages > 0).collect();
+        for step in &deleting {
+            print_stderr(format_args!("warning: the change of queue {} {}", step.name, step.deletion_text()));
+        }
+        if deleting.is_empty() || self.yes { Ok(()) } else { confirm_on_terminal("apply the file?") }
+    }
 }
 
-async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep>> {
+/// Warns about each new queue called `NAME.dead` that `NAME` names neither in the file nor on the server.
+async fn warn_about_default_names(client: &Client, steps: &[ApplyStep]) {
+    for new in steps.iter().filter(|step| matches!(step.operation, Operation::CreateQueue(_))) {
+        let is_named = steps.iter().any(|step| match &step.operation {
+            Operation::CreateQueue(settings) | Operation::UpdateQueue(settings) => {
+                settings.dead_letter_queue == new.name
+                    && new.name.strip_suffix(".dead") == Some(step.name.as_str())
+            }
+            _ => false,
+        });
+        if !is_named {
+            super::queue::warn_if_default_name(client, &new.name).await;
+        }
+    }
+}
+
+async fn plan(client: &Client, declaration: Declaration, undeclared: Undeclared) -> Result<Vec<ApplyStep>> {
     let Declaration { queues, topics } = declaration;
     let mut queue_names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let mut steps = Vec::new();
     for queue in queues {
         let existing = match client.get_queue(&queue.name).await {
-            Ok(existing) => Some(existing.settings.unwrap_or_default()),
+            Ok(existing) => Some(existing),
             Err(Error::NotFound(_)) => None,
             Err(error) => return Err(error).context(format!("queue {}", queue.name)),
         };
-        steps.push(queue_step(queue, existing.as_ref()));
+        let mut step =
+            queue_step(queue, existing.as_ref().and_then(|queue| queue.settings.as_ref()), undeclared);
+        if let (Some(existing), Operation::UpdateQueue(settings)) = (&existing, &step.operation) {
+            let counted = count_deleted(client, existing, settings, &step.update_mask()).await;
+            step.deleted_messages = counted.with_context(|| format!("queue {}", step.name))?;
+        }
+        steps.push(step);
     }
     if !topics.is_empty() {
         let existing = client.all_topics().await?;
@@ -102,7 +162,7 @@ async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep
         for topic in topics {
             topic.validate(&queue_names)?;
             let existing_topic = existing.iter().find(|other| other.name == topic.name);
-            steps.extend(topic_steps(topic, existing_topic));
+            steps.extend(topic_steps(topic, existing_topic, undeclared));
         }
     }
     validate_steps(client, &steps).await?;
@@ -125,29 +185,99 @@ async fn validate_steps(client: &Client, steps: &[ApplyStep]) -> Result<()> {
     Ok(())
 }
 
-fn queue_step(declared: DeclaredQueue, existing: Option<&proto::QueueSettings>) -> ApplyStep {
-    let DeclaredQueue { name, mut settings, fields } = declared;
-    if let Some(existing) = existing {
-        merge_backoff(&mut settings, existing);
-    }
-    let (desired_settings, current_settings) =
-        (settings_json(&settings), existing.map(settings_json).unwrap_or_default());
-    let mut changes = Vec::new();
-    for field in fields {
-        // The JSON form omits a boolean that is false.
-        let unset = if BOOLEAN_SETTINGS.contains(&field.as_str()) { Value::Bool(false) } else { Value::Null };
-        let value_in = |settings: &Map<String, Value>| settings.get(&field).cloned().unwrap_or(unset.clone());
-        let (current, desired) = (value_in(&current_settings), value_in(&desired_settings));
-        if !satisfies(&current, &desired) {
-            changes.push((field, current, desired));
+/// How many messages are deleted at once if the settings of `queue` that `mask` names change to `desired`.
+///
+/// Lowering `max_messages` or `max_bytes` deletes none: DROP_OLDEST never drops more than a publish adds.
+async fn count_deleted(
+    client: &Client,
+    queue: &proto::Queue,
+    desired: &proto::QueueSettings,
+    mask: &[String],
+) -> Result<u64, Error> {
+    let current = queue.settings.clone().unwrap_or_default();
+    let is_changed = |field: SettingsField| mask.iter().any(|name| name == field.name());
+    let after = |field| if is_changed(field) { desired } else { &current };
+    let discards = after(SettingsField::DiscardDeadLetters).discard_dead_letters;
+    let mut count = if discards { queue.stats.unwrap_or_default().dead } else { 0 };
+    #[expect(clippy::disallowed_methods, reason = "the server reports publish times by the wall clock")]
+    let now = SystemTime::now();
+    let time_to_live = desired.time_to_live.and_then(|time| Duration::try_from(time).ok());
+    let cutoff = time_to_live.filter(|time| !time.is_zero()).and_then(|time| now.checked_sub(time));
+    let deletes_expired = !after(SettingsField::DeadLetterExpired).dead_letter_expired;
+    let Some(cutoff) = cutoff.filter(|_| is_changed(SettingsField::TimeToLive) && deletes_expired) else {
+        return Ok(count);
+    };
+    // Messages are listed in publish order, so the first one that is young enough ends the scan.
+    let mut token = String::new();
+    loop {
+        let page_request = PageRequest { size: 1000, token };
+        let page = client.peek(&queue.name, proto::MessageState::Unspecified, page_request).await?;
+        for message in &page.items {
+            let published_at = message.published_at.and_then(|at| SystemTime::try_from(at).ok());
+            if published_at.is_none_or(|at| at > cutoff) || count >= COUNT_MAX {
+                return Ok(count);
+            }
+            let is_kept = matches!(message.state(), proto::MessageState::Leased | proto::MessageState::Dead);
+            count += u64::from(!is_kept);
+        }
+        token = page.next_page_token;
+        if token.is_empty() {
+            return Ok(count);
         }
     }
-    let operation = match existing {
-        None => Operation::CreateQueue(settings),
-        Some(_) if changes.is_empty() => Operation::Nothing,
-        Some(_) => Operation::UpdateQueue(settings),
+}
+
+fn queue_step(
+    declared: DeclaredQueue,
+    existing: Option<&proto::QueueSettings>,
+    undeclared: Undeclared,
+) -> ApplyStep {
+    let DeclaredQueue { name, mut settings, fields } = declared;
+    let Some(existing) = existing else {
+        let changes = differences(&proto::QueueSettings::default(), &settings, &fields);
+        return ApplyStep { changes, ..ApplyStep::new("queue", name, Operation::CreateQueue(settings)) };
     };
-    ApplyStep { kind: "queue", name, operation, changes }
+    let pruned = with_defaults(settings.clone());
+    let all_fields: Vec<_> = SettingsField::ALL.iter().map(|field| field.name().to_owned()).collect();
+    let mut pruning = differences(existing, &pruned, &all_fields);
+    let changes = match undeclared {
+        Undeclared::Prune => {
+            settings = pruned;
+            std::mem::take(&mut pruning)
+        }
+        Undeclared::List => {
+            merge_backoff(&mut settings, existing);
+            // A file can declare a part of the backoff. The other parts are undeclared.
+            let mut declared_values = settings_json(&settings);
+            pruning.retain_mut(|(field, current, default)| {
+                if fields.contains(field) {
+                    *current = declared_values.remove(field.as_str()).unwrap_or(default.clone());
+                }
+                current != default
+            });
+            differences(existing, &settings, &fields)
+        }
+    };
+    let operation = if changes.is_empty() { Operation::Nothing } else { Operation::UpdateQueue(settings) };
+    ApplyStep { changes, undeclared: pruning, ..ApplyStep::new("queue", name, operation) }
+}
+
+/// The settings among `fields` in which `current` does not satisfy `desired`.
+fn differences(
+    current: &proto::QueueSettings,
+    desired: &proto::QueueSettings,
+    fields: &[String],
+) -> Vec<Change> {
+    let (current, desired) = (settings_json(current), settings_json(desired));
+    let difference = |field: &String| {
+        let (current, desired) = (current.get(field), desired.get(field));
+        // The JSON form omits a boolean that is false.
+        let unset =
+            if current.or(desired).is_some_and(Value::is_boolean) { Value::Bool(false) } else { Value::Null };
+        let [current, desired] = [current, desired].map(|value| value.unwrap_or(&unset).clone());
+        (!satisfies(&current, &desired)).then(|| (field.clone(), current, desired))
+    };
+    fields.iter().filter_map(difference).collect()
 }
 
 /// Whether `current` matches `desired`. For objects, only the keys of `desired` are compared.
@@ -162,25 +292,48 @@ fn satisfies(current: &Value, desired: &Value) -> bool {
     }
 }
 
-fn topic_steps(declared: DeclaredTopic, existing: Option<&proto::Topic>) -> Vec<ApplyStep> {
+fn topic_steps(
+    declared: DeclaredTopic,
+    existing: Option<&proto::Topic>,
+    undeclared: Undeclared,
+) -> Vec<ApplyStep> {
     let DeclaredTopic { name, bindings } = declared;
     let operation = if existing.is_some() { Operation::Nothing } else { Operation::CreateTopic };
-    let mut steps = vec![ApplyStep { kind: "topic", name: name.clone(), operation, changes: Vec::new() }];
-    for binding in bindings {
-        let is_bound = existing.is_some_and(|topic| topic.bindings.contains(&binding));
-        let desired = json!({
-            "queue": binding.queue, "pattern": binding.pattern, "attributes": binding.attributes,
+    let mut steps = vec![ApplyStep::new("topic", name.clone(), operation)];
+    let existing = existing.map_or(&[][..], |topic| &topic.bindings);
+    let step = |binding: &proto::Binding, operation| {
+        ApplyStep::new("binding", format!("{name} to {}", binding.queue), operation)
+    };
+    let binding_json = |binding: &proto::Binding| {
+        let proto::Binding { queue, pattern, attributes } = binding;
+        json!({"queue": queue, "pattern": pattern, "attributes": attributes})
+    };
+    for binding in &bindings {
+        steps.push(if existing.contains(binding) {
+            step(binding, Operation::Nothing)
+        } else {
+            let changes = vec![("binding".to_owned(), Value::Null, binding_json(binding))];
+            ApplyStep { changes, ..step(binding, Operation::Bind(binding.clone())) }
         });
-        let current = if is_bound { desired.clone() } else { Value::Null };
-        let changes = if is_bound { Vec::new() } else { vec![("binding".to_owned(), current, desired)] };
-        let operation = if is_bound { Operation::Nothing } else { Operation::Bind(binding.clone()) };
-        let name = format!("{name} to {}", binding.queue);
-        steps.push(ApplyStep { kind: "binding", name, operation, changes });
+    }
+    // Old bindings go last, so that no message is left without a queue while a binding is replaced.
+    for binding in existing.iter().filter(|binding| !bindings.contains(binding)) {
+        let removal = vec![("binding".to_owned(), binding_json(binding), Value::Null)];
+        steps.push(match undeclared {
+            Undeclared::List => ApplyStep { undeclared: removal, ..step(binding, Operation::Nothing) },
+            Undeclared::Prune => {
+                ApplyStep { changes: removal, ..step(binding, Operation::Unbind(binding.clone())) }
+            }
+        });
     }
     steps
 }
 
 impl ApplyStep {
+    fn new(kind: &'static str, name: String, operation: Operation) -> Self {
+        Self { kind, name, operation, changes: Vec::new(), undeclared: Vec::new(), deleted_messages: 0 }
+    }
+
     /// Validates this step on the server without applying it.
     async fn validate(&self, client: &Client) -> Result<(), Error> {
         match &self.operation {
@@ -190,7 +343,7 @@ impl ApplyStep {
             Operation::UpdateQueue(settings) => {
                 client.check_update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
-            Operation::Nothing | Operation::CreateTopic | Operation::Bind(_) => Ok(()),
+            Operation::Nothing | Operation::CreateTopic | Operation::Bind(_) | Operation::Unbind(_) => Ok(()),
         }
     }
 
@@ -209,11 +362,14 @@ impl ApplyStep {
                 client.update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
             Operation::CreateTopic => client.create_topic(&self.name).await.map(drop),
-            Operation::Bind(binding) => {
-                let topic = self.name.split(' ').next().unwrap_or_default();
-                client.create_binding(topic, binding.clone()).await
-            }
+            Operation::Bind(binding) => client.create_binding(self.topic(), binding.clone()).await,
+            Operation::Unbind(binding) => client.delete_binding(self.topic(), binding.clone()).await,
         }
+    }
+
+    /// The topic of a binding's step.
+    fn topic(&self) -> &str {
+        self.name.split(' ').next().unwrap_or_default()
     }
 
     fn action_name(&self) -> &'static str {
@@ -221,48 +377,69 @@ impl ApplyStep {
             Operation::Nothing => "none",
             Operation::CreateQueue(_) | Operation::CreateTopic | Operation::Bind(_) => "create",
             Operation::UpdateQueue(_) => "update",
+            Operation::Unbind(_) => "delete",
         }
     }
 
+    fn deletion_text(&self) -> String {
+        let at_least = if self.deleted_messages >= COUNT_MAX { "at least " } else { "" };
+        format!("deletes {at_least}{}", count_with_noun(self.deleted_messages, "message"))
+    }
+
     fn text(&self) -> String {
+        let is_undeclared_binding = self.kind == "binding" && !self.undeclared.is_empty();
         let sign = match self.action_name() {
             "create" => '+',
             "update" => '~',
+            "delete" => '-',
+            _ if is_undeclared_binding => '?',
             _ => '=',
         };
         let mut text = format!("{sign} {} {}", self.kind, self.name);
-        for (field, current, desired) in &self.changes {
-            for (name, current, desired) in split_change(field, current, desired) {
-                text += &match self.action_name() {
-                    "create" => format!("\n    {name}: {}", display_value(&desired)),
-                    _ => format!("\n    {name}: {} -> {}", display_value(&current), display_value(&desired)),
-                };
-            }
+        if is_undeclared_binding {
+            text += " (not in the file; --prune removes it)";
+        }
+        for (name, current, desired) in self.changes.iter().flat_map(split_change) {
+            text += &match self.action_name() {
+                "create" => format!("\n    {name}: {desired}"),
+                "delete" => format!("\n    {name}: {current}"),
+                _ => format!("\n    {name}: {current} -> {desired}"),
+            };
+        }
+        for (name, current, default) in self.undeclared.iter().flat_map(split_change) {
+            text += &match is_undeclared_binding {
+                true => format!("\n    {name}: {current}"),
+                false => format!("\n  ? {name}: {current} (not in the file; --prune makes it {default})"),
+            };
+        }
+        if self.deleted_messages > 0 {
+            text += &format!("\n  ! {}", self.deletion_text());
         }
         text
     }
 
     fn json(&self, dry_run: bool) -> Value {
-        let change = |(field, current, desired): &(String, Value, Value)| {
-            (field.clone(), json!({"from": current.clone(), "to": desired.clone()}))
+        let by_field = |changes: &[Change]| -> Map<String, Value> {
+            let entry = |(field, from, to): &Change| (field.clone(), json!({"from": from, "to": to}));
+            changes.iter().map(entry).collect()
         };
-        let changes: Map<String, Value> = self.changes.iter().map(change).collect();
         let done = !dry_run && !matches!(self.operation, Operation::Nothing);
         json!({
-            "kind": self.kind, "name": self.name, "action": self.action_name(), "changes": changes,
-            "done": done,
+            "kind": self.kind, "name": self.name, "action": self.action_name(),
+            "changes": by_field(&self.changes), "undeclared": by_field(&self.undeclared),
+            "deleted_messages": self.deleted_messages, "done": done,
         })
     }
 }
 
 /// Splits a change into one display row per nested field, omitting unchanged and empty ones.
-fn split_change(field: &str, current: &Value, desired: &Value) -> Vec<(String, Value, Value)> {
+fn split_change((field, current, desired): &Change) -> Vec<(String, String, String)> {
     let empty = Map::new();
     let (before, after) = match (current, desired) {
         (Value::Object(current), Value::Object(desired)) => (current, desired),
         (Value::Null, Value::Object(desired)) => (&empty, desired),
         (Value::Object(current), Value::Null) => (current, &empty),
-        _ => return vec![(field.to_owned(), current.clone(), desired.clone())],
+        _ => return vec![(field.clone(), display_value(current), display_value(desired))],
     };
     // The step's name already shows the binding's queue.
     let is_redundant = |name: &&String| field == "binding" && name.as_str() == "queue";
@@ -272,8 +449,10 @@ fn split_change(field: &str, current: &Value, desired: &Value) -> Vec<(String, V
     let changed = names.into_iter().map(|name| (name, value_in(before, name), value_in(after, name)));
     let prefix = if field == "retry_backoff" { "retry_" } else { "" };
     changed
-        .filter(|(_, current, desired)| current != desired && !is_empty(desired))
-        .map(|(name, current, desired)| (format!("{prefix}{name}"), current, desired))
+        .filter(|(_, current, desired)| current != desired && !is_empty(current) && !is_empty(desired))
+        .map(|(name, current, desired)| {
+            (format!("{prefix}{name}"), display_value(&current), display_value(&desired))
+        })
         .collect()
 }
 
@@ -301,11 +480,16 @@ fn display_value(value: &Value) -> String {
 mod tests {
     use super::*;
 
+    /// The step without its listing of undeclared settings.
+    fn queue_step(declared: DeclaredQueue, existing: Option<&proto::QueueSettings>) -> ApplyStep {
+        ApplyStep { undeclared: Vec::new(), ..super::queue_step(declared, existing, Undeclared::List) }
+    }
+
     fn settings(max_attempts: u32, multiplier: f64, max: Option<i64>) -> proto::QueueSettings {
         let seconds = |seconds| prost_types::Duration { seconds, nanos: 0 };
         let backoff = proto::RetryBackoff { initial: Some(seconds(1)), multiplier, max: max.map(seconds) };
         proto::QueueSettings {
-            max_attempts,
+            max_attempts: Some(max_attempts),
             retry_backoff: Some(backoff),
             paused: true,
             ..Default::default()
@@ -358,8 +542,8 @@ mod tests {
         assert_eq!(step.text(), "~ queue q\n    retry_initial: 1s -> 2s");
         let Operation::UpdateQueue(settings) = step.operation else { panic!("expected an update") };
         assert_eq!(settings, backoff(2, 3.0, Some(10)));
-        let removal = changed(proto::QueueSettings::default());
-        let expected = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    \
+        let removal = changed(backoff(0, 0.0, None));
+        let expected = "~ queue q\n    retry_initial: 1s -> 0s\n    retry_max: 10s -> none\n    \
                     retry_multiplier: 3.0 -> none";
         assert_eq!(removal.text(), expected);
     }
@@ -372,7 +556,7 @@ mod tests {
             attributes: [("kind".to_owned(), "order".to_owned())].into(),
         };
         let topic = DeclaredTopic { name: "t".into(), bindings: vec![binding] };
-        let steps = topic_steps(topic, None);
+        let steps = topic_steps(topic, None, Undeclared::List);
         assert_eq!(steps[1].text(), "+ binding t to q\n    attributes: kind=order");
     }
 }

@@ -16,10 +16,6 @@ use tracing_subscriber::filter::EnvFilter;
 use super::GlobalArgs;
 use crate::config::trust::{self, FileOrigin};
 
-/// The log filter for the client library. Failed acks and nacks are not logged, because each command reports
-/// them itself.
-const LOG_FILTER: &str = "warn,bbq_client::settle=off";
-
 /// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(
     global: &GlobalArgs,
@@ -30,7 +26,7 @@ pub(super) async fn with_client(
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
-        .with_env_filter(EnvFilter::new(LOG_FILTER))
+        .with_env_filter(EnvFilter::new("warn"))
         .with_target(false)
         .try_init()
         .ok();
@@ -59,10 +55,15 @@ pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Pro
 
 /// Returns a token that is cancelled on the first SIGINT or SIGTERM. A second signal exits immediately.
 pub(super) fn cancel_on_signal() -> Result<CancellationToken> {
+    cancel_on_signals().map(|[stop]| stop)
+}
+
+/// Returns tokens that are cancelled one by one on each SIGINT or SIGTERM. One more signal exits immediately.
+pub(super) fn cancel_on_signals<const N: usize>() -> Result<[CancellationToken; N]> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;
-    let stop = CancellationToken::new();
-    let stop_in_task = stop.clone();
+    let tokens: [CancellationToken; N] = std::array::from_fn(|_| CancellationToken::new());
+    let mut remaining = tokens.clone().into_iter();
     tokio::spawn(async move {
         loop {
             tokio::select! {
@@ -70,11 +71,11 @@ pub(super) fn cancel_on_signal() -> Result<CancellationToken> {
                 Some(()) = terminate.recv() => {}
                 else => return,
             }
-            if stop_in_task.is_cancelled() {
-                std::process::exit(130);
+            match remaining.next() {
+                Some(token) => token.cancel(),
+                None => std::process::exit(130),
             }
-            stop_in_task.cancel();
         }
     });
-    Ok(stop)
+    Ok(tokens)
 }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A queue's keys are the flags of `bbq queue create`, with `_` instead of `-`. An unknown key is an error,
-//! whose message suggests a similar valid key. Anything that the file omits stays unchanged.
+//! whose message suggests a similar valid key. Anything that the file omits stays unchanged, unless
+//! `--prune` is given.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -38,7 +39,7 @@ pub(super) struct DeclaredQueue {
     pub(super) fields: Vec<String>,
 }
 
-/// A topic and the bindings that it must have. It may have others too.
+/// A topic and the bindings that it must have.
 #[derive(Debug)]
 pub(super) struct DeclaredTopic {
     pub(super) name: String,
@@ -77,10 +78,6 @@ impl Declaration {
         let DeclarationFile { queues, topics } = read_toml(path)?;
         let mut declared = Vec::new();
         for (name, settings) in queues {
-            if settings.lacks_initial_delay() {
-                let path = path.display();
-                bail!("{path}: queues.{name} has retry_multiplier or retry_max; give retry_initial too");
-            }
             let fields = settings.given_field_names();
             declared.push(DeclaredQueue { name, settings: settings.into(), fields });
         }
@@ -203,7 +200,6 @@ mod tests {
             ("[queues.a]\nmax_bytes = \"1MB\"", "is \"1MB\": give bytes, or a number and a unit"),
             ("[queues.a]\nretry_initial = \"1s\"\nretry_multiplier = 0", "it is 0; give a number, 1 or more"),
             ("[queues.a]\npaused = \"yes\"", "is \"yes\": give true or false, without quotes"),
-            ("[queues.a]\nretry_max = \"1m\"", "give retry_initial too"),
             ("[topics.t]\nbindings = [{ pattern = \"x\" }]", "queue"),
             ("[topics.t]\nbinding = []", "did you mean `topics.t.bindings`?"),
             ("", "declares nothing"),

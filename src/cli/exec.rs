@@ -2,18 +2,20 @@
 //!
 //! The body goes to standard input and the metadata into the environment; see [`EXEC_HELP`].
 //!
-//! Invariant: a message is settled (acked, nacked or dead-lettered) only after its command has exited. The
-//! exit code decides which of the three happens.
+//! Invariant: a message is settled only after its command has exited, and the exit code decides how. The
+//! command is killed when its message may go to another consumer.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bbq_client::{Delivery, Error, Nack, Settlement};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -24,17 +26,31 @@ use super::record::{count_with_verb, format_time, json_object};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
+/// The exit code that snoozes the message, given `--snooze`: `EX_TEMPFAIL` in sysexits.h.
+const EXIT_SNOOZE: i32 = 75;
+/// How much of the end of a command's standard error goes into the reason of a nack, in bytes.
+const STDERR_TAIL_BYTES: usize = 512;
+/// The default capacity of a pipe on Linux, so that one read empties it.
+const PIPE_BYTES: usize = 64 << 10;
 
 /// The help text of `--exec`.
 pub(super) const EXEC_HELP: &str = "\
 Run a command for each message, with `sh -c`. Its exit code settles the message:
   0      ack
   65     dead-letter now, without further attempts
+  75     with --snooze: not now; the message comes back later and the attempt does not count
   other  nack: the message is retried after the queue's backoff
-A message from an at-most-once queue is never retried.
+The exit status and the last 512 bytes of standard error are kept as the message's last failure. A message \
+from an at-most-once queue is never retried.
 
-On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. Then they are killed \
-and their messages return to the queue.
+A command is killed, with its children, if its lease is lost or could not be extended for a lease's length.
+
+On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. After that, or on a \
+second signal, they are killed and their messages return to the queue, which counts no attempt.
+
+bbq sends commands only SIGKILL, and a killed one is never acked. Let a supervisor signal bbq alone \
+(systemd: KillMode=mixed): a command that traps its SIGTERM and exits with 0 is acked. After a `kill -9` of \
+bbq itself, its running commands go on beside their retries.
 
 The body is on standard input. The environment has
   BBQ_QUEUE         the queue's name
@@ -49,8 +65,31 @@ The body is on standard input. The environment has
 keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A value with a NUL byte is \
 omitted.";
 
+/// How a command ended.
+struct Exit {
+    status: ExitStatus,
+    /// The end of its standard error.
+    stderr_tail: Vec<u8>,
+}
+
+impl Exit {
+    /// The reason of a nack, on one line.
+    fn reason(&self) -> String {
+        let tail =
+            String::from_utf8_lossy(&self.stderr_tail).split_whitespace().collect::<Vec<_>>().join(" ");
+        let separator = if tail.is_empty() { "" } else { ": " };
+        format!("the command ended with {}{separator}{tail}", self.status)
+    }
+
+    /// Whether SIGTERM ended the command, or a child whose status the shell passed on.
+    fn was_terminated(&self) -> bool {
+        let signal = Signal::TERM.as_raw();
+        self.status.signal() == Some(signal) || self.status.code() == Some(128 + signal)
+    }
+}
+
 /// Runs `sh -c command` for a delivery and waits for it to exit. Dropping the future kills the command.
-pub(super) async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<ExitStatus> {
+async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
@@ -62,12 +101,13 @@ pub(super) async fn run_for_delivery(command: &str, delivery: &Delivery) -> Resu
     run_shell(command, variables, delivery.body()).await
 }
 
-async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Result<ExitStatus> {
+async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Result<Exit> {
     let mut child = Command::new("sh")
         .arg("-c")
         .arg(command)
         .envs(variables)
         .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
         // A separate process group shields the command from Ctrl-C, and lets us kill its children too.
         .process_group(0)
         .kill_on_drop(true)
@@ -86,14 +126,38 @@ async fn run_shell(command: &str, variables: Vec<(String, String)>, body: &[u8])
         // status matters now.
         std::future::pending().await
     };
-    tokio::select! {
-        biased;
-        status = child.wait() => {
-            group.0 = None;
-            status.context("cannot wait for the command")
+    tokio::pin!(write_body);
+    let mut stderr = child.stderr.take().context("cannot read the command's standard error")?;
+    let (mut buffer, mut stderr_tail, mut is_open) = (vec![0; PIPE_BYTES], Vec::new(), true);
+    let status = loop {
+        tokio::select! {
+            biased;
+            status = child.wait() => break status.context("cannot wait for the command")?,
+            error = &mut write_body => return Err(error).context("cannot write the body to the command"),
+            read = stderr.read(&mut buffer), if is_open => match read {
+                Ok(0) | Err(_) => is_open = false,
+                Ok(length) => forward_stderr(&buffer[..length], &mut stderr_tail).await,
+            },
         }
-        error = write_body => Err(error).context("cannot write the body to the command"),
+    };
+    group.0 = None;
+    if is_open {
+        // A background process may keep the pipe open, so take what is there instead of waiting for its end.
+        let length = rustix::io::read(&stderr, &mut buffer[..]).unwrap_or(0);
+        forward_stderr(&buffer[..length], &mut stderr_tail).await;
+        tokio::spawn(async move { tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await });
     }
+    Ok(Exit { status, stderr_tail })
+}
+
+/// Copies a command's output to our standard error, and keeps its end in `tail`.
+async fn forward_stderr(output: &[u8], tail: &mut Vec<u8>) {
+    tail.extend_from_slice(output);
+    tail.drain(..tail.len().saturating_sub(STDERR_TAIL_BYTES));
+    let mut stderr = tokio::io::stderr();
+    // A closed standard error must not fail the message.
+    _ = stderr.write_all(output).await;
+    _ = stderr.flush().await;
 }
 
 /// Kills a command's process group on drop. Killing only `sh` would leave its children working on a message
@@ -126,26 +190,35 @@ pub(super) struct CommandRunner {
     command: String,
     /// How many more commands to start; `None` means no limit.
     remaining: Mutex<Option<u64>>,
-    /// Cancelling this token stops the fetching of messages. That happens when `--count` commands have
-    /// started, or after an error.
+    /// Cancelling this token stops the fetching of messages. That happens on a signal, when `--count`
+    /// commands have started, or after an error.
     pub(super) stop_fetching: CancellationToken,
     results: Mutex<ResultRecorder>,
 }
 
 struct ResultRecorder {
     output: Output,
+    snooze: Option<Duration>,
+    /// Cancelled by the first SIGTERM or Ctrl-C.
+    stop: CancellationToken,
     tracker: Option<SettlementTracker>,
     first_error: Result<()>,
 }
 
 impl CommandRunner {
-    pub(super) fn new(command: &str, count: Option<u64>, output: Output) -> Arc<Self> {
-        let results =
-            ResultRecorder { output, tracker: Some(SettlementTracker::start()), first_error: Ok(()) };
+    pub(super) fn new(
+        command: &str,
+        count: Option<u64>,
+        snooze: Option<Duration>,
+        stop: CancellationToken,
+        output: Output,
+    ) -> Arc<Self> {
+        let (stop_fetching, tracker) = (stop.child_token(), Some(SettlementTracker::start()));
+        let results = ResultRecorder { output, snooze, stop, tracker, first_error: Ok(()) };
         Arc::new(Self {
             command: command.to_owned(),
             remaining: Mutex::new(count),
-            stop_fetching: CancellationToken::new(),
+            stop_fetching,
             results: Mutex::new(results),
         })
     }
@@ -163,8 +236,8 @@ impl CommandRunner {
         drop(remaining);
         let runner = Arc::clone(self);
         async move {
-            let status = run_for_delivery(&runner.command, &delivery).await;
-            let settled = runner.lock_results().settle(delivery, status);
+            let exit = run_for_delivery(&runner.command, &delivery).await;
+            let settled = runner.lock_results().settle(delivery, exit);
             if let Err(error) = settled {
                 runner.stop_fetching.cancel();
                 let mut results = runner.lock_results();
@@ -196,35 +269,37 @@ impl CommandRunner {
 
 impl ResultRecorder {
     /// Settles a message by its command's exit status, and reports the outcome.
-    fn settle(&mut self, delivery: Delivery, status: Result<ExitStatus>) -> Result<()> {
+    fn settle(&mut self, delivery: Delivery, exit: Result<Exit>) -> Result<()> {
         // A message from an at-most-once queue has no receipt and cannot be redelivered.
         let is_redeliverable = !delivery.receipt().is_empty();
         let (sequence, attempt, queue) =
             (delivery.sequence(), delivery.attempt(), delivery.queue().to_owned());
         let Some(tracker) = &self.tracker else { return Ok(()) };
-        let status = match status {
-            Ok(status) => status,
+        let exit = match exit {
+            Ok(exit) => exit,
             Err(error) => {
-                tracker.track(delivery.nack());
+                tracker.track(delivery.nack_with(Nack { reason: format!("{error:#}"), ..Nack::new() }));
                 let loss_note =
                     if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
                 return Err(anyhow!("message {sequence}: {error:#}{loss_note}"));
             }
         };
-        let (outcome, note) = match (status.code(), is_redeliverable) {
-            (Some(0), _) => ("acked", ""),
-            (_, false) => ("lost", "delivered at most once and lost"),
-            (Some(EXIT_DEAD_LETTER), true) => ("dead-lettered", "dead-lettered"),
-            (_, true) => ("nacked", "nacked"),
+        let status = exit.status;
+        let (outcome, nack) = match (status.code(), self.snooze) {
+            (Some(0), _) => ("acked", None),
+            _ if !is_redeliverable => ("lost", None),
+            (Some(EXIT_DEAD_LETTER), _) => ("dead-lettered", Some(Nack::dead_letter(exit.reason()))),
+            (Some(EXIT_SNOOZE), Some(delay)) => ("snoozed", Some(Nack::snooze(delay))),
+            // A supervisor such as systemd sends SIGTERM to the commands too.
+            _ if self.stop.is_cancelled() && exit.was_terminated() => ("returned", Some(Nack::unstarted())),
+            _ => ("nacked", Some(Nack { reason: exit.reason(), ..Nack::new() })),
         };
-        tracker.track(match outcome {
-            "acked" => delivery.ack(),
-            "dead-lettered" => {
-                delivery.nack_with(Nack::dead_letter(format!("the command ended with {status}")))
-            }
-            _ => delivery.nack(),
+        tracker.track(match nack {
+            Some(nack) => delivery.nack_with(nack),
+            None => delivery.ack(),
         });
-        if !note.is_empty() {
+        if !matches!(outcome, "acked" | "snoozed") {
+            let note = if is_redeliverable { outcome } else { "delivered at most once and lost" };
             print_stderr(format_args!("message {sequence}: the command ended with {status}, {note}"));
         }
         let json = json_object([

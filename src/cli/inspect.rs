@@ -21,7 +21,7 @@ const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
-const PEEK_COLUMNS: [Column; 8] = [
+const PEEK_COLUMNS: [Column; 9] = [
     Number("SEQUENCE"),
     Text("STATE"),
     Number("ATTEMPTS"),
@@ -29,6 +29,7 @@ const PEEK_COLUMNS: [Column; 8] = [
     Text("KEY"),
     Number("PRIORITY"),
     Text("WHY DEAD"),
+    Text("LAST FAILURE"),
     Text("BODY"),
 ];
 const LEASE_COLUMNS: [Column; 8] = [
@@ -143,7 +144,7 @@ async fn collect_pages<T>(
     }
 }
 
-fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 9], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let published = format_timestamp(peeked.published_at);
     let state = record::state_name(peeked);
@@ -152,6 +153,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
         ("state", state.clone().into()),
         ("attempt", peeked.attempt.into()),
         ("published_at", published.clone().into()),
+        ("last_failure", peeked.last_failure.as_ref().map(failure_json).into()),
     ]);
     json.append(&mut record::message_json(&message));
     let cells = [
@@ -162,9 +164,27 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
         preview(message.ordering_key.as_bytes()),
         if message.priority == 0 { String::new() } else { message.priority.to_string() },
         preview(message.attributes.get("bbq-dead-letter-reason").map_or(b"", |reason| reason.as_bytes())),
+        peeked.last_failure.as_ref().map(failure_text).unwrap_or_default(),
         preview(&message.body),
     ];
     (cells, json.into())
+}
+
+fn failure_json(failure: &proto::Failure) -> Value {
+    let fields = json_object([
+        ("error", failure.error.clone().into()),
+        ("consumer_name", failure.consumer_name.clone().into()),
+        ("peer", failure.peer.clone().into()),
+        ("failed_at", format_timestamp(failure.failed_at).into()),
+    ]);
+    fields.into()
+}
+
+/// Formats a failure as `ERROR (CONSUMER, TIME)`. A consumer without a name is shown by its address.
+fn failure_text(failure: &proto::Failure) -> String {
+    let consumer = if failure.consumer_name.is_empty() { &failure.peer } else { &failure.consumer_name };
+    let at = format_timestamp(failure.failed_at).unwrap_or_default();
+    format!("{} ({}, {at})", preview(failure.error.as_bytes()), escape(consumer))
 }
 
 /// Returns the start of a body as one escaped line.
@@ -228,11 +248,22 @@ mod tests {
             attempt: 2,
             published_at: None,
             message: Some(Message::new("hello").ordering_key("k").priority(3).into()),
+            last_failure: Some(proto::Failure {
+                error: "no\nroute".into(),
+                consumer_name: "mailer".into(),
+                peer: "10.0.0.1:5".into(),
+                failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
+            }),
         });
-        assert_eq!(cells, ["7", "leased", "2", "", "k", "3", "", "hello"]);
+        let failure = "no\\nroute (mailer, 1970-01-01T00:00:00.000Z)";
+        assert_eq!(cells, ["7", "leased", "2", "", "k", "3", "", failure, "hello"]);
         let expected = json!({
             "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,
+            "last_failure": {
+                "error": "no\nroute", "consumer_name": "mailer", "peer": "10.0.0.1:5",
+                "failed_at": "1970-01-01T00:00:00.000Z",
+            },
         });
         assert_eq!(json, expected);
     }

@@ -219,6 +219,25 @@ pub fn print_stderr(text: impl Display) {
     }
 }
 
+/// Asks a yes-or-no question if a person is at the terminal, and fails unless the answer is yes. Blocks.
+pub(super) fn confirm_on_terminal(question: impl Display) -> Result<()> {
+    if !is_interactive() {
+        return Ok(());
+    }
+    eprint!("{} [y/N] ", escape(&question.to_string()));
+    let mut answer = String::new();
+    tokio::task::block_in_place(|| io::stdin().read_line(&mut answer))?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(anyhow!("not confirmed, so nothing was changed; --yes skips the question")),
+    }
+}
+
+/// Whether [`confirm_on_terminal`] would ask.
+pub(super) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
 /// Returns a progress bar for bytes, drawn on standard error if that is a terminal.
 pub(super) fn byte_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}")

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use bbq_client::{Client, proto};
-use bbq_types::SettingsField;
+use bbq_client::{Client, Error, proto};
+use bbq_types::{QueueName, SettingsField};
 use clap::{ArgGroup, Args, Subcommand};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::{
     Column::{self, Number, Text},
-    Output, print_stderr,
+    Output, confirm_on_terminal, is_interactive, print_stderr,
 };
 use super::record::{count_with_noun, empty_list_hint, format_timestamp, json_object, unquoted};
 use super::settings::{SettingsArgs, merge_backoff, settings_json, split_into_flags};
@@ -79,10 +79,13 @@ pub(super) enum QueueCommand {
         /// The queue
         name: String,
     },
-    /// Delete a queue and all its messages
+    /// Delete a queue and all its messages; on a terminal, ask first if it is not empty
     Delete {
         /// The queue
         name: String,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Delete all messages that are not leased
     Purge {
@@ -92,12 +95,7 @@ pub(super) enum QueueCommand {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    group = ArgGroup::new("what").required(true),
-    // A new queue has no stored initial delay, so these flags need `--retry-initial`.
-    mut_arg("retry_multiplier", |arg| arg.requires("retry_initial")),
-    mut_arg("retry_max", |arg| arg.requires("retry_initial")),
-)]
+#[command(group = ArgGroup::new("what").required(true))]
 pub(super) struct CreateQueueArgs {
     /// The queue's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
     #[arg(group = "what")]
@@ -130,11 +128,14 @@ impl QueueCommand {
             Self::Create(CreateQueueArgs { name, settings, from: None }) => {
                 let name = name.unwrap_or_default();
                 let queue = client.create_queue(&name, settings.into()).await?;
+                warn_if_default_name(&client, &name).await;
                 output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
             }
             Self::Show { name } => {
                 let queue = client.get_queue(&name).await?;
-                output.print_result(queue_text(&queue), &queue_json(&queue))
+                output.print_result(queue_text(&queue), &queue_json(&queue))?;
+                super::redrive::warn_if_dead_letters_wait(&queue);
+                Ok(())
             }
             Self::List { prefix } => {
                 let queues = client.all_queues(&prefix).await?;
@@ -156,7 +157,10 @@ impl QueueCommand {
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
                 output.print_result(format_args!("queue {name} was resumed"), &queue_json(&queue))
             }
-            Self::Delete { name } => {
+            Self::Delete { name, yes } => {
+                if !yes && is_interactive() {
+                    confirm_deletion(&client, &name).await?;
+                }
                 client.delete_queue(&name).await?;
                 output.print_result(format_args!("queue {name} was deleted"), &json!({"deleted": name}))
             }
@@ -173,11 +177,28 @@ impl QueueCommand {
     }
 }
 
+/// Asks before a queue that holds messages is deleted.
+async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
+    let stats = client.get_queue(name).await?.stats.unwrap_or_default();
+    let messages = stats.ready + stats.delayed + stats.leased + stats.blocked + stats.dead;
+    if messages == 0 {
+        return Ok(());
+    }
+    confirm_on_terminal(format_args!(
+        "queue {name} holds {}; delete it?",
+        count_with_noun(messages, "message")
+    ))
+}
+
 async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
     let Declaration { queues, topics } = Declaration::read(file)?;
+    let names: Vec<_> = queues.iter().map(|queue| queue.name.clone()).collect();
     for DeclaredQueue { name, settings, .. } in queues {
         let queue = client.create_queue(&name, settings).await?;
         output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))?;
+    }
+    for name in &names {
+        warn_if_default_name(client, name).await;
     }
     if !topics.is_empty() {
         let file = file.display();
@@ -189,6 +210,20 @@ async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Outp
     Ok(())
 }
 
+/// Warns about creating a queue called `NAME.dead`, unless `NAME` names it as its dead-letter queue.
+pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
+    let Ok(name) = name.parse::<QueueName>() else { return };
+    let Some(source) = name.without_dead_letter_suffix() else { return };
+    let settings = client.get_queue(source).await.ok().and_then(|queue| queue.settings);
+    if settings.is_none_or(|settings| settings.dead_letter_queue != name.as_str()) {
+        print_stderr(format_args!(
+            "warning: a queue made by hand gets the dead letters of {source} only if {source} names it: \
+             `bbq queue update {source} --dead-letter-queue {name}`. Without such a queue, the server \
+             creates {name} when it is first needed"
+        ));
+    }
+}
+
 async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mut Output) -> Result<()> {
     let mask = settings.given_field_names();
     if mask.is_empty() {
@@ -196,10 +231,12 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
     }
     let mut settings = proto::QueueSettings::from(settings);
     if settings.retry_backoff.is_some() {
-        merge_backoff(&mut settings, &client.get_queue(name).await?.settings.unwrap_or_default());
-    }
-    if settings.retry_backoff.is_some_and(|backoff| backoff.initial.is_none()) {
-        bail!("queue {name} has no initial retry delay; give --retry-initial too");
+        let current = match client.get_queue(name).await {
+            // The update itself creates a default dead-letter queue, and fails for any other name.
+            Err(Error::NotFound(_)) => None,
+            queue => queue?.settings,
+        };
+        merge_backoff(&mut settings, &current.unwrap_or_default());
     }
     let queue = client.update_queue(name, settings, mask).await?;
     output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
@@ -271,7 +308,7 @@ mod tests {
             settings: Some(proto::QueueSettings {
                 delivery: proto::DeliveryMode::AtMostOnce.into(),
                 lease_duration: Some(prost_types::Duration { seconds: 90, nanos: 0 }),
-                max_attempts: 3,
+                max_attempts: Some(3),
                 ..Default::default()
             }),
             created_at: None,
@@ -296,7 +333,7 @@ mod tests {
             delivery: 1,
             durability: 1,
             lease_duration: duration(30),
-            max_attempts: 3,
+            max_attempts: Some(3),
             retry_backoff: Some(proto::RetryBackoff {
                 initial: duration(1),
                 multiplier: 2.0,
@@ -311,6 +348,10 @@ mod tests {
             single_active_consumer: true,
             paused: true,
             description: "work".into(),
+            processing_timeout: duration(60),
+            delay: duration(1),
+            discard_dead_letters: true,
+            dead_letter_expired: true,
         };
         let at = Some(prost_types::Timestamp { seconds: 1, nanos: 0 });
         let stats = proto::QueueStats { dead: 1, blocked: 1, oldest_published_at: at, ..Default::default() };

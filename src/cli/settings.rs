@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bbq_client::proto;
+use bbq_types::{DeliveryMode, Ordering, QueueSettings, RetryBackoff};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::Value;
@@ -30,30 +31,46 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     durability: Option<DurabilityFlag>,
-    /// How long a lease lasts, 1s to 12h [default: 30s]
+    /// How long the server waits for a consumer that it does not hear from, 1s to 12h [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     lease_duration: Option<Duration>,
-    /// Dead-letter a message after this many attempts; 0 for no limit
+    /// Fail an attempt that takes longer than this; 0s for no limit [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::duration")]
+    processing_timeout: Option<Duration>,
+    /// Dead-letter a message after this many attempts; 0 for no limit [default: 25; no limit if ordered]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
         allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_attempts: Option<u32>,
-    /// The delay before the second attempt; 0s for none [default: none]
+    /// The delay before the second attempt; 0s for none [default: 1s]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     retry_initial: Option<Duration>,
-    /// The factor by which each further delay grows
+    /// The factor by which each further delay grows [default: 2]
     #[arg(long, value_name = "FACTOR", value_parser = factor, allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::factor")]
     retry_multiplier: Option<f64>,
-    /// The longest delay between attempts
+    /// The longest delay between attempts [default: 1h]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     retry_max: Option<Duration>,
-    /// The queue that receives dead letters; '' for none
+    /// The queue that receives dead letters; '' for the default [default: NAME.dead]
     #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<String>,
+    /// Delete dead letters instead of keeping them
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[serde(deserialize_with = "field::flag")]
+    discard_dead_letters: Option<bool>,
+    /// Dead-letter a message whose time to live has passed, instead of deleting it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[serde(deserialize_with = "field::flag")]
+    dead_letter_expired: Option<bool>,
+    /// How long after its publish every message becomes ready, at most 30days; 0s for none [default: none]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::duration")]
+    delay: Option<Duration>,
     /// How long a message may wait for a consumer; 0s for no limit [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
@@ -114,9 +131,8 @@ enum OverflowFlag {
 }
 
 impl SettingsArgs {
-    /// Whether `retry_multiplier` or `retry_max` is given without `retry_initial`.
-    pub(super) fn lacks_initial_delay(&self) -> bool {
-        self.retry_initial.is_none() && (self.retry_multiplier.is_some() || self.retry_max.is_some())
+    fn has_backoff(&self) -> bool {
+        self.retry_initial.is_some() || self.retry_multiplier.is_some() || self.retry_max.is_some()
     }
 
     /// The API field names of the given settings, for an update mask.
@@ -127,7 +143,7 @@ impl SettingsArgs {
             ("durability", self.durability.is_some()),
             ("lease_duration", self.lease_duration.is_some()),
             ("max_attempts", self.max_attempts.is_some()),
-            ("retry_backoff", self.retry_initial.is_some() || self.lacks_initial_delay()),
+            ("retry_backoff", self.has_backoff()),
             ("dead_letter_queue", self.dead_letter_queue.is_some()),
             ("time_to_live", self.time_to_live.is_some()),
             ("max_messages", self.max_messages.is_some()),
@@ -137,6 +153,10 @@ impl SettingsArgs {
             ("single_active_consumer", self.single_active_consumer.is_some()),
             ("paused", self.paused.is_some()),
             ("description", self.description.is_some()),
+            ("processing_timeout", self.processing_timeout.is_some()),
+            ("delay", self.delay.is_some()),
+            ("discard_dead_letters", self.discard_dead_letters.is_some()),
+            ("dead_letter_expired", self.dead_letter_expired.is_some()),
         ];
         given.into_iter().filter(|&(_, given)| given).map(|(name, _)| name.to_owned()).collect()
     }
@@ -165,12 +185,8 @@ impl From<SettingsArgs> for proto::QueueSettings {
             Some(OverflowFlag::Reject) => proto::Overflow::Reject,
             Some(OverflowFlag::DropOldest) => proto::Overflow::DropOldest,
         };
-        let has_backoff = match settings.retry_initial {
-            Some(initial) => !initial.is_zero(),
-            None => settings.lacks_initial_delay(),
-        };
         // A setting that is not given stays unset, so the server uses its default.
-        let retry_backoff = has_backoff.then(|| proto::RetryBackoff {
+        let retry_backoff = settings.has_backoff().then(|| proto::RetryBackoff {
             initial: settings.retry_initial.map(to_proto_duration),
             multiplier: settings.retry_multiplier.unwrap_or_default(),
             max: settings.retry_max.map(to_proto_duration),
@@ -180,7 +196,7 @@ impl From<SettingsArgs> for proto::QueueSettings {
             delivery: delivery.into(),
             durability: durability.into(),
             lease_duration: settings.lease_duration.map(to_proto_duration),
-            max_attempts: settings.max_attempts.unwrap_or_default(),
+            max_attempts: settings.max_attempts,
             retry_backoff,
             dead_letter_queue: settings.dead_letter_queue.unwrap_or_default(),
             time_to_live: settings.time_to_live.map(to_proto_duration),
@@ -191,6 +207,10 @@ impl From<SettingsArgs> for proto::QueueSettings {
             single_active_consumer: settings.single_active_consumer.unwrap_or_default(),
             paused: settings.paused.unwrap_or_default(),
             description: settings.description.unwrap_or_default(),
+            processing_timeout: settings.processing_timeout.map(to_proto_duration),
+            delay: settings.delay.map(to_proto_duration),
+            discard_dead_letters: settings.discard_dead_letters.unwrap_or_default(),
+            dead_letter_expired: settings.dead_letter_expired.unwrap_or_default(),
         }
     }
 }
@@ -198,13 +218,60 @@ impl From<SettingsArgs> for proto::QueueSettings {
 /// Fills the unset parts of `desired`'s backoff from `existing`, because the server replaces a backoff as a
 /// whole.
 pub(super) fn merge_backoff(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
-    if let (Some(desired), Some(existing)) = (&mut desired.retry_backoff, &existing.retry_backoff) {
-        desired.initial = desired.initial.or(existing.initial);
-        desired.max = desired.max.or(existing.max);
+    let (Some(desired), Some(existing)) = (&mut desired.retry_backoff, &existing.retry_backoff) else {
+        return;
+    };
+    let length =
+        |delay: Option<prost_types::Duration>| delay.and_then(|delay| Duration::try_from(delay).ok());
+    if length(desired.initial) == Some(Duration::ZERO) {
+        *desired = proto::RetryBackoff { initial: desired.initial, ..Default::default() };
+    } else if length(existing.initial) != Some(Duration::ZERO) {
+        // A bound that is kept gives way to the one that is set.
+        let conflicts = |initial, max| length(max).is_some_and(|max| Some(max) < length(initial));
+        let initial = if conflicts(existing.initial, desired.max) { desired.max } else { existing.initial };
+        let max = if conflicts(desired.initial, existing.max) { desired.initial } else { existing.max };
+        (desired.initial, desired.max) = (desired.initial.or(initial), desired.max.or(max));
         if desired.multiplier == 0.0 {
             desired.multiplier = existing.multiplier;
         }
     }
+}
+
+/// Fills the unset settings with their defaults, as the server does when it creates a queue.
+pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueSettings {
+    let or_default = |value: i32, default: i32| if value == 0 { default } else { value };
+    settings.ordering = or_default(settings.ordering, proto::Ordering::Unordered.into());
+    settings.delivery = or_default(settings.delivery, proto::DeliveryMode::AtLeastOnce.into());
+    settings.durability = or_default(settings.durability, proto::Durability::Synced.into());
+    settings.overflow = or_default(settings.overflow, proto::Overflow::Reject.into());
+    let defaults = QueueSettings::defaults_for(
+        match settings.ordering() {
+            proto::Ordering::Unspecified | proto::Ordering::Unordered => Ordering::Unordered,
+            proto::Ordering::Fifo => Ordering::Fifo,
+            proto::Ordering::ByKey => Ordering::ByKey,
+        },
+        match settings.delivery() {
+            proto::DeliveryMode::Unspecified | proto::DeliveryMode::AtLeastOnce => DeliveryMode::AtLeastOnce,
+            proto::DeliveryMode::AtMostOnce => DeliveryMode::AtMostOnce,
+        },
+    );
+    let wire = |duration: bbq_types::Duration| Some(to_proto_duration(duration.into()));
+    settings.lease_duration = settings.lease_duration.or(wire(defaults.lease_duration));
+    settings.max_attempts = settings.max_attempts.or(Some(defaults.max_attempts));
+    let backoff = match defaults.retry_backoff {
+        Some(RetryBackoff { initial, multiplier_thousandths, max }) => proto::RetryBackoff {
+            initial: wire(initial),
+            multiplier: f64::from(multiplier_thousandths) / 1000.0,
+            max: wire(max),
+        },
+        None => proto::RetryBackoff { initial: wire(bbq_types::Duration(0)), ..Default::default() },
+    };
+    settings.retry_backoff.get_or_insert(backoff);
+    merge_backoff(
+        &mut settings,
+        &proto::QueueSettings { retry_backoff: Some(backoff), ..Default::default() },
+    );
+    settings
 }
 
 /// Returns the settings as JSON, omitting unset ones.
@@ -226,7 +293,7 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
         ("delivery", choice(settings.delivery().as_str_name(), "DELIVERY_MODE_")),
         ("durability", choice(settings.durability().as_str_name(), "DURABILITY_")),
         ("lease_duration", format_proto_duration(settings.lease_duration).into()),
-        ("max_attempts", count(settings.max_attempts.into())),
+        ("max_attempts", settings.max_attempts.into()),
         ("retry_backoff", backoff.into()),
         ("dead_letter_queue", text(&settings.dead_letter_queue)),
         ("time_to_live", format_proto_duration(settings.time_to_live).into()),
@@ -237,6 +304,10 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
         ("single_active_consumer", flag(settings.single_active_consumer)),
         ("paused", flag(settings.paused)),
         ("description", text(&settings.description)),
+        ("processing_timeout", format_proto_duration(settings.processing_timeout).into()),
+        ("delay", format_proto_duration(settings.delay).into()),
+        ("discard_dead_letters", flag(settings.discard_dead_letters)),
+        ("dead_letter_expired", flag(settings.dead_letter_expired)),
     ])
 }
 

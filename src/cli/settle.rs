@@ -41,7 +41,10 @@ pub(super) struct Nack {
     /// Dead-letter the messages instead of retrying them
     #[arg(long)]
     dead_letter: bool,
-    /// The reason to store with a dead-lettered message
+    /// Bring the messages back after --delay (1s by default) without counting the attempt
+    #[arg(long, conflicts_with_all = ["dead_letter", "reason"])]
+    snooze: bool,
+    /// Why the attempt failed; shown as the message's last failure, and stored with a dead letter
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
 }
@@ -68,11 +71,16 @@ impl Ack {
 
 impl Nack {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let Self { receipts: ReceiptArgs { queue, receipts }, delay, dead_letter, reason } = self;
-        let options = bbq_client::Nack { delay, dead_letter, reason, unstarted: false };
+        let Self { receipts: ReceiptArgs { queue, receipts }, delay, dead_letter, snooze, reason } = self;
+        let options = bbq_client::Nack { delay, dead_letter, snooze, reason, unstarted: false };
         with_client(global, async |client| {
             let failed = client.nack(&queue, &receipts, &options).await?;
-            report_outcomes(Output::new(global), "nacked", &receipts, &failed)
+            report_outcomes(
+                Output::new(global),
+                if snooze { "snoozed" } else { "nacked" },
+                &receipts,
+                &failed,
+            )
         })
         .await
     }
@@ -121,6 +129,8 @@ fn outcome_name(reason: ReceiptFailure) -> &'static str {
         ReceiptFailure::Superseded => "superseded",
         ReceiptFailure::Expired => "expired",
         ReceiptFailure::Gone => "gone",
+        ReceiptFailure::DeadLettered => "dead_lettered",
+        ReceiptFailure::TimedOut => "timed_out",
         ReceiptFailure::Invalid => "invalid",
     }
 }

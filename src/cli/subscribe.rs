@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::GlobalArgs;
 use super::argument::{command, duration, integer};
-use super::connection::{cancel_on_signal, with_client};
+use super::connection::{cancel_on_signal, cancel_on_signals, with_client};
 use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
 use super::output::Output;
 use super::record::{self, count_with_verb};
@@ -42,7 +42,7 @@ pub(super) struct Subscribe {
     /// Exit after this many messages
     ///
     /// If the process is killed earlier, its messages may stay leased until their leases expire. Without
-    /// --count, they are requeued when the server notices the disconnect.
+    /// --count, they are requeued a few seconds after the server notices the disconnect.
     #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
         allow_negative_numbers = true)]
     count: Option<u64>,
@@ -61,6 +61,10 @@ pub(super) struct Subscribe {
     #[arg(long, value_name = "DURATION", requires = "exec", default_value = "25s", value_parser = duration,
         allow_hyphen_values = true)]
     grace: Duration,
+    /// With --exec, exit code 75 brings the message back after this time, without counting the attempt
+    #[arg(long, value_name = "DURATION", requires = "exec", value_parser = duration,
+        allow_hyphen_values = true)]
+    snooze: Option<Duration>,
     /// The maximum number of messages leased at once [default: 100; with --exec, the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
@@ -90,33 +94,24 @@ struct Poller {
 impl Subscribe {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let stop = cancel_on_signal()?;
             let client = client.with_consumer_name(&self.name);
             let mut output = Output::new(global);
-            match &self.exec {
-                Some(command) => {
-                    self.run_commands(client, CommandRunner::new(command, self.count, output), stop).await
-                }
-                None => self.print_messages(self.open_source(client).await?, &stop, &mut output).await,
-            }
+            let Some(command) = &self.exec else {
+                let stop = cancel_on_signal()?;
+                return self.print_messages(self.open_source(client).await?, &stop, &mut output).await;
+            };
+            let [stop, kill] = cancel_on_signals()?;
+            let runner = CommandRunner::new(command, self.count, self.snooze, stop, output);
+            // Dropping the future kills the commands, and closing the client then returns their messages.
+            let result = kill.run_until_cancelled(self.run_commands(client, runner)).await;
+            result.unwrap_or_else(|| bail!("interrupted a second time, so the running commands were killed"))
         })
         .await
     }
 
-    /// Runs commands until `--count` is reached or `stop` is cancelled.
-    async fn run_commands(
-        &self,
-        client: Client,
-        runner: Arc<CommandRunner>,
-        stop: CancellationToken,
-    ) -> Result<()> {
-        let stop_fetching = runner.stop_fetching.clone();
-        let shutdown = async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = stop_fetching.cancelled() => {}
-            }
-        };
+    /// Runs commands until `--count` is reached or a signal arrives.
+    async fn run_commands(&self, client: Client, runner: Arc<CommandRunner>) -> Result<()> {
+        let shutdown = runner.stop_fetching.clone().cancelled_owned();
         let work_result = if self.fetch_settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
             self.run_commands_at_most_once(client, &runner, shutdown).await
         } else {
@@ -269,7 +264,8 @@ impl Subscribe {
     ) -> Result<()> {
         let printed = output.print_message(delivery.body(), || record::delivery_json(&delivery));
         if let Err(error) = printed {
-            tracker.track(delivery.nack());
+            // A closed output is not the message's fault.
+            tracker.track(delivery.nack_with(Nack::unstarted()));
             return Err(error);
         }
         if !self.no_ack {

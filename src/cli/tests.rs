@@ -84,8 +84,6 @@ fn invalid_command_lines_are_usage_errors() {
         ("bbq subscribe q --no-ack --exec true", ErrorKind::ArgumentConflict),
         ("bbq subscribe q --lease-duration 30", ErrorKind::ValueValidation),
         ("bbq queue create q --delivery twice", ErrorKind::InvalidValue),
-        ("bbq queue create q --retry-max 1s", ErrorKind::MissingRequiredArgument),
-        ("bbq queue create q --retry-multiplier 2", ErrorKind::MissingRequiredArgument),
         ("bbq queue create q --from f", ErrorKind::ArgumentConflict),
         ("bbq subscribe q --exec ", ErrorKind::ValueValidation),
         ("bbq subscribe q --count 0", ErrorKind::ValueValidation),

@@ -6,21 +6,24 @@
 //! Invariants: a call is forwarded at most once, and is never retried.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bbq_types::Owner;
+use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
-use http_body::Frame;
+use http_body::{Body as HttpBody, Frame, SizeHint};
 use hyper::client::conn::http2::SendRequest;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::body::Body;
 
+use super::disconnects::Reporter;
 use crate::body;
 use crate::middleware::auth::Authenticator;
 use crate::service::status::{leader_lost, no_leader};
@@ -62,7 +65,7 @@ impl Forwarder {
         match &*connection {
             Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let sender = self.dialer.connect_grpc(&self.address, self.abort_signal.clone()).await?;
+                let sender = self.dialer.connect_grpc(&self.address).await?;
                 *connection = Some(sender.clone());
                 Ok(sender)
             }
@@ -86,6 +89,7 @@ impl Forwarder {
             }
         };
         origin::set_origin_header(&mut request);
+        let reporter = Reporter::attach(&mut request, &connection);
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTPS);
         uri.authority = Some(Authority::from_static("localhost"));
@@ -99,7 +103,7 @@ impl Forwarder {
                 if let Ok(address) = HeaderValue::from_str(&self.address) {
                     response.headers_mut().insert(LEADER_HEADER, address);
                 }
-                response.map(|body| relay_body(Body::new(body), self.abort_signal.clone()))
+                response.map(|body| relay_body(Body::new(body), reporter, self.abort_signal.clone()))
             }
             Err(error) => retry_elsewhere_response(&connection_lost_status(&self.address, &error)),
         }
@@ -120,32 +124,62 @@ fn connection_lost_status(address: &str, error: &std::io::Error) -> tonic::Statu
     ))
 }
 
-/// Relays the leader's response body. If the connection fails, the body ends with an error status.
-fn relay_body(upstream: Body, abort_signal: CancellationToken) -> Body {
-    let mut abort_signal = Box::pin(abort_signal.cancelled_owned());
-    body::wrap(upstream, move |upstream, context| {
-        let error = match body::poll(upstream, context) {
-            Poll::Ready(Some(Err(status))) => {
-                *upstream = Body::empty();
-                std::io::Error::other(status.message().to_owned())
-            }
+fn relay_body(upstream: Body, reporter: Option<Reporter>, abort_signal: CancellationToken) -> Body {
+    Body::new(RelayedBody { upstream, reporter, aborted: Box::pin(abort_signal.cancelled_owned()) })
+}
+
+/// The leader's response body. If the connection fails, the body ends with an error status.
+struct RelayedBody {
+    upstream: Body,
+    reporter: Option<Reporter>,
+    aborted: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl RelayedBody {
+    /// Cancels the call on the leader, unless it has ended.
+    fn end_upstream(&mut self) {
+        let upstream = std::mem::take(&mut self.upstream);
+        if let Some(reporter) = self.reporter.take() {
+            reporter.end(upstream);
+        }
+    }
+}
+
+impl Drop for RelayedBody {
+    fn drop(&mut self) {
+        self.end_upstream();
+    }
+}
+
+impl HttpBody for RelayedBody {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> body::FramePoll {
+        let error = match body::poll(&mut self.upstream, context) {
+            Poll::Ready(Some(Err(status))) => std::io::Error::other(status.message().to_owned()),
             Poll::Ready(frame) => return Poll::Ready(frame),
             Poll::Pending => {
-                ready!(abort_signal.as_mut().poll(context));
-                // Dropping the body now would look like a cancellation by the client, and the leader would
-                // requeue its messages. Keep the body until the connection has closed.
-                let upstream = std::mem::take(upstream);
-                tokio::spawn(async move {
-                    tokio::time::sleep(ABORT_GRACE).await;
-                    drop(upstream);
-                });
+                ready!(self.aborted.as_mut().poll(context));
                 std::io::ErrorKind::ConnectionAborted.into()
             }
         };
+        if let Some(reporter) = &self.reporter {
+            reporter.record_abort();
+        }
+        self.end_upstream();
         let mut trailers = HeaderMap::new();
         connection_lost_status("", &error).add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
-    })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.upstream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.upstream.size_hint()
+    }
 }
 
 /// The pool's size limit. Beyond it, the least recently used connection is evicted.

@@ -5,6 +5,7 @@
 //! standalone server also has a `Cluster`, with the id 0, so that it can form a cluster without a restart.
 
 mod admin;
+mod disconnects;
 mod forward;
 mod join;
 mod join_token;

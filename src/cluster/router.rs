@@ -17,7 +17,9 @@ use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 use super::Cluster;
+use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
+use crate::body::Guarded;
 use crate::service::status::no_leader;
 use crate::transport::{PeerInfo, Transport, origin};
 
@@ -56,12 +58,18 @@ pub struct Router {
     route: watch::Receiver<Route>,
     /// The value of [`NODES_HEADER`].
     nodes_header: watch::Receiver<Option<HeaderValue>>,
+    forwarded_streams: ForwardedStreams,
     cluster: Arc<Cluster>,
 }
 
 impl Router {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { route: cluster.route(), nodes_header: cluster.nodes_header.subscribe(), cluster }
+        Self {
+            route: cluster.route(),
+            nodes_header: cluster.nodes_header.subscribe(),
+            forwarded_streams: ForwardedStreams::default(),
+            cluster,
+        }
     }
 
     async fn respond(mut self, request: Request<Body>) -> Response<Body> {
@@ -111,6 +119,13 @@ impl Service<Request<Body>> for Router {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         origin::resolve(&mut request, &self.cluster.context.config.auth.proxies);
+        let mut registration = None;
+        if is_forwarded(&request) {
+            if self.forwarded_streams.accept_report(&request) {
+                return Box::pin(std::future::ready(Ok(tonic::Status::ok("").into_http())));
+            }
+            registration = self.forwarded_streams.register(&mut request);
+        }
         let local_stack = match &*self.route.borrow() {
             Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
             Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed => None,
@@ -122,7 +137,7 @@ impl Service<Request<Body>> for Router {
                 Some(mut stack) => stack.call(request),
                 None => {
                     let router = self.clone();
-                    Box::pin(async move { Ok(router.respond(request).await) })
+                    Box::pin(Guarded::new(async move { Ok(router.respond(request).await) }, registration))
                 }
             };
         // Fast path: a one-node cluster adds no header, so the response future needs no wrapper.

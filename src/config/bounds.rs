@@ -51,6 +51,7 @@ const BOUNDS: &[Bound] = &[
     ("broker.tracked_messages_max", 1, 100 * MILLION),
     ("broker.unsent_bytes_max", MIB, 1024 * GIB),
     ("broker.session_grace_ms", 0, HOUR_MS),
+    ("broker.session_reconnect_ms", 0, HOUR_MS),
     ("broker.queues_in_metrics", 0, MILLION),
     ("tracing.buffer_spans", 1, MILLION),
     ("quic.idle_timeout_ms", 100, HOUR_MS),

@@ -43,7 +43,7 @@ use crate::raft::replica::RecoveryError;
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
 /// raised version.
-pub const FEATURE_VERSION: u32 = 3;
+pub const FEATURE_VERSION: u32 = 4;
 
 /// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]

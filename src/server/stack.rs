@@ -167,15 +167,13 @@ fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<
 fn attach_caller(mut request: Request<Body>) -> Request<Body> {
     let extensions = request.extensions_mut();
     if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
+        let connection = extensions.get::<PeerInfo>();
         let caller = Caller {
             principal: Arc::new(IdentityPrincipal(Arc::clone(identity))),
             peer: peer.address.clone(),
             transport: peer.transport,
-            stream_ends_at: extensions.get::<PeerInfo>().and_then(|info| info.expires_at),
-            forwarder_disconnected: extensions
-                .get::<PeerInfo>()
-                .map(|info| info.node_disconnected.flag())
-                .unwrap_or_default(),
+            stream_ends_at: connection.and_then(|info| info.expires_at),
+            disconnect: connection.map(|info| info.disconnect.clone()).unwrap_or_default(),
             audit: extensions.get::<AuditTrail>().map(|trail| trail.audit.clone()).unwrap_or_default(),
         };
         extensions.insert(caller);

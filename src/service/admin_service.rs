@@ -5,7 +5,7 @@
 
 use std::str::FromStr;
 
-use bbq_types::{QueueName, QueueSettings, SettingsField, WallTime};
+use bbq_types::{QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
 use tonic::{Request, Response, Status};
 
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
@@ -15,8 +15,8 @@ use super::selection::{Filter, Selection};
 use super::status::InvalidField;
 use super::tokens::{grant_to_proto, run_blocking};
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, proto, queue_settings, topics, validate, wire};
-use crate::broker::{BrokerError, PageRequest, Patch, RunMode};
+use super::{Services, proto, queue_settings, validate, wire};
+use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, Waiting};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE_DEFAULT: u32 = 10;
@@ -44,7 +44,11 @@ impl Services {
             while let Some(next) = from {
                 let page_request = PageRequest { from: next, count: LIST_BATCH_SIZE };
                 let page = self.broker.list(page_request, range.prefix().to_owned()).await?;
-                for view in page.items.iter().filter(|view| range.contains(view.record.name.as_str())) {
+                let is_visible = |view: &&QueueView| {
+                    let QueueRecord { name, origin, .. } = &view.record;
+                    range.contains(name.as_str()) && caller.can_see_queue(name, *origin)
+                };
+                for view in page.items.iter().filter(is_visible) {
                     if queues.len() == page_size {
                         let next_page_token =
                             queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
@@ -69,9 +73,9 @@ impl Services {
         Ok(queue)
     }
 
-    /// The publish time of the oldest message that was never delivered. May read from disk.
+    /// The publish time of the oldest waiting message. May read from disk.
     pub(super) async fn oldest_publish_time(&self, name: QueueName) -> Result<Option<WallTime>, BrokerError> {
-        let oldest = self.broker.oldest(name).await?;
+        let oldest = self.broker.oldest(name, Waiting::All).await?;
         Ok(oldest.map(|at| self.broker.clock().wall(at)))
     }
 
@@ -110,12 +114,13 @@ impl AdminService for Services {
         &self,
         request: Request<proto::CreateQueueRequest>,
     ) -> Result<Response<proto::CreateQueueResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::CreateQueueRequest { name, settings, validate_only } = request.into_inner();
         let name = validate::queue_name("name", &name)?;
-        caller.authorize(&[Permission::Manage], &name)?;
+        name.check_new().map_err(|error| InvalidField::new("name", error.to_string()))?;
+        services.authorize_new(&caller, &[Permission::Manage], &name)?;
         let settings = queue_settings::parse_new(&name, settings)?;
-        caller.authorize_dead_letter_queue(&settings)?;
+        services.authorize_dead_letter_queue(&caller, &settings)?;
         let result = services.broker.try_create(name, settings, run_mode(&caller, validate_only)).await;
         let view = result.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::CreateQueueResponse {
@@ -127,9 +132,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::GetQueueRequest>,
     ) -> Result<Response<proto::GetQueueResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
-        caller.authorize(&VIEW_PERMISSIONS, &name)?;
+        services.authorize(&caller, &VIEW_PERMISSIONS, &name)?;
         Ok(Response::new(proto::GetQueueResponse { queue: Some(services.describe_queue(name).await?) }))
     }
 
@@ -145,9 +150,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::DeleteQueueRequest>,
     ) -> Result<Response<proto::DeleteQueueResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
-        caller.authorize(&[Permission::Manage], &name)?;
+        services.authorize(&caller, &[Permission::Manage], &name)?;
         services.broker.delete(name).await.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::DeleteQueueResponse {}))
     }
@@ -156,9 +161,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::PurgeQueueRequest>,
     ) -> Result<Response<proto::PurgeQueueResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
-        caller.authorize(&[Permission::Manage], &name)?;
+        services.authorize(&caller, &[Permission::Manage], &name)?;
         let purged = services.broker.purge(name).await?;
         Ok(Response::new(proto::PurgeQueueResponse { purged }))
     }
@@ -167,10 +172,10 @@ impl AdminService for Services {
         &self,
         request: Request<proto::PeekMessagesRequest>,
     ) -> Result<Response<proto::PeekMessagesResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let request = request.into_inner();
         let queue = validate::queue_name("queue", &request.queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Manage], &queue)?;
         services.with_read_permit(&caller, services.peek(queue, request)).await
     }
 
@@ -178,10 +183,10 @@ impl AdminService for Services {
         &self,
         request: Request<proto::ListLeasesRequest>,
     ) -> Result<Response<proto::ListLeasesResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let request = request.into_inner();
         let queue = validate::queue_name("queue", &request.queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Manage], &queue)?;
         let page = services
             .broker
             .leases(queue, validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?)
@@ -197,10 +202,10 @@ impl AdminService for Services {
         &self,
         request: Request<proto::ExplainDeliveryRequest>,
     ) -> Result<Response<proto::ExplainDeliveryResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::ExplainDeliveryRequest { queue, sequence } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Manage], &queue)?;
         services.with_read_permit(&caller, services.explain(queue, sequence)).await
     }
 
@@ -208,10 +213,10 @@ impl AdminService for Services {
         &self,
         request: Request<proto::DeleteMessagesRequest>,
     ) -> Result<Response<proto::DeleteMessagesResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Manage], &queue)?;
         let selection = Selection { sequences, filter, page_token };
         services.with_read_permit(&caller, services.delete_selected(queue, selection)).await
     }
@@ -220,10 +225,10 @@ impl AdminService for Services {
         &self,
         request: Request<proto::PromoteMessagesRequest>,
     ) -> Result<Response<proto::PromoteMessagesResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::PromoteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Manage], &queue)?;
         let selection = Selection { sequences, filter, page_token };
         services.with_read_permit(&caller, services.promote_selected(queue, selection)).await
     }
@@ -268,7 +273,7 @@ impl AdminService for Services {
         &self,
         request: Request<proto::UpdateQueueRequest>,
     ) -> Result<Response<proto::UpdateQueueResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         services.update_settings(&caller, request.into_inner()).await.map(Response::new)
     }
 
@@ -310,9 +315,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::CreateBindingRequest>,
     ) -> Result<Response<proto::CreateBindingResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::CreateBindingRequest { topic, binding } = request.into_inner();
-        let (topic, binding) = topics::authorize_binding(&caller, &topic, binding)?;
+        let (topic, binding) = services.authorize_binding(&caller, &topic, binding)?;
         services.broker.bind(topic, binding).await?;
         Ok(Response::new(proto::CreateBindingResponse {}))
     }
@@ -321,9 +326,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::DeleteBindingRequest>,
     ) -> Result<Response<proto::DeleteBindingResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let proto::DeleteBindingRequest { topic, binding } = request.into_inner();
-        let (topic, binding) = topics::authorize_binding(&caller, &topic, binding)?;
+        let (topic, binding) = services.authorize_binding(&caller, &topic, binding)?;
         services.broker.unbind(topic, binding).await?;
         Ok(Response::new(proto::DeleteBindingResponse {}))
     }
@@ -336,7 +341,7 @@ impl AdminService for Services {
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         let reports = services.stream_stats(caller, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(Heartbeats::new(reports, services.limits.stream_heartbeat_ms))))
+        Ok(Response::new(Box::pin(Heartbeats::new(reports, self.limits.stream_heartbeat_ms))))
     }
 
     type BackupStream = ResponseStream<proto::BackupResponse>;
@@ -371,14 +376,17 @@ impl FromStr for MaskPath {
 
 impl Services {
     async fn update_settings(
-        &self,
+        &mut self,
         caller: &Caller,
         request: proto::UpdateQueueRequest,
     ) -> Result<proto::UpdateQueueResponse, Status> {
         let name = validate::queue_name("name", &request.name)?;
-        caller.authorize(&[Permission::Manage], &name)?;
+        self.authorize(caller, &[Permission::Manage], &name)?;
         let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
-        caller.authorize_dead_letter_queue(&patch.settings)?;
+        self.authorize_dead_letter_queue(caller, &patch.settings)?;
+        if !request.validate_only {
+            self.ensure_dead_letter_queue(caller, Permission::Manage, &name).await?;
+        }
         let result = self.broker.try_update(name, patch, run_mode(caller, request.validate_only)).await;
         let view = result.map_err(|error| caller.redact(error))?;
         Ok(proto::UpdateQueueResponse {
@@ -397,12 +405,16 @@ fn run_mode(caller: &Caller, validate_only: bool) -> RunMode {
     }
 }
 
-impl Caller {
+impl Services {
     /// Requires the permission to publish to the dead-letter queue in `settings`, if there is one.
-    fn authorize_dead_letter_queue(&self, settings: &QueueSettings) -> Result<(), Status> {
+    fn authorize_dead_letter_queue(
+        &mut self,
+        caller: &Caller,
+        settings: &QueueSettings,
+    ) -> Result<(), Status> {
         match &settings.dead_letter_queue {
             Some(dead_letter_queue) => {
-                self.authorize(&[Permission::Publish, Permission::Manage], dead_letter_queue)
+                self.authorize_new(caller, &[Permission::Publish, Permission::Manage], dead_letter_queue)
             }
             None => Ok(()),
         }
@@ -424,5 +436,9 @@ fn build_patch(
     let fields = fields.collect::<Result<Vec<SettingsField>, InvalidField>>()?;
     let settings =
         queue_settings::parse_fields(name, &queue_settings::copy_masked_fields(wire_settings, &fields))?;
-    Ok(Patch { fields, settings })
+    let unset_fields = [
+        wire_settings.max_attempts.is_none().then_some(SettingsField::MaxAttempts),
+        wire_settings.retry_backoff.is_none().then_some(SettingsField::RetryBackoff),
+    ];
+    Ok(Patch { fields, settings, unset_fields: unset_fields.into_iter().flatten().collect() })
 }

@@ -19,6 +19,7 @@ use super::caller::VIEW_PERMISSIONS;
 use super::response::ResponseStream;
 use super::status::{self, InvalidField};
 use super::{Services, validate};
+use crate::broker::{IfMissing, Waiting};
 
 mod wire {
     #![allow(clippy::all, clippy::pedantic, reason = "generated code")]
@@ -38,6 +39,8 @@ const BACKLOG_METRIC: &str = "messages";
 const AGE_METRIC: &str = "oldest-message-seconds";
 
 struct Trigger {
+    /// The services, restricted to what the trigger's token allows.
+    services: Services,
     queue: QueueName,
     messages_per_worker: u32,
     /// The target age of the oldest message per worker, in seconds. `None` disables the age metric.
@@ -62,10 +65,10 @@ impl Services {
             .ok_or_else(status::no_trigger_token)?;
         let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();
         let queue = validate::queue_name(&format!("{METADATA_FIELD}.queue"), queue)?;
-        if !VIEW_PERMISSIONS.iter().any(|&permission| principal.allows(permission, Some(queue.as_str()))) {
-            return Err(status::denied(principal.name(), &["consume"], Some(("queue", queue.as_str()))));
-        }
+        let mut services = self.clone();
+        services.authorize_principal(&*principal, &VIEW_PERMISSIONS, &queue, IfMissing::Pass)?;
         Ok(Trigger {
+            services,
             queue,
             messages_per_worker: parse_positive_integer(&metadata, "messagesPerWorker")?
                 .unwrap_or(MESSAGES_PER_WORKER_DEFAULT),
@@ -80,9 +83,9 @@ impl Services {
         Ok(ready + view.depth.leased)
     }
 
-    /// The age of the oldest undelivered message in seconds, or 0 if there is none.
+    /// The age of the oldest message that waits for a consumer, in seconds, or 0 if there is none.
     async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
-        let oldest = self.broker.oldest(queue.clone()).await?;
+        let oldest = self.broker.oldest(queue.clone(), Waiting::ForConsumer).await?;
         Ok(oldest.map_or(0, |at| self.broker.clock().since(at).0 / 1000))
     }
 }
@@ -105,7 +108,7 @@ impl ExternalScaler for Services {
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<IsActiveResponse>, Status> {
         let trigger = self.authorize_trigger(Some(request.into_inner())).await?;
-        Ok(Response::new(IsActiveResponse { result: self.backlog(&trigger.queue).await? > 0 }))
+        Ok(Response::new(IsActiveResponse { result: trigger.services.backlog(&trigger.queue).await? > 0 }))
     }
 
     type StreamIsActiveStream = ResponseStream<IsActiveResponse>;
@@ -120,7 +123,7 @@ impl ExternalScaler for Services {
             loop {
                 // Authenticate on every poll, because the token may have expired or been revoked.
                 let trigger = services.authorize_trigger(Some(object.clone())).await?;
-                let result = services.backlog(&trigger.queue).await? > 0;
+                let result = trigger.services.backlog(&trigger.queue).await? > 0;
                 if last_sent != Some(result) {
                     return Ok(Some((IsActiveResponse { result }, (services, object, Some(result)))));
                 }
@@ -154,9 +157,9 @@ impl ExternalScaler for Services {
         let GetMetricsRequest { scaled_object_ref, metric_name } = request.into_inner();
         let trigger = self.authorize_trigger(scaled_object_ref).await?;
         let value = if metric_name == AGE_METRIC {
-            self.oldest_age_seconds(&trigger.queue).await?
+            trigger.services.oldest_age_seconds(&trigger.queue).await?
         } else {
-            self.backlog(&trigger.queue).await?
+            trigger.services.backlog(&trigger.queue).await?
         };
         let value = MetricValue {
             metric_name,

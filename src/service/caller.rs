@@ -4,18 +4,20 @@
 //!
 //! Invariants:
 //! - A response or error never reveals the name of a queue or topic that the caller has no permission on.
+//! - The grants for `NAME` cover a `NAME.dead` that the server created. Grants that merely match the name
+//!   `NAME.dead` by prefix cover it only if a user created it. An exact grant covers both.
 //! - Redacting an error changes neither its code nor its reason.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 pub(super) use bbq_types::Permission;
-use bbq_types::QueueName;
+use bbq_types::{QueueName, QueueOrigin, TopicName};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use super::status;
-use crate::broker::{BrokerError, Routed};
+use super::{Services, status};
+use crate::broker::{BrokerError, IfMissing, Precondition, Routed};
+use crate::disconnect::DisconnectCause;
 
 /// The maximum length of an object name in the audit log, in characters. Longer names are truncated.
 const NAME_CHARS_MAX: usize = 300;
@@ -83,8 +85,8 @@ pub struct Caller {
     pub transport: &'static str,
     /// When the caller's streams must end because the connection reaches its maximum age.
     pub stream_ends_at: Option<Instant>,
-    /// Set if the node that forwarded the call disconnects, as opposed to the client cancelling the call.
-    pub forwarder_disconnected: Arc<AtomicBool>,
+    /// Why the call ends, if the transport drops it.
+    pub disconnect: DisconnectCause,
     pub audit: AuditContext,
 }
 
@@ -97,19 +99,15 @@ impl Caller {
         request.extensions().get::<Self>().cloned().ok_or_else(status::no_caller)
     }
 
-    /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `queue`.
-    pub(super) fn authorize(&self, any_of: &[Permission], queue: &QueueName) -> Result<(), Status> {
-        self.authorize_name(any_of, "queue", queue.as_str())
-    }
-
-    /// Like [`Self::authorize`], for any named object. `kind` is `queue` or `topic`.
-    pub(super) fn authorize_name(&self, any_of: &[Permission], kind: &str, name: &str) -> Result<(), Status> {
+    /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `topic`.
+    pub(super) fn authorize_topic(&self, any_of: &[Permission], topic: &TopicName) -> Result<(), Status> {
+        let name = topic.as_str();
         self.audit.set_object(name);
         if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
             return Ok(());
         }
         let permission_names: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
-        Err(status::denied(self.principal.name(), &permission_names, Some((kind, name))))
+        Err(status::denied(self.principal.name(), &permission_names, Some(("topic", name))))
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
@@ -121,8 +119,13 @@ impl Caller {
         grants.drain(..).map(|grant| grant.queues).collect()
     }
 
+    pub(super) fn can_see_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
+        allows(&*self.principal, &VIEW_PERMISSIONS, queue, origin)
+    }
+
+    /// Whether the caller may see `queue`, whoever created it.
     pub(super) fn can_see(&self, queue: &QueueName) -> bool {
-        self.can_see_name(queue.as_str())
+        [QueueOrigin::User, QueueOrigin::Server].into_iter().all(|origin| self.can_see_queue(queue, origin))
     }
 
     pub(super) fn can_see_name(&self, name: &str) -> bool {
@@ -136,6 +139,91 @@ impl Caller {
         }
         let allowed = self.principal.allows(Permission::Admin, None);
         if allowed { Ok(()) } else { Err(status::denied(self.principal.name(), &["admin"], None)) }
+    }
+}
+
+/// Whether `principal` has one of the permissions on `queue`, given who created it.
+fn allows(principal: &dyn Principal, any_of: &[Permission], queue: &QueueName, origin: QueueOrigin) -> bool {
+    let allows_name = |name| any_of.iter().any(|&permission| principal.allows(permission, Some(name)));
+    let Some(source) = queue.without_dead_letter_suffix().filter(|_| origin == QueueOrigin::Server) else {
+        return allows_name(queue.as_str());
+    };
+    let is_exact_grant = |grant: &TokenGrant| {
+        grant.queues == queue.as_str() && any_of.iter().any(|&permission| grant.permission.covers(permission))
+    };
+    allows_name(source) || principal.grants().iter().any(is_exact_grant)
+}
+
+impl Services {
+    /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `queue`.
+    ///
+    /// For a name that ends in `.dead`, that can depend on who created the queue. Only the broker knows, so
+    /// the later calls through `self` carry a precondition, and fail with the same status if it does not
+    /// hold.
+    pub(super) fn authorize(
+        &mut self,
+        caller: &Caller,
+        any_of: &[Permission],
+        queue: &QueueName,
+    ) -> Result<(), Status> {
+        caller.audit.set_object(queue.as_str());
+        self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Pass)
+    }
+
+    /// Like [`Self::authorize`], for a call that creates `queue` or refers to it before it exists. Only a
+    /// user can create it then, so the grants for `NAME` do not cover a missing `NAME.dead`.
+    pub(super) fn authorize_new(
+        &mut self,
+        caller: &Caller,
+        any_of: &[Permission],
+        queue: &QueueName,
+    ) -> Result<(), Status> {
+        caller.audit.set_object(queue.as_str());
+        self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Fail)
+    }
+
+    /// Has the server create `queue` if it is a missing default dead-letter queue, and the caller would have
+    /// `permission` on it.
+    pub(super) async fn ensure_dead_letter_queue(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        queue: &QueueName,
+    ) -> Result<(), Status> {
+        if queue.without_dead_letter_suffix().is_some()
+            && allows(&*caller.principal, &[permission], queue, QueueOrigin::Server)
+        {
+            self.broker.ensure_dead_letter_queue(queue.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// `if_missing` applies if the principal's grants cover `queue` only as a default dead-letter queue.
+    pub(super) fn authorize_principal(
+        &mut self,
+        principal: &dyn Principal,
+        any_of: &[Permission],
+        queue: &QueueName,
+        if_missing: IfMissing,
+    ) -> Result<(), Status> {
+        let if_from_user = allows(principal, any_of, queue, QueueOrigin::User);
+        let if_from_server = match queue.without_dead_letter_suffix() {
+            Some(_) => allows(principal, any_of, queue, QueueOrigin::Server),
+            None => if_from_user,
+        };
+        let denied = || BrokerError::Denied {
+            token: principal.name().to_owned(),
+            any_of: any_of.iter().map(|permission| permission.as_str()).collect(),
+            queue: queue.clone(),
+        };
+        let (origin, if_missing) = match (if_from_user, if_from_server) {
+            (true, true) => return Ok(()),
+            (false, false) => return Err(denied().into()),
+            (true, false) => (QueueOrigin::User, IfMissing::Pass),
+            (false, true) => (QueueOrigin::Server, if_missing),
+        };
+        self.broker.require(Precondition { queue: queue.clone(), origin, if_missing, error: denied() });
+        Ok(())
     }
 }
 
@@ -186,15 +274,6 @@ impl Caller {
             BrokerError::Full(queue, _) if is_hidden(queue) => {
                 "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
             }
-            BrokerError::DeduplicationDisabled(queue)
-            | BrokerError::PriorityNotSupported(queue)
-            | BrokerError::DelayNotSupported(queue)
-            | BrokerError::OrderingKeyNotSupported(queue)
-            | BrokerError::DelayTooLong { queue, .. }
-                if is_hidden(queue) =>
-            {
-                error.to_string().replace(&format!("queue {queue}"), "a queue that you may not see")
-            }
             _ => return None,
         })
     }
@@ -203,7 +282,8 @@ impl Caller {
     /// entry with an empty name, so that the caller can still tell that the message was routed.
     pub(super) fn visible_routes(&self, routed: Vec<Routed>) -> Vec<(String, u64)> {
         let routed_count = routed.len();
-        let visible_routes = routed.into_iter().filter(|route| self.can_see(&route.queue));
+        let visible_routes =
+            routed.into_iter().filter(|route| self.can_see_queue(&route.queue, route.origin));
         let mut visible_routes: Vec<_> =
             visible_routes.map(|route| (route.queue.to_string(), route.sequence.0)).collect();
         if visible_routes.len() < routed_count {
@@ -256,9 +336,14 @@ impl NameRange {
 }
 
 impl Caller {
-    /// The names that start with `prefix` and that the caller may see, as sorted, disjoint ranges.
+    /// The queue names that start with `prefix` and that the caller might see, as sorted, disjoint ranges.
+    /// Check each queue in them with [`Self::can_see_queue`].
     pub(super) fn visible_ranges(&self, prefix: &str) -> Vec<NameRange> {
-        visible_ranges(self.queue_patterns().iter().map(String::as_str), prefix)
+        let mut patterns = self.queue_patterns();
+        let names = patterns.iter().filter_map(|pattern| pattern.parse::<QueueName>().ok());
+        let defaults: Vec<_> = names.filter_map(|name| name.default_dead_letter_queue()).collect();
+        patterns.extend(defaults.iter().map(QueueName::to_string));
+        visible_ranges(patterns.iter().map(String::as_str), prefix)
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! The broker finds the reason. This file turns it into an explanation and a suggested remedy.
 
-use bbq_types::{Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
+use bbq_types::{Consumer, Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
 use super::{Services, proto};
-use crate::broker::{BlockedReason, ClockView, ExplainTarget};
+use crate::broker::{BlockedReason, ClockView, DelayCause, ExplainTarget};
 
 struct Explanation {
     reason: proto::BlockedReason,
@@ -129,7 +129,7 @@ impl Subject<'_> {
                 ),
                 format!("Run `bbq leases {queue}` to see what it is processing. More workers will not help."),
             ),
-            BlockedReason::NoneReady(depth) => {
+            BlockedReason::NoneReady { depth, example } => {
                 let counts = [
                     (depth.leased, "leased"),
                     (depth.delayed, "delayed"),
@@ -138,19 +138,32 @@ impl Subject<'_> {
                 ];
                 let counts = counts.iter().filter(|(count, _)| *count > 0);
                 let counts: Vec<_> = counts.map(|(count, state)| format!("{count} {state}")).collect();
-                let text = format!("No message of queue {queue} is ready: {}.", counts.join(", "));
-                let advice = format!("`bbq peek {queue}` lists them; pass a sequence number to explain one.");
-                (
-                    if depth.leased > 0 {
-                        proto::BlockedReason::Leased
-                    } else {
-                        proto::BlockedReason::Delayed
-                    },
-                    text,
-                    advice,
-                )
+                let mut text = format!("No message of queue {queue} is ready: {}.", counts.join(", "));
+                let mut advice =
+                    format!("`bbq peek {queue}` lists them; pass a sequence number to explain one.");
+                if let Some((sequence, reason)) = example {
+                    let example = Self { message: Some(*sequence), ..*self }.explain(reason);
+                    text = format!("{text} {}", example.explanation);
+                    advice = format!("{} {advice}", example.advice).trim_start().to_owned();
+                }
+                let reason = if depth.leased > 0 {
+                    proto::BlockedReason::Leased
+                } else {
+                    proto::BlockedReason::Delayed
+                };
+                (reason, text, advice)
             }
-            BlockedReason::Leased { lease, attempt } => (
+            BlockedReason::Leased { lease, attempt, is_disconnected: true } => (
+                proto::BlockedReason::Leased,
+                format!(
+                    "{subject_text} is leased to {}, as attempt {attempt}. That consumer has disconnected, \
+                     and keeps the lease if it reconnects within {}.",
+                    self.describe_lease_owner(lease),
+                    self.remaining(lease.deadline)
+                ),
+                "Wait: unless the consumer returns, the message is then redelivered.".to_owned(),
+            ),
+            BlockedReason::Leased { lease, attempt, is_disconnected: false } => (
                 proto::BlockedReason::Leased,
                 format!(
                     "{subject_text} is leased to {}, as attempt {attempt}. {}",
@@ -159,41 +172,48 @@ impl Subject<'_> {
                 ),
                 match lease.lease_owner {
                     LeaseOwner::Stream(_) => {
-                        "If the consumer hangs, kill it: its messages are redelivered when it disconnects."
+                        "If the consumer hangs, kill it, and its messages are redelivered. The queue's \
+                         processing_timeout ends such attempts by itself."
                     }
                     LeaseOwner::Receive(_) => {
-                        "Unless it is settled, it is redelivered when the lease expires."
+                        "Unless it is settled, it is redelivered after the lease expires."
                     }
                 }
                 .to_owned(),
             ),
-            BlockedReason::Delayed { until, attempts } => (
-                proto::BlockedReason::Delayed,
-                match attempts {
-                    0 => format!(
-                        "{subject_text} is delayed for another {}, until {}.",
-                        self.remaining(*until),
-                        self.format_time(*until)
-                    ),
-                    _ => format!(
-                        "{subject_text} failed ({}) and will be retried in {}, at {}.",
-                        pluralize(u64::from(*attempts), "attempt"),
-                        self.remaining(*until),
-                        self.format_time(*until)
-                    ),
-                },
-                message.map_or(String::new(), |sequence| {
-                    let promote_advice =
-                        format!("`bbq message promote {queue} {sequence}` makes it ready now.");
-                    if *attempts == 0 {
-                        return promote_advice;
-                    }
-                    format!(
-                        "{promote_advice} If it always fails, check the worker's log, then delete it or set \
-      max_attempts."
-                    )
-                }),
+            BlockedReason::Delayed { until, cause } => {
+                return self.explain_delay(&subject_text, *until, *cause);
+            }
+            BlockedReason::Suspect { sequence, crashes, held } => (
+                proto::BlockedReason::Busy,
+                format!(
+                    "Message {sequence} is suspected of crashing consumers: {crashes} disconnected while \
+                     they held it. A consumer holds one such message at a time, and none can take another \
+                     now{}.",
+                    held.map(|held| format!(": one holds message {held}")).unwrap_or_default()
+                ),
+                format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
             ),
+            BlockedReason::LaterLease { later, until } => (
+                proto::BlockedReason::Order,
+                format!(
+                    "{subject_text} waits for message {later}, which comes after it in the order and is \
+                     still leased to a Receive call. That lease expires in {} unless it is extended.",
+                    self.remaining(*until)
+                ),
+                format!("Settle message {later}, or wait. `bbq leases {queue}` shows who holds it."),
+            ),
+            BlockedReason::Failed { reason, failure } => {
+                let Explanation { reason, explanation, advice } = self.explain(reason);
+                let text = format!(
+                    "{explanation} {subject_text} last failed {} ago, at {}, on {}: {:?}.",
+                    truncate_to_seconds(self.clock.since(failure.at)),
+                    self.format_time(failure.at),
+                    describe_consumer(&failure.consumer),
+                    failure.error
+                );
+                (reason, text, advice)
+            }
             BlockedReason::Order { blocker, blocker_reason } => {
                 let blocker = Self { message: Some(*blocker), ..*self }.explain(blocker_reason);
                 let text = format!(
@@ -202,22 +222,17 @@ impl Subject<'_> {
                 );
                 (proto::BlockedReason::Order, text, blocker.advice)
             }
-            BlockedReason::Dead { reason, dead_letter_queue } => {
-                let (state, advice) = match dead_letter_queue {
-                    Some((dead_letter_queue, false)) => (
-                        format!(
-                            "and is waiting for its dead-letter queue {dead_letter_queue}, which does not \
-                             exist"
-                        ),
-                        format!("Create it: `bbq queue create {dead_letter_queue}`."),
-                    ),
-                    Some((dead_letter_queue, true)) => (
-                        format!("and will move to queue {dead_letter_queue} when that queue has capacity"),
-                        String::new(),
-                    ),
-                    None => ("and is about to be removed".to_owned(), String::new()),
+            BlockedReason::Dead { reason, obstacle } => {
+                let subject_text = message.map_or("A message".to_owned(), |_| subject_text);
+                let (state, advice) = match obstacle {
+                    Some(obstacle) => (format!("cannot move: {}", obstacle.cause()), obstacle.remedy(queue)),
+                    None => ("is about to leave the queue".to_owned(), String::new()),
                 };
-                (proto::BlockedReason::Dead, format!("{subject_text} is dead ({reason}) {state}."), advice)
+                (
+                    proto::BlockedReason::Dead,
+                    format!("{subject_text} is dead ({reason}) and {state}."),
+                    advice,
+                )
             }
             BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
@@ -236,10 +251,44 @@ impl Subject<'_> {
         Explanation { reason, explanation, advice }
     }
 
+    fn explain_delay(&self, subject_text: &str, until: Timestamp, cause: DelayCause) -> Explanation {
+        let (queue, remaining, until) = (self.queue, self.remaining(until), self.format_time(until));
+        let explanation = match cause {
+            DelayCause::Own => format!("{subject_text} is delayed for another {remaining}, until {until}."),
+            DelayCause::Queue(delay) => format!(
+                "{subject_text} is delayed for another {remaining}, until {until}, because queue {queue} \
+                 delays every message by {delay}."
+            ),
+            DelayCause::Snooze => {
+                format!("{subject_text} is snoozed for another {remaining}, until {until}.")
+            }
+            DelayCause::Retry { attempts, .. } => format!(
+                "{subject_text} failed ({}) and will be retried in {remaining}, at {until}.",
+                pluralize(attempts.into(), "attempt")
+            ),
+        };
+        let advice = self.message.map_or(String::new(), |sequence| {
+            let promote = format!("`bbq message promote {queue} {sequence}` makes it ready now");
+            match cause {
+                DelayCause::Queue(_) => format!("{promote}, together with all earlier messages."),
+                DelayCause::Retry { attempts_max: 0, .. } => {
+                    format!("{promote}. If it always fails, delete it or set max_attempts.")
+                }
+                DelayCause::Retry { attempts_max, .. } => {
+                    format!(
+                        "{promote}. The queue gives up after {}.",
+                        pluralize(attempts_max.into(), "attempt")
+                    )
+                }
+                DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
+            }
+        });
+        Explanation { reason: proto::BlockedReason::Delayed, explanation, advice }
+    }
+
     fn describe_lease_owner(&self, lease: &Lease) -> String {
-        let name = if lease.consumer.name.is_empty() { "a consumer" } else { &lease.consumer.name };
-        let held_for = self.clock.since(lease.granted_at);
-        format!("{name} ({}), which has held it for {}", lease.consumer.peer, truncate_to_seconds(held_for))
+        let held_for = truncate_to_seconds(self.clock.since(lease.granted_at));
+        format!("{}, which has held it for {held_for}", describe_consumer(&lease.consumer))
     }
 
     fn describe_lease_expiry(&self, lease: &Lease) -> String {
@@ -253,6 +302,10 @@ impl Subject<'_> {
     fn format_time(&self, at: Timestamp) -> String {
         super::wire::format_rfc3339(self.clock.wall(at))
     }
+}
+
+fn describe_consumer(Consumer { name, peer, .. }: &Consumer) -> String {
+    format!("{} ({peer})", if name.is_empty() { "a consumer" } else { name })
 }
 
 /// Rounds down to whole seconds, unless the duration is below one second.

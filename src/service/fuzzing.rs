@@ -203,7 +203,7 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
         peer: "peer".to_owned(),
         transport: "h3",
         stream_ends_at: None,
-        forwarder_disconnected: Arc::default(),
+        disconnect: crate::disconnect::DisconnectCause::default(),
         audit: super::AuditContext::default(),
     };
     let request = http::Request::post(format!("http://test/bbq.v1.{call}"))

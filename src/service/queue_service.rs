@@ -9,12 +9,11 @@
 use std::future::Future as _;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bbq_types::{
-    Consumer, Duration, IdempotencyKey, ProducerName, ProducerRequest, Receipt, ReceiptFailure as Failure,
-    Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
+    Consumer, Duration, IdempotencyKey, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX,
+    Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
 };
 use futures_util::Stream;
 use tokio::time::{Sleep, sleep_until};
@@ -33,16 +32,18 @@ use super::response::{Heartbeats, SharedLeaseGuard};
 use super::status::InvalidField;
 use super::{RequestLimits, Services, proto, status, validate, wire};
 use crate::broker::{
-    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, FailedReceipt, Part, PartResult,
-    RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target, TopicResult,
+    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
+    PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
+    TopicResult,
 };
+use crate::disconnect::DisconnectCause;
 
 #[tonic::async_trait]
 impl QueueService for Services {
     type SubscribeStream = Heartbeats<Deliveries>;
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         services.publish_all(&caller, request.into_inner()).await.map(Response::new)
     }
 
@@ -50,29 +51,29 @@ impl QueueService for Services {
         &self,
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         services.open_stream(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         services.long_poll(&caller, request.into_inner()).await
     }
 
     async fn ack(&self, request: Request<AckRequest>) -> Result<Response<AckResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let failures = services.ack_all(&caller, request.into_inner()).await?;
         Ok(Response::new(AckResponse { failures }))
     }
 
     async fn nack(&self, request: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let failures = services.nack_all(&caller, request.into_inner()).await?;
         Ok(Response::new(NackResponse { failures }))
     }
 
     async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         let failures = services.extend_all(&caller, request.into_inner()).await?;
         Ok(Response::new(ExtendResponse { failures }))
     }
@@ -81,16 +82,22 @@ impl QueueService for Services {
         &self,
         request: Request<TransactRequest>,
     ) -> Result<Response<TransactResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
+        let (mut services, caller) = self.for_caller(&request)?;
         services.transact_all(&caller, request.into_inner()).await.map(Response::new)
     }
 }
 
 impl Services {
-    async fn publish_all(&self, caller: &Caller, request: PublishRequest) -> Result<PublishResponse, Status> {
+    async fn publish_all(
+        &mut self,
+        caller: &Caller,
+        request: PublishRequest,
+    ) -> Result<PublishResponse, Status> {
         let producer_request = parse_producer_request(caller, &request)?;
         let target = parse_target(&request)?;
-        authorize_publish(caller, &target)?;
+        self.authorize_publish(caller, &target)?;
+        // Only a topic can fail because of a queue that the caller did not name.
+        let is_topic = matches!(target, Target::Topic(..));
         let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
         let part = parse_messages(target, &request, &self.limits, hasher.as_mut())?;
         let count = part.messages.len();
@@ -98,12 +105,20 @@ impl Services {
             IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..producer_request })
         });
         let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
-        let results = self.broker.submit(submission).await.map_err(|error| caller.redact(error))?;
+        let results = self.broker.submit(submission).await;
+        let results = results.map_err(|error| if is_topic { caller.redact(error) } else { error.into() })?;
         Ok(results
             .into_iter()
             .map(|result| publish_response(caller, result, count))
             .next()
             .unwrap_or_default())
+    }
+
+    pub(super) fn authorize_publish(&mut self, caller: &Caller, target: &Target) -> Result<(), Status> {
+        match target {
+            Target::Queue(queue) => self.authorize(caller, &[Permission::Publish], queue),
+            Target::Topic(topic, _) => caller.authorize_topic(&[Permission::Publish], topic),
+        }
     }
 }
 
@@ -121,13 +136,6 @@ pub(super) fn parse_target(request: &PublishRequest) -> Result<Target, InvalidFi
             Ok(Target::Topic(topic, validate::routing_key("routing_key", &request.routing_key)?))
         }
         None => Err(InvalidField::new("queue", "either queue or topic must be set")),
-    }
-}
-
-pub(super) fn authorize_publish(caller: &Caller, target: &Target) -> Result<(), Status> {
-    match target {
-        Target::Queue(queue) => caller.authorize(&[Permission::Publish], queue),
-        Target::Topic(topic, _) => caller.authorize_name(&[Permission::Publish], "topic", topic.as_str()),
     }
 }
 
@@ -267,7 +275,7 @@ const RECEIVE_WAIT_MAX: Duration = Duration::seconds(60);
 /// The maximum length of a session ID, in bytes.
 const SESSION_ID_BYTES_MAX: usize = 64;
 
-/// A Subscribe stream. Dropping it requeues the delivered messages that were neither acked nor nacked.
+/// A Subscribe stream. Dropping it tells the broker that the stream has ended, and how.
 pub struct Deliveries {
     subscription: Subscription,
     clock: ClockView,
@@ -275,28 +283,28 @@ pub struct Deliveries {
     max_age_timer: Option<Pin<Box<Sleep>>>,
     /// The receipts from the session's previous stream whose leases were lost. The first response lists them.
     lost: Vec<ReceiptFailure>,
-    forwarder_disconnected: Arc<AtomicBool>,
+    disconnect: DisconnectCause,
     principal: Arc<dyn Principal>,
 }
 
-/// Keeps the session's leases if the stream ends because the forwarding node failed or the token expired. In
-/// those cases the consumer did not cancel, and is expected to reconnect.
 impl Drop for Deliveries {
     fn drop(&mut self) {
-        if self.forwarder_disconnected.load(Ordering::Relaxed) || self.principal.has_expired() {
-            self.subscription.detach();
-        }
+        // A consumer whose token has expired is expected to return with a new one; after a revocation it is
+        // not.
+        let disconnect =
+            if self.principal.has_expired() { Disconnect::Server } else { self.disconnect.get() };
+        self.subscription.disconnect(disconnect);
     }
 }
 
 impl Services {
     async fn open_stream(
-        &self,
+        &mut self,
         caller: &Caller,
         request: SubscribeRequest,
     ) -> Result<Heartbeats<Deliveries>, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
-        caller.authorize(&[Permission::Consume], &queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
         let limits = &self.limits;
         let mut credit = Credit {
             messages: validate::bounded(
@@ -331,6 +339,9 @@ impl Services {
             }
             options.receipts = validate::receipts(&request.receipts, limits)?;
         }
+        if !request.closing {
+            self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
+        }
         let (subscription, failed) = self.broker.resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
         let max_age_timer = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
@@ -339,19 +350,19 @@ impl Services {
             clock: self.broker.clock().clone(),
             max_age_timer,
             lost,
-            forwarder_disconnected: Arc::clone(&caller.forwarder_disconnected),
+            disconnect: caller.disconnect.clone(),
             principal: Arc::clone(&caller.principal),
         };
         Ok(Heartbeats::new(deliveries, limits.stream_heartbeat_ms))
     }
 
     async fn long_poll(
-        &self,
+        &mut self,
         caller: &Caller,
         request: ReceiveRequest,
     ) -> Result<Response<ReceiveResponse>, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
-        caller.authorize(&[Permission::Consume], &queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
         let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
         let wait = request.wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
         if wait > RECEIVE_WAIT_MAX {
@@ -366,6 +377,7 @@ impl Services {
                 tokio::time::sleep(wait.into()).await;
             }
         };
+        self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
         let (deliveries, lease_guard) = self.broker.receive(queue, options, timeout).await?;
         let clock = self.broker.clock();
         let deliveries = deliveries.into_iter().map(|delivery| delivery_to_proto(delivery, clock)).collect();
@@ -374,33 +386,38 @@ impl Services {
         Ok(response)
     }
 
-    async fn ack_all(&self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {
+    async fn ack_all(&mut self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {
         self.settle(caller, &request.queue, &request.receipts, Settlement::Ack).await
     }
 
-    async fn nack_all(&self, caller: &Caller, request: NackRequest) -> Result<Vec<ReceiptFailure>, Status> {
+    async fn nack_all(
+        &mut self,
+        caller: &Caller,
+        request: NackRequest,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
         let settlement = nack_settlement(&request)?;
         self.settle(caller, &request.queue, &request.receipts, settlement).await
     }
 
     async fn extend_all(
-        &self,
+        &mut self,
         caller: &Caller,
         request: ExtendRequest,
     ) -> Result<Vec<ReceiptFailure>, Status> {
-        let duration = validate::lease_duration("lease_duration", request.lease_duration)?;
+        let duration =
+            request.lease_duration.map(|duration| validate::clamped(duration, LEASE_MIN, LEASE_MAX));
         self.settle(caller, &request.queue, &request.receipts, Settlement::Extend(duration)).await
     }
 
     async fn settle(
-        &self,
+        &mut self,
         caller: &Caller,
         queue: &str,
         receipts: &[String],
         settlement: Settlement,
     ) -> Result<Vec<ReceiptFailure>, Status> {
         let queue = validate::queue_name("queue", queue)?;
-        caller.authorize(&[Permission::Consume], &queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
         let parsed_receipts = validate::receipts(receipts, &self.limits)?;
         let failed = self.broker.settle(queue, parsed_receipts, settlement).await?;
         Ok(receipt_failures(&failed, receipts))
@@ -450,7 +467,7 @@ impl Stream for Deliveries {
         }
         if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             self.max_age_timer = None;
-            self.subscription.detach();
+            self.subscription.disconnect(Disconnect::Server);
             return Poll::Ready(Some(Err(status::max_connection_age())));
         }
         let next = ready!(self.subscription.poll_event(cx));
@@ -485,21 +502,24 @@ fn failure_reason(error: Failure) -> proto::ReceiptFailureReason {
         Failure::Superseded => proto::ReceiptFailureReason::Superseded,
         Failure::Expired => proto::ReceiptFailureReason::Expired,
         Failure::Gone => proto::ReceiptFailureReason::Gone,
+        Failure::DeadLettered => proto::ReceiptFailureReason::DeadLettered,
+        Failure::TimedOut => proto::ReceiptFailureReason::TimedOut,
         Failure::Invalid => proto::ReceiptFailureReason::Invalid,
     }
 }
 
 fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
-    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, message } = delivery;
+    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, lease_duration, message } = delivery;
     proto::Delivery {
         receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
         sequence: message.sequence.0,
         attempt,
-        published_at: Some(wire::timestamp(clock.wall(message.published_at))),
+        published_at: Some(wire::timestamp(clock.wall(message.first_published_at()))),
         lease_expires_at: lease_expires_at.map(|at| wire::timestamp(clock.wall(at))),
         message: message.content.message(),
         lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
         last_attempt: is_last_attempt,
+        lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),
     }
 }
 
@@ -519,31 +539,27 @@ fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto:
         .collect()
 }
 
-/// The maximum length of `NackRequest.reason`, in bytes.
+/// The length in bytes to which `NackRequest.reason` is cut.
 const NACK_REASON_BYTES_MAX: usize = 1 << 10;
+/// The delay of a snooze that names none.
+const SNOOZE_DEFAULT: Duration = Duration::seconds(1);
 
+/// A refused nack would leave its message to expire, so details that are out of range are corrected. Only a
+/// request that contradicts itself is refused.
 fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
-    validate::max_len("reason", &request.reason, NACK_REASON_BYTES_MAX)?;
-    if request.unstarted {
-        let conflicting_fields = [("delay", request.delay.is_some()), ("dead_letter", request.dead_letter)];
-        let conflicting_fields =
-            conflicting_fields.into_iter().chain([("reason", !request.reason.is_empty())]);
-        if let Some((field, _)) = conflicting_fields.into_iter().find(|&(_, is_set)| is_set) {
-            let problem = "cannot be combined with unstarted";
-            return Err(InvalidField::new(field, problem));
+    let delay = request.delay.map(|delay| validate::clamped(delay, Duration(0), RETRY_DELAY_MAX));
+    let retry = match (request.dead_letter, request.unstarted, request.snooze) {
+        (false, false, false) => delay.map_or(Retry::Backoff, Retry::After),
+        (true, false, false) => Retry::Never,
+        (false, true, false) => Retry::Unstarted,
+        (false, false, true) => Retry::Snooze(delay.unwrap_or(SNOOZE_DEFAULT)),
+        (.., snooze) => {
+            let problem = "set at most one of dead_letter, unstarted and snooze";
+            return Err(InvalidField::new(if snooze { "snooze" } else { "unstarted" }, problem));
         }
-        return Ok(Settlement::Nack { retry: Retry::Unstarted, reason: "".into() });
-    }
-    let delay = request.delay.map(|delay| validate::retry_delay("delay", delay, Duration(0))).transpose()?;
-    let retry = match (request.dead_letter, delay) {
-        (true, Some(_)) => {
-            return Err(InvalidField::new("delay", "cannot be combined with dead_letter"));
-        }
-        (true, None) => Retry::Never,
-        (false, Some(delay)) => Retry::After(delay),
-        (false, None) => Retry::Backoff,
     };
-    Ok(Settlement::Nack { retry, reason: Arc::from(request.reason.as_str()) })
+    let reason = &request.reason[..request.reason.floor_char_boundary(NACK_REASON_BYTES_MAX)];
+    Ok(Settlement::Nack { retry, reason: Arc::from(reason) })
 }
 
 #[cfg(test)]
@@ -572,6 +588,22 @@ mod tests {
         let mut hasher = request_hasher(request);
         validate::messages(&request.messages, &RequestLimits::default(), Some(&mut hasher)).unwrap();
         hasher.digest()
+    }
+
+    #[test]
+    fn a_nack_is_corrected_rather_than_refused() {
+        let nack = |seconds, snooze, reason: &str| {
+            let delay = Some(prost_types::Duration { seconds, nanos: 0 });
+            let request =
+                proto::NackRequest { delay, snooze, reason: reason.to_owned(), ..Default::default() };
+            nack_settlement(&request).ok()
+        };
+        let expected = |retry, reason: &str| Some(Settlement::Nack { retry, reason: reason.into() });
+        assert_eq!(nack(86_400, false, ""), expected(Retry::After(Duration::seconds(86_400)), ""));
+        assert_eq!(nack(i64::MAX, true, ""), expected(Retry::Snooze(RETRY_DELAY_MAX), ""));
+        assert_eq!(nack(-5, false, &"€".repeat(400)), expected(Retry::After(Duration(0)), &"€".repeat(341)));
+        let contradiction = proto::NackRequest { snooze: true, dead_letter: true, ..Default::default() };
+        assert!(nack_settlement(&contradiction).is_err());
     }
 
     #[test]

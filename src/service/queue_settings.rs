@@ -3,8 +3,8 @@
 //! The conversions are generated from the `each_setting!` list, so a new setting cannot be left out.
 
 use bbq_types::{
-    DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN, Ordering,
-    Overflow, QueueName, QueueSettings, RETRY_DELAY_MAX, RetryBackoff, SettingsField, each_setting,
+    DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN,
+    Ordering, Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
 };
 
 use super::status::InvalidField;
@@ -25,7 +25,9 @@ macro_rules! settings {
         = $default:expr $(, $fixed:ident)?;)+) => {
         /// Converts every field without checking its range.
         fn read(wire: &proto::QueueSettings) -> Result<QueueSettings, InvalidField> {
-            let default = QueueSettings::default();
+            let ordering = ProtoField::read("settings.ordering", &wire.ordering, Ordering::default())?;
+            let delivery = ProtoField::read("settings.delivery", &wire.delivery, DeliveryMode::default())?;
+            let default = QueueSettings::defaults_for(ordering, delivery);
             Ok(QueueSettings {
                 $($name:
                     ProtoField::read(concat!("settings.", stringify!($name)), &wire.$name, default.$name)?,)+
@@ -75,6 +77,8 @@ pub(super) fn parse_fields(
         deduplication_window: window,
         dead_letter_queue,
         description,
+        processing_timeout: timeout,
+        delay,
         ..
     } = &settings;
     let reject =
@@ -84,6 +88,13 @@ pub(super) fn parse_fields(
     }
     if *window > DEDUPLICATION_MAX {
         return reject(SettingsField::DeduplicationWindow, format!("must be at most 24h, got {window}"));
+    }
+    if *timeout > Duration(0) && !(LEASE_MIN..=DELAY_MAX).contains(timeout) {
+        let problem = format!("must be 1s to 30days, or unset for no limit, got {timeout}");
+        return reject(SettingsField::ProcessingTimeout, problem);
+    }
+    if *delay > DELAY_MAX {
+        return reject(SettingsField::Delay, format!("must be at most 30days, got {delay}"));
     }
     // A message moves between the two queues atomically, so they must share a namespace.
     if let Some(dead_letter_queue) = dead_letter_queue
@@ -139,7 +150,19 @@ macro_rules! passthrough_fields {
         })+
     };
 }
-passthrough_fields!(u32 u64 bool String);
+passthrough_fields!(u64 bool String);
+
+impl ProtoField for u32 {
+    type Value = Option<Self>;
+
+    fn read(_: &'static str, value: &Self::Value, default: Self) -> Result<Self, InvalidField> {
+        Ok(value.unwrap_or(default))
+    }
+
+    fn to_proto(&self) -> Self::Value {
+        Some(*self)
+    }
+}
 
 impl ProtoField for Duration {
     type Value = Option<prost_types::Duration>;
@@ -156,16 +179,17 @@ impl ProtoField for Duration {
 impl ProtoField for Option<RetryBackoff> {
     type Value = Option<proto::RetryBackoff>;
 
-    fn read(_: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
-        value.map(parse_backoff).transpose()
+    fn read(_: &'static str, value: &Self::Value, default: Self) -> Result<Self, InvalidField> {
+        value.map_or(Ok(default), parse_backoff)
     }
 
     fn to_proto(&self) -> Self::Value {
-        self.map(|backoff| proto::RetryBackoff {
+        let none = proto::RetryBackoff { initial: Some(wire::duration(Duration(0))), ..Default::default() };
+        Some(self.map_or(none, |backoff| proto::RetryBackoff {
             initial: Some(wire::duration(backoff.initial)),
             multiplier: f64::from(backoff.multiplier_thousandths) / 1000.0,
             max: Some(wire::duration(backoff.max)),
-        })
+        }))
     }
 }
 
@@ -181,17 +205,20 @@ impl ProtoField for Option<QueueName> {
     }
 }
 
-fn parse_backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField> {
+/// Returns `None` for an `initial` of zero, which asks for no backoff.
+fn parse_backoff(wire: proto::RetryBackoff) -> Result<Option<RetryBackoff>, InvalidField> {
     let field = |name: &str| format!("settings.retry_backoff.{name}");
-    let Some(initial) = wire.initial else {
-        return Err(InvalidField::new(field("initial"), "is required"));
-    };
-    let initial = validate::retry_delay(&field("initial"), initial, Duration(1))?;
-    let max = match wire.max {
-        Some(max) => validate::retry_delay(&field("max"), max, initial)?,
-        None => RETRY_DELAY_MAX,
-    };
-    let multiplier = if wire.multiplier == 0.0 { 1.0 } else { wire.multiplier };
+    let default = RetryBackoff::DEFAULT;
+    let initial = wire.initial.map(|initial| validate::retry_delay(&field("initial"), initial, Duration(0)));
+    let initial = initial.transpose()?;
+    if initial == Some(Duration(0)) {
+        return Ok(None);
+    }
+    let max = wire.max.map(|max| validate::retry_delay(&field("max"), max, initial.unwrap_or(Duration(1))));
+    let max = max.transpose()?.unwrap_or(default.max.max(initial.unwrap_or_default()));
+    let initial = initial.unwrap_or(default.initial.min(max));
+    let default_multiplier = f64::from(default.multiplier_thousandths) / 1000.0;
+    let multiplier = if wire.multiplier == 0.0 { default_multiplier } else { wire.multiplier };
     let multiplier_max = f64::from(RetryBackoff::MULTIPLIER_MAX) / 1000.0;
     if !(1.0..=multiplier_max).contains(&multiplier) {
         let problem = format!("must be 1 to {multiplier_max}, got {multiplier}");
@@ -199,11 +226,11 @@ fn parse_backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField
     }
     // Round to an integer via a string, to avoid a lossy `as` cast.
     let thousandths = format!("{:.0}", multiplier * 1000.0).parse().unwrap_or(1000);
-    Ok(RetryBackoff { initial, multiplier_thousandths: thousandths, max })
+    Ok(Some(RetryBackoff { initial, multiplier_thousandths: thousandths, max }))
 }
 
 pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queue {
-    let QueueView { record, depth, consumers } = view;
+    let QueueView { record, depth, consumers, .. } = view;
     proto::Queue {
         name: record.name.to_string(),
         settings: Some(to_proto(&record.settings)),
@@ -225,7 +252,7 @@ mod tests {
         assert_eq!(rejected_field(ordering), "settings.ordering");
         let delivery = proto::QueueSettings { delivery: 9, ..Default::default() };
         assert_eq!(rejected_field(delivery), "settings.delivery");
-        let at_most_once = proto::QueueSettings { delivery: 2, max_attempts: 3, ..Default::default() };
+        let at_most_once = proto::QueueSettings { delivery: 2, max_attempts: Some(3), ..Default::default() };
         assert_eq!(rejected_field(at_most_once), "settings.max_attempts");
         let other_namespace =
             proto::QueueSettings { dead_letter_queue: "n/dead".into(), ..Default::default() };
@@ -244,23 +271,43 @@ mod tests {
     fn the_multiplier_is_stored_in_thousandths() {
         let expected =
             RetryBackoff { initial: Duration(2000), multiplier_thousandths: 1500, max: Duration(60_000) };
-        assert_eq!(parse_backoff(wire(2, 1.5, Some(60))), Ok(expected));
-        let default = parse_backoff(wire(1, 0.0, None)).unwrap();
-        assert_eq!((default.multiplier_thousandths, default.max), (1000, RETRY_DELAY_MAX));
+        assert_eq!(parse_backoff(wire(2, 1.5, Some(60))), Ok(Some(expected)));
+    }
+
+    #[test]
+    fn unset_parts_of_a_backoff_take_their_defaults_and_zero_means_none() {
+        assert_eq!(parse_backoff(proto::RetryBackoff::default()), Ok(Some(RetryBackoff::DEFAULT)));
+        let day = Duration::seconds(86_400);
+        let daily = RetryBackoff { initial: day, max: day, ..RetryBackoff::DEFAULT };
+        assert_eq!(parse_backoff(wire(86_400, 0.0, None)), Ok(Some(daily)));
+        assert_eq!(parse_backoff(wire(0, 0.0, None)), Ok(None));
+    }
+
+    #[test]
+    fn each_kind_of_queue_has_its_own_defaults_and_they_round_trip() {
+        let name: QueueName = "q".parse().unwrap();
+        for (ordering, delivery, max_attempts) in [(0, 0, 25), (2, 0, 0), (3, 0, 0), (0, 2, 0)] {
+            let wire = proto::QueueSettings { ordering, delivery, ..Default::default() };
+            let settings = parse_new(&name, Some(wire)).unwrap();
+            assert_eq!(
+                (settings.max_attempts, settings.retry_backoff.is_some()),
+                (max_attempts, delivery == 0)
+            );
+            assert_eq!(parse_new(&name, Some(to_proto(&settings))), Ok(settings));
+        }
     }
 
     #[test]
     fn an_invalid_backoff_is_reported_with_its_field() {
         for (bad, field) in [
-            (proto::RetryBackoff::default(), "initial"),
-            (wire(0, 1.0, None), "initial"),
-            (wire(43_201, 1.0, None), "initial"),
+            (wire(-1, 1.0, None), "initial"),
+            (wire(2_592_001, 1.0, None), "initial"),
             (wire(1, 0.5, None), "multiplier"),
             (wire(1, -1.0, None), "multiplier"),
             (wire(1, f64::NAN, None), "multiplier"),
             (wire(1, 1001.0, None), "multiplier"),
             (wire(2, 1.0, Some(1)), "max"),
-            (wire(2, 1.0, Some(43_201)), "max"),
+            (wire(2, 1.0, Some(2_592_001)), "max"),
         ] {
             assert_eq!(parse_backoff(bad).unwrap_err().field, format!("settings.retry_backoff.{field}"));
         }

@@ -1,8 +1,11 @@
 //! `RedriveMessages`: moves dead letters back to their source queues.
 //!
+//! The request names a dead-letter queue, or a queue whose own dead letters are meant.
+//!
 //! A redrive scans the dead-letter queue once, up to the last message that existed when it started, and moves
-//! the ready messages. If the request names no target queue, a message stays in the dead-letter queue when it
-//! was published there directly, or when its source queue no longer exists.
+//! the ready messages, and those that have died there again. If the request names no target queue, a message
+//! stays in the dead-letter queue when it was published there directly, or when its source queue no longer
+//! exists.
 //!
 //! Invariants: a redrive runs in steps, each of which moves a bounded batch in one journal entry. Other calls
 //! can run between steps.
@@ -10,7 +13,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bbq_types::{QueueName, Sequence};
+use bbq_types::{QueueName, QueueOrigin, QueueRecord, Sequence};
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
 
@@ -19,7 +22,8 @@ use super::response::ResponseStream;
 use super::status::InvalidField;
 use super::{Services, proto, status, validate};
 use crate::broker::{
-    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, dead_letter_source,
+    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
+    dead_letter_source,
 };
 
 /// The maximum number of messages that one step moves.
@@ -54,24 +58,21 @@ struct RedriveRun {
 
 impl Services {
     pub(super) async fn redrive(
-        &self,
+        mut self,
         caller: Caller,
         request: proto::RedriveMessagesRequest,
     ) -> Result<ResponseStream<proto::RedriveMessagesResponse>, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
-        caller.authorize(&[Permission::Manage], &queue)?;
+        self.authorize(&caller, &[Permission::Manage], &queue)?;
         let parse_optional_queue = |field, name: &str| match name {
             "" => Ok(None),
             name => validate::queue_name(field, name).map(Some),
         };
-        let source = parse_optional_queue("source_queue", &request.source_queue)?;
+        let mut source = parse_optional_queue("source_queue", &request.source_queue)?;
         let target = parse_optional_queue("target_queue", &request.target_queue)?;
         if let Some(target) = &target {
-            if *target == queue || target.namespace() != queue.namespace() {
-                let problem = format!("{target} must be another queue in the namespace of {queue}");
-                return Err(InvalidField::new("target_queue", problem).into());
-            }
-            caller.authorize(&[Permission::Publish, Permission::Manage], target)?;
+            check_target(target, &queue)?;
+            self.authorize(&caller, &[Permission::Publish, Permission::Manage], target)?;
             self.broker.show(target.clone()).await?;
         }
         let selected = match request.sequences {
@@ -83,12 +84,21 @@ impl Services {
                 Some(selected)
             }
         };
-        let view = self.broker.show(queue.clone()).await?;
+        let mut view = self.broker.show(queue.clone()).await?;
+        let names_other_source = source.as_ref().is_some_and(|source| *source != queue);
+        if !names_other_source && !self.holds_dead_letters(&view).await? {
+            let Some(found) = self.find_dead_letter_queue(&caller, &view.record).await? else {
+                let nothing_moved = proto::RedriveMessagesResponse::default();
+                return Ok(Box::pin(futures_util::stream::iter([Ok(nothing_moved)])));
+            };
+            target.iter().try_for_each(|target| check_target(target, &found.record.name))?;
+            (view, source) = (found, Some(queue));
+        }
         let moves_left = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
         let run = RedriveRun {
-            services: self.clone(),
+            services: self,
             caller,
-            queue,
+            queue: view.record.name.clone(),
             source,
             target,
             source_exists_cache: HashMap::new(),
@@ -106,6 +116,45 @@ impl Services {
             }
         })))
     }
+
+    /// Whether the queue is a dead-letter queue, or was one and still has dead letters on its first page.
+    async fn holds_dead_letters(&self, view: &QueueView) -> Result<bool, Status> {
+        if view.is_dead_letter_queue {
+            return Ok(true);
+        }
+        let page_request = PageRequest { from: Sequence(0), count: STEP_MESSAGES_MAX };
+        let page = self.broker.peek(view.record.name.clone(), page_request, None, STEP_BYTES_MAX).await?;
+        Ok(page.items.iter().any(|peeked| dead_letter_source(&peeked.message.content).is_some()))
+    }
+
+    /// The named or default dead-letter queue of `source`, if it exists. The caller must be allowed to manage
+    /// it.
+    async fn find_dead_letter_queue(
+        &mut self,
+        caller: &Caller,
+        source: &QueueRecord,
+    ) -> Result<Option<QueueView>, Status> {
+        let named = source.settings.dead_letter_queue.clone();
+        let Some(name) = named.clone().or_else(|| source.name.default_dead_letter_queue()) else {
+            return Ok(None);
+        };
+        let is_target = |view: &QueueView| named.is_some() || view.record.origin == QueueOrigin::Server;
+        let view = match self.broker.show(name.clone()).await {
+            Ok(view) if is_target(&view) => view,
+            Ok(_) | Err(BrokerError::NoQueue(_)) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        self.authorize(caller, &[Permission::Manage], &name)?;
+        Ok(Some(view))
+    }
+}
+
+fn check_target(target: &QueueName, queue: &QueueName) -> Result<(), InvalidField> {
+    if target == queue || target.namespace() != queue.namespace() {
+        let problem = format!("{target} must be another queue in the namespace of {queue}");
+        return Err(InvalidField::new("target_queue", problem));
+    }
+    Ok(())
 }
 
 impl RedriveRun {
@@ -118,8 +167,10 @@ impl RedriveRun {
         let view = self.services.broker.show(self.queue.clone()).await?;
         let next =
             next.filter(|&next| self.pending_error.is_some() || next < self.scan_end && self.moves_left > 0);
-        let remaining = if next.is_some() { view.depth.ready.min(self.moves_left) } else { 0 };
-        let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining };
+        let remaining =
+            if next.is_some() { (view.depth.ready + view.depth.dead).min(self.moves_left) } else { 0 };
+        let dead_letter_queue = self.queue.to_string();
+        let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining, dead_letter_queue };
         Ok((progress, next.map(|scan_position| Self { scan_position, ..self })))
     }
 
@@ -146,21 +197,19 @@ impl RedriveRun {
         Ok(page.next)
     }
 
-    /// The ready messages of the next page.
+    /// The messages of the next page, in any state.
     async fn read_page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
         let Some(selected) = &mut self.selected else {
             let page_request = PageRequest { from: self.scan_position, count: STEP_MESSAGES_MAX };
-            let state = Some(MessageState::Ready);
             return Ok(self
                 .services
                 .broker
-                .peek(self.queue.clone(), page_request, state, STEP_BYTES_MAX)
+                .peek(self.queue.clone(), page_request, None, STEP_BYTES_MAX)
                 .await?);
         };
         let batch: Vec<_> =
             selected.iter().rev().take(STEP_MESSAGES_MAX).map(|&sequence| Sequence(sequence)).collect();
         let mut page = self.services.broker.find(self.queue.clone(), batch.clone(), STEP_BYTES_MAX).await?;
-        page.items.retain(|peeked| peeked.state == MessageState::Ready);
         let scanned_count =
             batch.iter().filter(|&&sequence| page.next.is_none_or(|next| sequence < next)).count();
         selected.truncate(selected.len() - scanned_count);
@@ -181,8 +230,11 @@ impl RedriveRun {
     /// Chooses a message's destination. Returns `None` if it stays in the dead-letter queue.
     async fn plan_move(
         &mut self,
-        PeekedMessage { message, sub_queue, .. }: PeekedMessage,
+        PeekedMessage { message, sub_queue, state, .. }: PeekedMessage,
     ) -> Result<Option<MessageMove>, Status> {
+        if !matches!(state, MessageState::Ready | MessageState::Dead) {
+            return Ok(None);
+        }
         let dead_letter_source = dead_letter_source(&message.content);
         if self.source.is_some() && self.source != dead_letter_source {
             return Ok(None);
@@ -192,15 +244,15 @@ impl RedriveRun {
         if self.target.is_none() && !self.source_exists(&target).await? {
             return Ok(None);
         }
-        let (sequence, size) = (message.sequence, message.content.size());
-        Ok(Some(MessageMove { sequence, size, sub_queue, to: (target, message.content) }))
+        Ok(Some(MessageMove { message, sub_queue, to: target }))
     }
 
     async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {
         if let Some(&exists) = self.source_exists_cache.get(name) {
             return Ok(exists);
         }
-        let authorization = self.caller.authorize(&[Permission::Publish, Permission::Manage], name);
+        let authorization =
+            self.services.authorize(&self.caller, &[Permission::Publish, Permission::Manage], name);
         authorization.map_err(|denied| {
             if self.caller.can_see(name) { denied } else { redact_hidden_source(&denied, &self.queue) }
         })?;

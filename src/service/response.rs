@@ -73,7 +73,7 @@ pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
 pin_project! {
     /// Inserts an empty response whenever a stream has been idle for an interval.
     ///
-    /// Proxies reset idle streams after a few minutes, which would requeue the consumer's messages.
+    /// Proxies reset idle streams after a few minutes, which would end the subscription.
     pub struct Heartbeats<S> {
         #[pin]
         inner: S,

@@ -45,7 +45,10 @@ impl From<SettingsError> for InvalidField {
         let problem = error.to_string();
         match error {
             SettingsError::NoLimit => Self::new("settings.overflow", problem),
-            SettingsError::AtMostOnce(field) => Self::new(format!("settings.{}", field.name()), problem),
+            SettingsError::DelayOutlastsTtl { .. } => Self::new("settings.delay", problem),
+            SettingsError::AtMostOnce(field) | SettingsError::Discards(field) => {
+                Self::new(format!("settings.{}", field.name()), problem)
+            }
         }
     }
 }
@@ -70,10 +73,8 @@ impl From<BrokerError> for Status {
             BrokerError::NotEmpty(queue, field) => {
                 with_reason(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
-            BrokerError::DeadLettersPending { queue, waits_for, .. } => {
-                with_reason(Reason::DeadLettersPending)
-                    .with("queue", queue)
-                    .with("dead_letter_queue", waits_for)
+            BrokerError::Denied { token, any_of, queue } => {
+                return denied(&token, &any_of, Some(("queue", queue.as_str())));
             }
             BrokerError::Cycle(_) => with_reason(Reason::DeadLetterCycle),
             BrokerError::InUse { queue, by } => {
@@ -89,7 +90,9 @@ impl From<BrokerError> for Status {
             BrokerError::Quota(quota) => {
                 with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
             }
-            BrokerError::Full(queue, _) => with_reason(Reason::QueueFull).with("queue", queue),
+            BrokerError::Full(queue, _) | BrokerError::RedriveTargetFull(queue, _) => {
+                with_reason(Reason::QueueFull).with("queue", queue)
+            }
             BrokerError::DeduplicationDisabled(queue) => {
                 with_reason(Reason::DeduplicationDisabled).with("queue", queue)
             }
@@ -103,6 +106,10 @@ impl From<BrokerError> for Status {
                 bad_delay(Reason::DelayNotSupported).with("queue", queue)
             }
             BrokerError::DelayTooLong { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
+            BrokerError::TimeToLiveTooShort { queue, .. } => with_reason(Reason::DelayTooLong)
+                .with("field", "time_to_live")
+                .violation("time_to_live", &message)
+                .with("queue", queue),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
                 over_share(Reason::TooManyDelayedMessages, "broker.delayed_messages_max")
                     .with("queue", queue)
@@ -169,6 +176,8 @@ pub(super) fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure,
         ReceiptFailure::Expired => "EXPIRED",
         ReceiptFailure::Gone => "GONE",
         ReceiptFailure::Invalid => "INVALID",
+        ReceiptFailure::DeadLettered => "DEAD_LETTERED",
+        ReceiptFailure::TimedOut => "TIMED_OUT",
     };
     let message =
         if receipt.is_empty() { message.to_owned() } else { format!("receipt {receipt}: {message}") };

@@ -23,7 +23,7 @@ impl Services {
         request: &proto::CreateTopicRequest,
     ) -> Result<proto::CreateTopicResponse, Status> {
         let name = validate::topic_name("name", &request.name)?;
-        caller.authorize_name(&[Permission::Manage], "topic", name.as_str())?;
+        caller.authorize_topic(&[Permission::Manage], &name)?;
         let view = self.broker.create_topic(name).await?;
         Ok(proto::CreateTopicResponse { topic: Some(topic_to_proto(caller, view, self.broker.clock())) })
     }
@@ -34,7 +34,7 @@ impl Services {
         request: &proto::DeleteTopicRequest,
     ) -> Result<proto::DeleteTopicResponse, Status> {
         let name = validate::topic_name("name", &request.name)?;
-        caller.authorize_name(&[Permission::Manage], "topic", name.as_str())?;
+        caller.authorize_topic(&[Permission::Manage], &name)?;
         self.broker.delete_topic(name).await?;
         Ok(proto::DeleteTopicResponse {})
     }
@@ -71,27 +71,30 @@ impl Services {
     }
 }
 
-/// Validates a binding, and requires the MANAGE permission on both the topic and the queue.
-pub(super) fn authorize_binding(
-    caller: &Caller,
-    topic: &str,
-    binding: Option<proto::Binding>,
-) -> Result<(TopicName, NamedBinding), Status> {
-    let topic = validate::topic_name("topic", topic)?;
-    let Some(proto::Binding { queue, pattern, attributes }) = binding else {
-        return Err(InvalidField::new("binding", "is required").into());
-    };
-    let queue = validate::queue_name("binding.queue", &queue)?;
-    let pattern = pattern.parse::<RoutingPattern>();
-    let pattern = pattern.map_err(|error| InvalidField::new("binding.pattern", error.to_string()))?;
-    let attributes = binding_attributes(attributes)?;
-    if queue.namespace() != topic.namespace() {
-        let problem = format!("{queue} must be in the same namespace as topic {topic}");
-        return Err(InvalidField::new("binding.queue", problem).into());
+impl Services {
+    /// Validates a binding, and requires the MANAGE permission on both the topic and the queue.
+    pub(super) fn authorize_binding(
+        &mut self,
+        caller: &Caller,
+        topic: &str,
+        binding: Option<proto::Binding>,
+    ) -> Result<(TopicName, NamedBinding), Status> {
+        let topic = validate::topic_name("topic", topic)?;
+        let Some(proto::Binding { queue, pattern, attributes }) = binding else {
+            return Err(InvalidField::new("binding", "is required").into());
+        };
+        let queue = validate::queue_name("binding.queue", &queue)?;
+        let pattern = pattern.parse::<RoutingPattern>();
+        let pattern = pattern.map_err(|error| InvalidField::new("binding.pattern", error.to_string()))?;
+        let attributes = binding_attributes(attributes)?;
+        if queue.namespace() != topic.namespace() {
+            let problem = format!("{queue} must be in the same namespace as topic {topic}");
+            return Err(InvalidField::new("binding.queue", problem).into());
+        }
+        caller.authorize_topic(&[Permission::Manage], &topic)?;
+        self.authorize(caller, &[Permission::Manage], &queue)?;
+        Ok((topic, NamedBinding { queue, pattern, attributes }))
     }
-    caller.authorize_name(&[Permission::Manage], "topic", topic.as_str())?;
-    caller.authorize(&[Permission::Manage], &queue)?;
-    Ok((topic, NamedBinding { queue, pattern, attributes }))
 }
 
 fn binding_attributes(
@@ -106,7 +109,9 @@ fn binding_attributes(
 /// Converts a topic, omitting bindings to queues that the caller may not see.
 fn topic_to_proto(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
     let TopicView { name, created_at, bindings } = view;
-    let bindings = bindings.into_iter().filter(|binding| caller.can_see(&binding.queue));
+    let bindings =
+        bindings.into_iter().filter(|(binding, origin)| caller.can_see_queue(&binding.queue, *origin));
+    let bindings = bindings.map(|(binding, _)| binding);
     let binding_to_proto = |NamedBinding { queue, pattern, attributes }| proto::Binding {
         queue: queue.to_string(),
         pattern: pattern.to_string(),

@@ -21,7 +21,7 @@ const TRANSACTION_ID_BYTES_MAX: usize = 256;
 
 impl Services {
     pub(super) async fn transact_all(
-        &self,
+        &mut self,
         caller: &Caller,
         request: TransactRequest,
     ) -> Result<TransactResponse, Status> {
@@ -83,7 +83,7 @@ impl Services {
     }
 
     fn validate_ack(
-        &self,
+        &mut self,
         caller: &Caller,
         index: usize,
         ack: &AckRequest,
@@ -92,13 +92,13 @@ impl Services {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("acks[{index}]"));
         let queue = validate::queue_name("queue", &ack.queue).map_err(prefix_field)?;
         namespace.require_same(queue.namespace(), queue.as_str(), &format!("acks[{index}].queue"))?;
-        caller.authorize(&[Permission::Consume], &queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
         let receipts = validate::receipts(&ack.receipts, &self.limits).map_err(prefix_field)?;
         Ok((queue, receipts))
     }
 
     fn validate_publish(
-        &self,
+        &mut self,
         caller: &Caller,
         index: usize,
         publish: &PublishRequest,
@@ -113,7 +113,7 @@ impl Services {
             Target::Topic(topic, _) => (topic.namespace(), topic.as_str(), "topic"),
         };
         namespace.require_same(target_namespace, name, &format!("publishes[{index}].{kind}"))?;
-        queue_service::authorize_publish(caller, &target)?;
+        self.authorize_publish(caller, &target)?;
         queue_service::hash_target(hasher, publish);
         let part = queue_service::parse_messages(target, publish, &self.limits, Some(hasher))
             .map_err(prefix_field)?;

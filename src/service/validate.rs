@@ -189,6 +189,7 @@ fn parse_envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, In
         }
     }
     Ok(Envelope {
+        first_published_at: None,
         deduplication: deduplication.map(DeduplicationId::from),
         priority,
         delay,
@@ -307,6 +308,13 @@ pub(super) fn duration(field: &str, duration: prost_types::Duration) -> Result<D
     u64::try_from(ms).map(Duration).map_err(|_| InvalidField::new(field, "the duration is too long"))
 }
 
+/// Converts a duration to the nearest value in `min..=max`, rounding up to whole milliseconds.
+pub(super) fn clamped(wire: prost_types::Duration, min: Duration, max: Duration) -> Duration {
+    let nanos = i128::from(wire.seconds) * 1_000_000_000 + i128::from(wire.nanos);
+    let ms = u128::try_from(nanos).unwrap_or(0).div_ceil(1_000_000);
+    Duration(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(min, max)
+}
+
 pub(super) fn lease_duration(
     field: &str,
     lease: Option<prost_types::Duration>,
@@ -355,7 +363,7 @@ pub(super) fn retry_delay(
 ) -> Result<Duration, InvalidField> {
     let delay = duration(field, wire)?;
     if delay < min || delay > RETRY_DELAY_MAX {
-        let problem = format!("must be {min} to 12h, got {delay}");
+        let problem = format!("must be {min} to 30days, got {delay}");
         return Err(InvalidField::new(field, problem));
     }
     Ok(delay)

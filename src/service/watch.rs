@@ -34,6 +34,7 @@ enum Scope {
 /// The state of one `WatchStats` stream.
 struct Watcher {
     services: Services,
+    caller: Caller,
     scope: Scope,
     interval: Duration,
     watch: Watch,
@@ -52,7 +53,7 @@ struct PreviousReport {
 
 impl Services {
     pub(super) async fn stream_stats(
-        &self,
+        mut self,
         caller: Caller,
         request: proto::WatchStatsRequest,
     ) -> Result<impl Stream<Item = Result<proto::WatchStatsResponse, Status>> + use<>, Status> {
@@ -70,15 +71,22 @@ impl Services {
                 return Err(InvalidField::new("prefix", "cannot be combined with queue").into());
             }
             let name = validate::queue_name("queue", &queue)?;
-            caller.authorize(&VIEW_PERMISSIONS, &name)?;
+            self.authorize(&caller, &VIEW_PERMISSIONS, &name)?;
             self.broker.show(name.clone()).await?;
             Scope::One(name)
         };
         let watch = self.broker.watch().await?;
-        let services = self.clone();
-        let queue_metrics = services.broker.queue_metrics();
-        let watcher =
-            Watcher { services, scope, interval, watch, queue_metrics, next_report_at: None, previous: None };
+        let queue_metrics = self.broker.queue_metrics();
+        let watcher = Watcher {
+            services: self,
+            caller,
+            scope,
+            interval,
+            watch,
+            queue_metrics,
+            next_report_at: None,
+            previous: None,
+        };
         Ok(try_unfold(watcher, async |mut watcher: Watcher| {
             let report = watcher.next_report().await?;
             Ok(Some((report, watcher)))
@@ -109,7 +117,7 @@ impl Watcher {
             && row.oldest.is_none()
             && let Some(stats) = &mut report.stats
         {
-            // The snapshot lacks the publish time if the oldest undelivered message is on disk, so read it.
+            // The snapshot lacks the publish time if the oldest waiting message is on disk, so read it.
             let oldest = self.services.oldest_publish_time(name.clone()).await?;
             stats.oldest_published_at = oldest.map(wire::timestamp);
         }
@@ -120,15 +128,18 @@ impl Watcher {
 
     /// Returns the rows for a report, and whether the list was truncated.
     fn select_rows(&self, stats: &Arc<Stats>) -> Result<(Vec<StatsRow>, bool), BrokerError> {
+        let is_visible = |row: &&StatsRow| self.caller.can_see_queue(&row.name, row.origin);
         match &self.scope {
             Scope::One(name) => {
-                let row = stats.find_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))?;
+                let row = stats.find_by_name(name).filter(is_visible);
+                let row = row.ok_or_else(|| BrokerError::NoQueue(name.clone()))?;
                 Ok((vec![row.clone()], false))
             }
             Scope::Several(ranges) => {
-                let mut visible = ranges.iter().flat_map(|range| {
+                let in_range = ranges.iter().flat_map(|range| {
                     stats.with_prefix(range.prefix()).take_while(move |row| range.contains(row.name.as_str()))
                 });
+                let mut visible = in_range.filter(is_visible);
                 let mut rows: Vec<_> = visible.by_ref().take(QUEUES_MAX).cloned().collect();
                 self.queue_metrics.fill_oldest_times(&mut rows);
                 Ok((rows, visible.next().is_some()))
@@ -188,6 +199,7 @@ mod tests {
         StatsRow {
             id: QueueId(1),
             name: "q".parse().unwrap(),
+            origin: bbq_types::QueueOrigin::User,
             created_at: Timestamp(1000),
             depth: Depth { ready: 7, ..Depth::default() },
             consumers: 2,

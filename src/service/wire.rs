@@ -2,11 +2,11 @@
 //!
 //! The broker's timestamps are on its own clock, so conversions take a `ClockView` to map them to wall time.
 
-use bbq_types::{Duration, LeaseOwner, Sequence, WallTime};
+use bbq_types::{DeliveryState, Duration, LeaseOwner, Sequence, WallTime};
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
 use super::proto;
-use crate::broker::{ClockView, Depth, LeaseView, MessageState, PeekedMessage};
+use crate::broker::{ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute};
 
 /// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
 pub(super) fn queue_stats(depth: Depth, consumers: u64) -> proto::QueueStats {
@@ -23,7 +23,7 @@ pub(super) fn queue_stats(depth: Depth, consumers: u64) -> proto::QueueStats {
 }
 
 pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) -> proto::PeekedMessage {
-    let PeekedMessage { message, state, delivery_state, sub_queue: _ } = peeked;
+    let PeekedMessage { message, state, delivery_state, .. } = peeked;
     let state = match state {
         MessageState::Ready => proto::MessageState::Ready,
         MessageState::Delayed => proto::MessageState::Delayed,
@@ -31,11 +31,34 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         MessageState::Blocked => proto::MessageState::Blocked,
         MessageState::Dead => proto::MessageState::Dead,
     };
+    let last_failure =
+        delivery_state.as_ref().and_then(|state| state.last_failure()).map(|failure| proto::Failure {
+            error: failure.error.to_string(),
+            consumer_name: failure.consumer.name.clone(),
+            peer: failure.consumer.peer.clone(),
+            failed_at: Some(timestamp(clock.wall(failure.at))),
+        });
+    let attempts = delivery_state.as_ref().map_or(0, DeliveryState::counted_attempts);
+    // Until a dead letter is delivered again, it shows how it failed in the queue that it came from.
+    let has_moved = message.content.envelope().is_some_and(|envelope| envelope.first_published_at.is_some());
+    let is_undelivered = delivery_state.as_ref().is_none_or(|state| state.attempt.0 == 0);
+    let attribute = |key: &str| dead_letter_attribute(&message.content, key);
+    let earlier_attempts =
+        (has_moved && is_undelivered).then(|| attribute("attempts")?.parse().ok()).flatten();
+    let earlier_failure = || {
+        Some(proto::Failure {
+            error: has_moved.then(|| attribute("error")).flatten()?,
+            consumer_name: attribute("consumer").unwrap_or_default(),
+            peer: attribute("peer").unwrap_or_default(),
+            failed_at: attribute("failed-at").and_then(|at| at.parse().ok()),
+        })
+    };
     proto::PeekedMessage {
+        last_failure: last_failure.or_else(earlier_failure),
         sequence: message.sequence.0,
         state: state.into(),
-        attempt: delivery_state.map_or(0, |delivery_state| delivery_state.counted_attempts()),
-        published_at: Some(timestamp(clock.wall(message.published_at))),
+        attempt: earlier_attempts.unwrap_or(attempts),
+        published_at: Some(timestamp(clock.wall(message.first_published_at()))),
         message: message.content.message(),
     }
 }

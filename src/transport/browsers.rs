@@ -36,7 +36,9 @@ use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::socket::accept_with_retry;
+use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
+use crate::disconnect::Disconnect;
 
 /// The size of the read buffer. A request's headers must fit.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -158,15 +160,23 @@ where
             .timer(TokioTimer::new())
             .header_read_timeout(Duration::from_millis(self.settings.handshake_timeout_ms))
             .max_buf_size(READ_BUFFER_BYTES);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
-        tokio::select! {
+        let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
+        let mut connection = pin!(builder.serve_connection(io, call_service));
+        // `None` if the server ends the connection.
+        let result = tokio::select! {
             biased;
-            () = self.drain.begun_or(peer.expires_at) => {}
-            () = slot.evicted() => return Ok(()),
-            result = &mut connection => return result.map_err(io::Error::other),
-        }
-        connection.as_mut().graceful_shutdown();
-        timeout(Duration::from_millis(self.settings.drain_ms), connection).await?.map_err(io::Error::other)
+            () = self.drain.begun_or(peer.expires_at) => {
+                connection.as_mut().graceful_shutdown();
+                timeout(Duration::from_millis(self.settings.drain_ms), &mut connection).await.ok()
+            }
+            () = slot.evicted() => None,
+            result = &mut connection => Some(result),
+        };
+        let Some(result) = result else {
+            peer.record_disconnect(Disconnect::Server);
+            return Ok(());
+        };
+        result.map_err(io::Error::other)
     }
 }
 

@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - When a client cancels a call or disconnects, the handler's future and the response body are dropped
-//!   immediately, even if the call is idle. The layers above rely on that to release a consumer's messages.
+//!   immediately, even if the call is idle. That is how the layers above learn that a stream has ended, and
+//!   [`PeerInfo::disconnect`] tells them why.
 //! - A truncated request body never looks complete.
 //! - Every client connection runs in a task that the graceful shutdown ([`Drain`]) waits for.
 //! - Every buffer, queue and wait is bounded.
@@ -13,6 +14,8 @@
 //! | [`socket`] | binding UDP and TCP to one port number; accepting |
 //! | [`tls`] | certificates: generating, loading, reloading, verifying clients |
 //! | [`quic`] | quinn's configuration |
+//! | `icmp` | the UDP socket, which also reports that a client's port is closed |
+//! | `tcp_liveness` | whether a TCP connection was closed or timed out |
 //! | [`h3`] | gRPC over HTTP/3 |
 //! | [`h2`] | gRPC over HTTP/2 |
 //! | [`nodes`] | connections between the nodes of a cluster |
@@ -35,6 +38,7 @@ mod grpc;
 pub mod h2;
 pub mod h3;
 pub mod http1;
+mod icmp;
 pub mod nodes;
 pub mod observer;
 pub mod origin;
@@ -42,6 +46,7 @@ pub mod peer;
 pub mod quic;
 mod slots;
 pub mod socket;
+mod tcp_liveness;
 pub mod tls;
 
 pub use drain::Drain;

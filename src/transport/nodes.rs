@@ -17,7 +17,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
-use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use super::tls::{IdentityError, ServerIdentity};
@@ -90,16 +89,11 @@ impl Dialer {
         connect(&self.framed_connector, address).await.map(into_framed)
     }
 
-    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `close_signal` closes the connection
-    /// and fails its calls.
+    /// Opens an HTTP/2 connection to the node at `address`. It closes when its senders and calls are gone.
     ///
     /// # Errors
     /// If the node is unreachable, or its certificate is not signed by the cluster's CA.
-    pub async fn connect_grpc(
-        &self,
-        address: &str,
-        close_signal: CancellationToken,
-    ) -> io::Result<SendRequest<Body>> {
+    pub async fn connect_grpc(&self, address: &str) -> io::Result<SendRequest<Body>> {
         let stream = connect(&self.grpc_connector, address).await?;
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -112,7 +106,7 @@ impl Dialer {
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         // A connection error reaches the calls themselves, so the result is not needed here.
-        tokio::spawn(async move { close_signal.run_until_cancelled(connection).await });
+        tokio::spawn(connection);
         Ok(sender)
     }
 }

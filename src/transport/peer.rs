@@ -4,12 +4,12 @@
 //! tonic's `TcpConnectInfo`, so that `Request::remote_addr` works.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_types::CertificateNames;
 use tokio::time::Instant;
 use tonic::transport::server::TcpConnectInfo;
+
+use crate::disconnect::{Disconnect, DisconnectCause};
 
 /// The protocol that a call arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -51,33 +51,9 @@ pub struct PeerInfo {
     /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming
     /// calls should end by then; unary calls may finish.
     pub expires_at: Option<Instant>,
-    /// For a forwarded call: set when the forwarding node disconnects.
-    pub node_disconnected: DisconnectFlag,
+    /// Why the connection, or for a forwarded call the call itself, has ended.
+    pub disconnect: DisconnectCause,
 }
-
-/// Set when a connection breaks, before its calls are dropped. Clones share the flag.
-#[derive(Clone, Debug, Default)]
-pub struct DisconnectFlag(Arc<AtomicBool>);
-
-impl DisconnectFlag {
-    pub(super) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    /// The shared flag; true means disconnected.
-    #[must_use]
-    pub fn flag(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.0)
-    }
-}
-
-impl PartialEq for DisconnectFlag {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for DisconnectFlag {}
 
 impl PeerInfo {
     /// A peer without a certificate, whose connection does not expire.
@@ -88,8 +64,18 @@ impl PeerInfo {
             transport,
             certificate: None,
             expires_at: None,
-            node_disconnected: DisconnectFlag::default(),
+            disconnect: DisconnectCause::default(),
         }
+    }
+
+    /// Records why the connection ends. Must be called before its calls are dropped.
+    pub(super) fn record_disconnect(&self, disconnect: Disconnect) {
+        // However the connection to a forwarding node is lost, that node's clients had no part in it.
+        self.disconnect.record(if self.transport == Transport::Node {
+            Disconnect::Server
+        } else {
+            disconnect
+        });
     }
 
     pub(super) fn insert_into(&self, extensions: &mut http::Extensions) {

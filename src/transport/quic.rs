@@ -12,7 +12,10 @@ use bbq_http3::{ClosableCubic, udp};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{IdleTimeout, ServerConfig, TransportConfig, VarInt};
 use serde::{Deserialize, Serialize};
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::transport::h3::Liveness;
+use crate::transport::icmp::IcmpSocket;
 use crate::transport::socket::{BindError, bind_udp};
 use crate::transport::tls::ServerIdentity;
 
@@ -24,11 +27,12 @@ const UNI_STREAMS_MAX: u32 = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuicSettings {
-    /// A connection is considered lost after this long without a packet. Raising it delays the release of a
-    /// dead consumer's messages.
+    /// A connection is considered lost after this long without a packet, or after the client's idle timeout
+    /// if that is shorter. Then a stream without a session loses its messages, and a session keeps them until
+    /// their leases expire. Raising it delays the former.
     pub idle_timeout_ms: u64,
     /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves
-    /// packets, but a lossy path is more likely to time out.
+    /// packets, but a killed client is noticed later, and a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
@@ -90,6 +94,25 @@ impl QuicSettings {
     }
 }
 
+/// The server's QUIC endpoint, to pass to [`h3::serve`](crate::transport::h3::serve).
+#[derive(Debug)]
+pub struct Endpoint {
+    pub(super) quinn: quinn::Endpoint,
+    pub(super) liveness: Liveness,
+    /// The task that reads the socket's ICMP errors.
+    pub(super) error_reader: AbortOnDropHandle<()>,
+}
+
+impl Endpoint {
+    /// The address of the socket.
+    ///
+    /// # Errors
+    /// If `getsockname` fails.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.quinn.local_addr()
+    }
+}
+
 /// Binds `address` and creates a QUIC endpoint on it. Must be called within a tokio runtime.
 ///
 /// # Errors
@@ -98,7 +121,7 @@ pub fn bind(
     address: SocketAddr,
     identity: &ServerIdentity,
     settings: &QuicSettings,
-) -> Result<quinn::Endpoint, BindError> {
+) -> Result<Endpoint, BindError> {
     endpoint(bind_udp(address)?, identity, settings)
 }
 
@@ -107,7 +130,7 @@ pub fn endpoint(
     socket: UdpSocket,
     identity: &ServerIdentity,
     settings: &QuicSettings,
-) -> Result<quinn::Endpoint, BindError> {
+) -> Result<Endpoint, BindError> {
     let address = socket.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
     let bind_error = |error: io::Error| BindError::new("UDP", address, error);
     socket.set_nonblocking(true).map_err(bind_error)?;
@@ -118,5 +141,11 @@ pub fn endpoint(
     config.transport_config(Arc::new(settings.transport_config()));
     config.migration(true);
     let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
-    udp::endpoint(socket, buffer_bytes, Some(config)).map_err(bind_error)
+    udp::set_buffer_sizes(&socket, buffer_bytes);
+    let socket = Arc::new(IcmpSocket::new(socket).map_err(bind_error)?);
+    Ok(Endpoint {
+        quinn: udp::endpoint_on(socket.clone(), Some(config)).map_err(bind_error)?,
+        error_reader: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&socket).read_errors())),
+        liveness: Liveness { socket, keep_alive: Duration::from_millis(settings.keep_alive_ms) },
+    })
 }

@@ -54,7 +54,7 @@ async fn every_client_passes_every_scenario_over_every_transport() {
 #[test]
 fn the_scenarios_match_the_documentation() {
     let page = std::fs::read_to_string(root().join("clients/conformance/scenarios.md")).unwrap();
-    let headings: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("## ")).skip(3).collect();
+    let headings: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("## ")).skip(4).collect();
     assert_eq!(headings, super::SCENARIOS.map(|(name, _)| name));
 }
 

@@ -8,7 +8,8 @@ mod all_languages;
 pub mod collector;
 pub mod envoy;
 pub mod error_server;
-pub mod matrix;
+pub mod life_cycle;
+mod matrix;
 pub mod pair;
 pub mod runner;
 pub mod tcp_only;
@@ -130,8 +131,7 @@ impl Language {
                 let missing = printed.lines().last().unwrap_or("its toolchain is missing").to_owned();
                 let own_tests = if self.has_own_tests() { ", its own tests" } else { "" };
                 report_skipped(&format!(
-                    "clients: {}: {missing}; its conformance scenarios{own_tests}, its README's example \
-                     and the check of its generated code",
+                    "clients: {}: {missing}; its scenarios{own_tests} and its examples",
                     self.name
                 ));
                 Err(missing)

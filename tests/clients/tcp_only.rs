@@ -7,6 +7,7 @@ use bbq_client::Profile;
 use tempfile::TempDir;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Dropping it stops the proxy.
@@ -18,6 +19,8 @@ pub struct TcpOnly {
     /// Never read, so datagrams get no reply.
     _silent: UdpSocket,
     forwarding: JoinSet<()>,
+    /// A change closes the current connections.
+    closes: watch::Sender<()>,
 }
 
 impl TcpOnly {
@@ -34,7 +37,14 @@ impl TcpOnly {
         };
         let profile =
             Profile { url: format!("https://{}", tcp.local_addr().expect("the socket is bound")), ..profile };
-        let proxy = Self { directory, server, closed: Some(tcp), _silent: udp, forwarding: JoinSet::new() };
+        let proxy = Self {
+            directory,
+            server,
+            closed: Some(tcp),
+            _silent: udp,
+            forwarding: JoinSet::new(),
+            closes: watch::Sender::new(()),
+        };
         profile.save(proxy.profile_path()).expect("the directory can be written");
         proxy
     }
@@ -47,18 +57,27 @@ impl TcpOnly {
     pub fn open(&mut self) {
         if let Some(socket) = self.closed.take() {
             let listener = socket.listen(128).expect("the socket is bound");
-            self.forwarding.spawn(forward(listener, self.server));
+            self.forwarding.spawn(forward(listener, self.server, self.closes.clone()));
         }
+    }
+
+    /// Closes the current connections on both sides. New ones are still forwarded.
+    pub fn close_connections(&self) {
+        self.closes.send_replace(());
     }
 }
 
-async fn forward(listener: TcpListener, server: SocketAddr) {
+async fn forward(listener: TcpListener, server: SocketAddr, closes: watch::Sender<()>) {
     let mut connections = JoinSet::new();
     while let Ok((mut client, _)) = listener.accept().await {
+        let mut closed = closes.subscribe();
         connections.spawn(async move {
             if let Ok(mut server) = TcpStream::connect(server).await {
                 // When either side closes, so does the other.
-                let _ = copy_bidirectional(&mut client, &mut server).await;
+                tokio::select! {
+                    _ = copy_bidirectional(&mut client, &mut server) => {}
+                    _ = closed.changed() => {}
+                }
             }
         });
     }

@@ -98,8 +98,11 @@ async fn set_up(client: &Client, jobs: usize) {
     let dead = format!("{QUEUE}-dead");
     client.create_queue(&dead, proto::QueueSettings::default()).await.unwrap();
     client.create_queue(&format!("{QUEUE}-results"), proto::QueueSettings::default()).await.unwrap();
-    let settings =
-        proto::QueueSettings { max_attempts: 3, dead_letter_queue: dead, ..proto::QueueSettings::default() };
+    let settings = proto::QueueSettings {
+        max_attempts: Some(3),
+        dead_letter_queue: dead,
+        ..proto::QueueSettings::default()
+    };
     client.create_queue(QUEUE, settings).await.unwrap();
     let jobs = (0..jobs).map(|number| Message::new(job(number)));
     client.publish_all(QUEUE, jobs.collect::<Vec<_>>()).await.unwrap();
@@ -184,8 +187,9 @@ pub async fn run(language: &Language, jobs: usize, envoy: Option<&Path>) {
     assert_eq!(BTreeSet::from_iter(results), expected, "{}", language.name);
     let dead = bodies(&client, &dead_letters).await;
     assert_eq!(dead, [job(CRASHING)], "{}: no healthy job is a dead letter", language.name);
-    // An attempt does not count if the worker dies while the server is down.
-    let attempts = 3..=3 + restarts.len();
+    // The first two crashes count only if the worker held nothing else, and none counts while the server is
+    // down.
+    let attempts = 3..=5 + restarts.len();
     assert!(attempts.contains(&workers.crashes), "{}: {} workers crashed", language.name, workers.crashes);
     server.until_counts(QUEUE, 0, 0).await;
     if let Some(envoy) = envoy {
@@ -213,10 +217,11 @@ pub async fn run_page(language: &Language, page: &Path) {
     let jobs = ["cat", "flaky dog"].map(|job| Message::new(job.to_owned()));
     client.publish_all("resize", jobs.to_vec()).await.unwrap();
     server.until_counts("thumbnails", 2, 0).await;
-    let has_dead_letter_queue = client.get_queue("resize-failed").await.is_ok();
-    if has_dead_letter_queue {
+    let rejects_empty_images = page.ends_with("workers.md");
+    if rejects_empty_images {
         client.publish("resize", "").await.unwrap();
-        server.until_counts("resize-failed", 1, 0).await;
+        eventually("a dead letter", async || client.get_queue("resize.dead").await.ok()).await;
+        server.until_counts("resize.dead", 1, 0).await;
     }
     worker.signal(Signal::TERM);
     let status = worker.wait().await;
@@ -225,7 +230,7 @@ pub async fn run_page(language: &Language, page: &Path) {
     let mut thumbnails = bodies(&client, "thumbnails").await;
     thumbnails.sort();
     assert_eq!(thumbnails, ["small cat", "small flaky dog"]);
-    if has_dead_letter_queue {
+    if rejects_empty_images {
         for command in runner::blocks(page, "<!-- test:run -->\n```").iter().flat_map(|block| block.lines()) {
             let words: Vec<&str> = command.split(' ').skip(1).collect();
             server.run(&words).await.ok();

@@ -24,6 +24,7 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
         assert_eq!(queue.record().id.0 as usize, id, "ids");
         assert_eq!(queue.record().settings, settings(&expected.settings), "settings");
         assert_eq!(queue.record().next_sequence.0, expected.messages.len() as u64 + 1, "messages published");
+        assert_eq!(queue.class_order(), expected.class_order(), "whose turn it is");
         let last = expected.messages.iter().rposition(|message| message.time_to_live.is_some());
         let before = last.map_or(0, |index| index as u64 + 2);
         assert_eq!(queue.record().message_ttl_end.0, before, "messages with a time to live of their own");
@@ -65,6 +66,8 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
             assert_eq!(other, message.state, "the state of {label}");
             let lease = delivery_state.lease().map(|lease| Lease {
                 owner: lease.consumer.name.clone(),
+                epoch: lease.epoch.0,
+                on_expiry: lease.on_expiry,
                 kind: match lease.lease_owner {
                     LeaseOwner::Stream(_) => Kind::Stream,
                     LeaseOwner::Receive(_) => Kind::Receive,
@@ -73,17 +76,27 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
                 deadline: lease.deadline.0 - start,
                 duration: lease.duration.0,
             });
-            assert_eq!(lease.as_ref(), message.lease(), "the lease of {label}");
+            let wanted = message.lease().map(|lease| Lease { owner: lease.consumer().to_owned(), ..*lease });
+            assert_eq!(lease, wanted, "the lease of {label}");
+            let history = delivery_state.history.as_deref().cloned().unwrap_or_default();
+            assert_eq!(
+                (history.crashes, history.retry_at.map(|at| at.0 - start), history.lapsed.is_some()),
+                (message.crashes, message.retry_at, message.lapsed.is_some()),
+                "the history of {label}"
+            );
         }
     }
 }
 
-fn settings(settings: &Settings) -> QueueSettings {
-    let backoff = |(initial, growth, max): (u64, u64, u64)| RetryBackoff {
+pub fn retry_backoff((initial, growth, max): (u64, u64, u64)) -> RetryBackoff {
+    RetryBackoff {
         initial: Duration(initial),
         multiplier_thousandths: u32::try_from(growth * 1000).expect("it is small"),
         max: Duration(max),
-    };
+    }
+}
+
+fn settings(settings: &Settings) -> QueueSettings {
     QueueSettings {
         ordering: match (settings.fifo, settings.by_key) {
             (true, _) => Ordering::Fifo,
@@ -94,7 +107,7 @@ fn settings(settings: &Settings) -> QueueSettings {
         durability: if settings.buffered { Durability::Buffered } else { Durability::Synced },
         lease_duration: Duration(settings.lease_ms),
         max_attempts: u32::try_from(settings.max_attempts).expect("it is small"),
-        retry_backoff: settings.backoff.map(backoff),
+        retry_backoff: settings.backoff.map(retry_backoff),
         dead_letter_queue: settings.dead.as_ref().map(|name| name.parse().expect("a name")),
         time_to_live: Duration(settings.time_to_live_ms),
         single_active_consumer: settings.single,
@@ -103,6 +116,10 @@ fn settings(settings: &Settings) -> QueueSettings {
         max_bytes: settings.bytes_max,
         overflow: if settings.drop_oldest { Overflow::DropOldest } else { Overflow::Reject },
         deduplication_window: Duration(settings.window_ms),
-        description: String::new(),
+        delay: Duration(settings.delay_ms),
+        processing_timeout: Duration(settings.timeout_ms),
+        dead_letter_expired: settings.dead_expired,
+        discard_dead_letters: settings.dead.is_none(),
+        ..QueueSettings::default()
     }
 }

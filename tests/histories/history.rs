@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use bbq_engine::ReadyClass;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -25,6 +26,7 @@ pub struct History<S: ScriptStore> {
     pub(super) published: usize,
     /// The id and text of each committed transaction that has an id.
     pub(super) transacted: Vec<(String, String)>,
+    /// How many streams and Receive calls have been given a name of their own.
     streams: usize,
     pub(super) sizes: Sizes,
 }
@@ -37,8 +39,11 @@ pub struct Sizes {
     pub batch_max: usize,
 }
 
+/// The streams that have a session.
+const SESSIONS: [&str; 3] = ["s%x", "t%x", "u%y"];
+
 /// The kinds of line, with their weights.
-const LINES: [(u32, Line); 34] = [
+const LINES: [(u32, Line); 38] = [
     (18, Line::Publish),
     (14, Line::Lease),
     (7, Line::Receive),
@@ -49,7 +54,11 @@ const LINES: [(u32, Line); 34] = [
     (14, Line::Ack),
     (7, Line::Nack),
     (5, Line::Extend),
-    (5, Line::Release),
+    (4, Line::Release),
+    (4, Line::Detach),
+    (4, Line::Crashes),
+    (5, Line::Resume),
+    (1, Line::EndSessions),
     (2, Line::Purge),
     (2, Line::Drop),
     (1, Line::Prune),
@@ -88,6 +97,10 @@ enum Line {
     Nack,
     Extend,
     Release,
+    Detach,
+    Crashes,
+    Resume,
+    EndSessions,
     Purge,
     Drop,
     Prune,
@@ -148,8 +161,15 @@ impl<S: ScriptStore> History<S> {
     fn line(&mut self, line: Line) {
         match line {
             Line::Publish => self.publish(),
-            Line::Lease => self.lease("lease", Kind::Stream, &["s", "t", "u"]),
-            Line::Receive => self.lease("receive", Kind::Receive, &["r", "v"]),
+            Line::Lease => {
+                let (queue, owner) = (self.name(), self.choose(&["s", "t", "s%x", "t%x", "u%y"]));
+                self.lease(&queue, Kind::Stream, owner);
+            }
+            Line::Receive => {
+                self.streams += 1;
+                let (queue, owner) = (self.name(), format!("r{}", self.streams));
+                self.lease(&queue, Kind::Receive, &owner);
+            }
             Line::Grant => self.grant(),
             Line::Join => self.join(),
             Line::Dispatch => self.dispatch(),
@@ -157,9 +177,11 @@ impl<S: ScriptStore> History<S> {
             Line::Ack => self.apply_receipts("ack", Action::Ack),
             Line::Nack => {
                 let ms = self.choose(&[0, 1, 1000, 2500]);
-                let (verb, retry) = match self.rng.random_range(0..6) {
+                let (verb, retry) = match self.rng.random_range(0..8) {
                     0 => (format!("nack after {}", time(ms)), Retry::After(ms)),
                     1 => ("nack dead".to_owned(), Retry::Never),
+                    2 => ("nack unstarted".to_owned(), Retry::Unstarted),
+                    3 => (format!("snooze {}", time(ms)), Retry::Snooze(ms)),
                     _ => ("nack".to_owned(), Retry::Backoff),
                 };
                 self.apply_receipts(&verb, Action::Nack(retry));
@@ -169,6 +191,20 @@ impl<S: ScriptStore> History<S> {
                 self.apply_receipts(&format!("extend {}", time(ms)), Action::Extend(ms));
             }
             Line::Release => self.release(),
+            Line::Detach => {
+                let (queue, owner, ms) =
+                    (self.name(), self.choose(&SESSIONS), self.choose(&[0, 1000, 60_000]));
+                let by_consumer = self.rng.random_ratio(3, 4);
+                let expected = self.model.detach(&queue, owner, ms, by_consumer);
+                let uncounted = if by_consumer { "" } else { " uncounted" };
+                self.run_line(&format!("detach {queue} {owner} {}{uncounted}", time(ms)), &expected);
+            }
+            Line::Crashes => self.crashes(),
+            Line::Resume => self.resume(),
+            Line::EndSessions => {
+                let expected = self.model.end_sessions();
+                self.run_line("end sessions", &expected);
+            }
             Line::Purge => self.on_queue("purge", Model::purge),
             Line::Drop => {
                 let count = self.batch();
@@ -183,6 +219,8 @@ impl<S: ScriptStore> History<S> {
             }
             Line::Expire => self.on_queue("expire", Model::expire),
             Line::DeleteMessages => self.on_some("remove", Model::delete_messages),
+            // The engine can only estimate how many messages a promotion takes out of a queue's delay.
+            Line::Promote if self.model.queues.iter().any(|queue| !queue.held_back.is_empty()) => {}
             Line::Promote => self.on_some("promote", Model::promote),
             Line::RedriveSelected => self.on_some("redrive-only", Model::redrive_selected),
             Line::Delete => self.on_queue("delete", Model::delete),
@@ -205,8 +243,9 @@ impl<S: ScriptStore> History<S> {
                 self.run_line(&format!("timers {limit}"), &expected);
             }
             Line::Restart => {
-                let expected = self.model.restart();
-                self.run_line("restart", &expected);
+                let grace_ms = self.choose(&[0, 2000, 15_000]);
+                let expected = self.model.restart(grace_ms);
+                self.run_line(&format!("restart waiting {}", time(grace_ms)), &expected);
             }
             Line::Depth => self.on_queue("depth", |model, queue| model.depth(queue)),
             Line::Ready => self.on_queue("ready", |model, queue| model.ready(queue)),
@@ -222,6 +261,7 @@ impl<S: ScriptStore> History<S> {
             Line::Send => self.send(),
             Line::Transact => self.transact(),
             Line::Ended => {
+                self.model.ended_leases.sort_by(|one, other| one.0.cmp(&other.0));
                 let ended_leases =
                     self.model.ended_leases.iter().map(|(name, size)| format!("{name}:{size}"));
                 let ended_leases = list(&ended_leases.collect::<Vec<_>>());
@@ -271,8 +311,9 @@ impl<S: ScriptStore> History<S> {
         let name = self.choose(&["q1", "q2", "q3"]);
         let limited = self.rng.random_ratio(1, 3);
         let (fifo, by_key) = self.choose(&[(true, false), (false, true), (false, false)]);
+        let (dead, at_most_once) = (self.dead(), self.rng.random_ratio(1, 5));
         let settings = Settings {
-            at_most_once: self.rng.random_ratio(1, 5),
+            at_most_once,
             buffered: self.rng.random_ratio(1, 5),
             lease_ms: self.lease_ms(),
             fifo,
@@ -281,7 +322,10 @@ impl<S: ScriptStore> History<S> {
             paused: self.rng.random_ratio(1, 12),
             max_attempts: self.choose(&[0, 0, 0, 1, 2, 3]),
             backoff: self.backoff(),
-            dead: self.dead(),
+            dead_expired: dead.is_some() && self.rng.random_bool(0.5),
+            dead,
+            delay_ms: self.choose(&[0, 0, 0, 0, 0, 0, 1, 1000]),
+            timeout_ms: if !at_most_once && self.rng.random_bool(0.2) { self.lease_ms() } else { 0 },
             messages_max: if limited { self.rng.random_range(0..20) } else { 0 },
             bytes_max: if limited { self.rng.random_range(0..400) } else { 0 },
             drop_oldest: limited && self.rng.random_bool(0.5),
@@ -297,13 +341,13 @@ impl<S: ScriptStore> History<S> {
         let name = self.name();
         let last = self.model.last(&name).expect("it was made");
         let mut settings = self.model.queues[last].settings.clone();
-        let mut word = match self.rng.random_range(0..14) {
+        let mut word = match self.rng.random_range(0..16) {
             0 => {
                 let word = self.choose(&["fifo", "by-key", "unordered"]);
                 (settings.fifo, settings.by_key) = (word == "fifo", word == "by-key");
                 word.to_owned()
             }
-            1 => {
+            1 if settings.timeout_ms == 0 => {
                 settings.at_most_once = !settings.at_most_once;
                 if settings.at_most_once { "at-most-once" } else { "at-least-once" }.to_owned()
             }
@@ -317,6 +361,7 @@ impl<S: ScriptStore> History<S> {
             }
             4 => {
                 settings.dead = self.dead();
+                settings.dead_expired &= settings.dead.is_some();
                 format!("dead:{}", settings.dead.as_deref().unwrap_or_default())
             }
             5 => {
@@ -338,6 +383,14 @@ impl<S: ScriptStore> History<S> {
             8 => {
                 settings.single = !settings.single;
                 if settings.single { "single" } else { "shared" }.to_owned()
+            }
+            14 if !settings.at_most_once => {
+                settings.timeout_ms = if self.rng.random_bool(0.5) { self.lease_ms() } else { 0 };
+                format!("timeout:{}", time(settings.timeout_ms))
+            }
+            15 => {
+                settings.delay_ms = self.choose(&[0, 0, 500, 1000]);
+                format!("delay:{}", time(settings.delay_ms))
             }
             9 | 10 => {
                 settings.time_to_live_ms = if self.rng.random_bool(0.5) { self.lease_ms() } else { 0 };
@@ -410,10 +463,10 @@ impl<S: ScriptStore> History<S> {
         (0..count).map(|_| message()).collect()
     }
 
-    fn lease(&mut self, verb: &str, kind: Kind, names: &[&str]) {
-        let (queue, count, owner) = (self.name(), self.batch(), self.choose(names));
-        let ms = self.rng.random_bool(0.5).then(|| self.lease_ms());
-        let expected = self.model.lease(&queue, count, ms, owner, kind);
+    fn lease(&mut self, queue: &str, kind: Kind, owner: &str) {
+        let (count, ms) = (self.batch(), self.rng.random_bool(0.5).then(|| self.lease_ms()));
+        let expected = self.model.lease(queue, count, ms, owner, kind);
+        let verb = if kind == Kind::Stream { "lease" } else { "receive" };
         let ms = ms.map_or(String::new(), |ms| format!(" {}", time(ms)));
         self.run_line(&format!("{verb} {queue} {count}{ms} by {owner}"), &expected);
     }
@@ -446,7 +499,7 @@ impl<S: ScriptStore> History<S> {
             return;
         }
         let candidates: Vec<_> = sequences.iter().map(|sequence| sequence - 1).collect();
-        let expected = self.model.grant(&queue, &candidates, None, owner, Kind::Stream);
+        let expected = self.model.grant(&queue, &candidates, owner);
         let words: Vec<_> = sequences.iter().map(|sequence| format!("{queue}/{sequence}")).collect();
         self.run_line(&format!("grant {queue} {} by {owner}", words.join(" ")), &expected);
     }
@@ -472,6 +525,10 @@ impl<S: ScriptStore> History<S> {
         self.script.step(&format!("dispatch {queue} -> ?"));
         let reply = self.script.text.trim_end().rsplit_once("-> ").expect("a reply").1;
         self.model.dispatched(&queue, reply);
+        // The reply does not show where one pass ended and the next began.
+        let state = self.script.engine.queue_by_name(&queue.parse().expect("a name")).expect("it exists");
+        self.model.queues[index.expect("it exists")].retry_had_last_turn =
+            state.class_order()[0] == ReadyClass::Requeued;
     }
 
     /// A stream finishes sending an at-most-once message.
@@ -487,12 +544,35 @@ impl<S: ScriptStore> History<S> {
 
     fn release(&mut self) {
         let streams = self.model.streams.iter().map(|stream| stream.name.as_str());
-        let names: Vec<_> = ["s", "t", "u", "r", "v"].into_iter().chain(streams).map(str::to_owned).collect();
+        let receive = format!("r{}", self.streams);
+        let names: Vec<_> = ["s", "t", &receive].into_iter().chain(streams).map(str::to_owned).collect();
         let (queue, owner) = (self.name(), names[self.rng.random_range(0..names.len())].clone());
         let counted = self.rng.random_bool(0.5);
         let expected = self.model.release(&queue, &owner, counted);
         let uncounted = if counted { "" } else { " uncounted" };
         self.run_line(&format!("release {queue} {owner}{uncounted}"), &expected);
+    }
+
+    /// Lets several consumers of one queue crash in a row, which makes suspects.
+    fn crashes(&mut self) {
+        let (queue, owner) = (self.name(), self.choose(&SESSIONS));
+        for _ in 0..self.rng.random_range(1..=3) {
+            self.lease(&queue, Kind::Stream, owner);
+            let expected = self.model.detach(&queue, owner, 0, true);
+            self.run_line(&format!("detach {queue} {owner} 0s"), &expected);
+            self.model.fire_timers(usize::MAX);
+            self.run_line("advance 0s", "ok");
+        }
+    }
+
+    fn resume(&mut self) {
+        let (name, owner) = (self.name(), self.choose(&SESSIONS));
+        let queue = self.model.last(&name).expect("it was made");
+        let lease_refs: Vec<_> =
+            (0..self.rng.random_range(0..=6)).filter_map(|_| self.receipt(queue)).collect();
+        let words: Vec<_> = lease_refs.iter().map(|&it| self.format_receipt(queue, it)).collect();
+        let expected = self.model.resume(queue, owner, &lease_refs);
+        self.run_line(&format!("resume {name} {owner} {}", words.join(" ")), &expected);
     }
 
     fn apply_receipts(&mut self, verb: &str, action: Action) {
@@ -511,10 +591,10 @@ impl<S: ScriptStore> History<S> {
         self.run_line(&format!("{verb} {}", words.join(" ")), &expected);
     }
 
-    /// A random receipt: usually the latest of a leased message, sometimes a stale or invented one.
+    /// A random receipt: usually that of a running or lapsed lease, sometimes a stale or invented one.
     pub(super) fn receipt(&mut self, queue: usize) -> Option<LeaseRef> {
         let messages = &self.model.queues[queue].messages;
-        let leased = |index: &usize| messages[*index].lease().is_some();
+        let leased = |index: &usize| messages[*index].lease().is_some() || messages[*index].lapsed.is_some();
         let mut positions: Vec<_> = (0..messages.len()).filter(leased).collect();
         if positions.is_empty() || self.rng.random_ratio(1, 4) {
             positions = (0..messages.len()).collect();
@@ -608,6 +688,7 @@ fn settings_words(settings: &Settings) -> String {
         (settings.by_key, "by-key"),
         (settings.single, "single"),
         (settings.paused, "paused"),
+        (settings.dead_expired, "dead-expired"),
         (settings.drop_oldest, "drop-oldest"),
     ];
     for (_, word) in flags.into_iter().filter(|&(set, _)| set) {
@@ -618,6 +699,12 @@ fn settings_words(settings: &Settings) -> String {
     }
     if settings.time_to_live_ms > 0 {
         words += &format!(" ttl:{}", time(settings.time_to_live_ms));
+    }
+    if settings.timeout_ms > 0 {
+        words += &format!(" timeout:{}", time(settings.timeout_ms));
+    }
+    if settings.delay_ms > 0 {
+        words += &format!(" delay:{}", time(settings.delay_ms));
     }
     if settings.window_ms > 0 {
         words += &format!(" dedup:{}", time(settings.window_ms));

@@ -11,6 +11,7 @@ mod harness;
 mod compare;
 mod disk;
 mod history;
+mod leases;
 mod model;
 mod publications;
 mod rules;

@@ -5,14 +5,18 @@
 
 use std::collections::BTreeSet;
 
+use bbq_engine::ReadyClass;
+use bbq_types::OnExpiry;
+
 use super::publications::Topic;
-use super::rules::RequeueCause;
 
 /// The state of the model. Times are in milliseconds.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     pub now: u64,
     pub epoch: u32,
+    /// Until when the sessions of earlier epochs keep their leases.
+    pub sessions_until: u64,
     /// Indexed by queue id. Includes deleted queues.
     pub queues: Vec<Queue>,
     pub topics: Vec<Topic>,
@@ -32,8 +36,12 @@ pub struct Queue {
     pub alive: bool,
     /// Indexed by sequence minus one. Includes removed messages.
     pub messages: Vec<Message>,
-    /// Every deduplication id, with its message's index and publish time.
+    /// The deduplication ids that are not forgotten, each with its message's index and publish time.
     pub ids: Vec<(String, usize, u64)>,
+    /// The first index and the time of each publish that the queue's delay still holds back.
+    pub held_back: Vec<(usize, u64)>,
+    /// Whether the latest `Lease` command leased a retry.
+    pub retry_had_last_turn: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +57,13 @@ pub struct Settings {
     pub max_attempts: usize,
     /// The initial delay, multiplier and maximum delay.
     pub backoff: Option<(u64, u64, u64)>,
+    /// The dead-letter queue. Without one, dead letters are discarded.
     pub dead: Option<String>,
+    pub dead_expired: bool,
+    /// The processing timeout; 0 for none.
+    pub timeout_ms: u64,
+    /// At most a second, for which the engine's delays are exact.
+    pub delay_ms: u64,
     pub messages_max: u64,
     pub bytes_max: u64,
     pub drop_oldest: bool,
@@ -86,8 +100,13 @@ pub struct Message {
     /// The epoch of each attempt.
     pub attempts: Vec<u32>,
     pub uncounted: u32,
-    /// A consumer abandoned it.
-    pub suspect: bool,
+    /// How many consumers have crashed while they held it.
+    pub crashes: u8,
+    /// When it is ready again after a failure or a snooze.
+    pub retry_at: Option<u64>,
+    pub lapsed: Option<Lapsed>,
+    /// Whether it became a dead letter, even if that was discarded or has been moved since.
+    pub has_died: bool,
     /// Attempt numbers that were skipped when a lease was revoked.
     pub skipped: Vec<usize>,
     /// The queue that it was moved from.
@@ -114,9 +133,19 @@ pub enum State {
 pub struct Lease {
     pub owner: String,
     pub kind: Kind,
+    pub epoch: u32,
     pub granted_at: u64,
     pub deadline: u64,
     pub duration: u64,
+    pub on_expiry: OnExpiry,
+}
+
+/// A lease that has ended, and that its consumer can take back.
+#[derive(Clone, Debug)]
+pub struct Lapsed {
+    pub lease: Lease,
+    pub was_counted: bool,
+    pub crashes_before: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,8 +163,6 @@ pub struct Stream {
     pub bytes: u64,
     /// The label and size of each at-most-once message that the stream has not sent yet.
     pub unsent: Vec<(String, u64)>,
-    /// The dispatcher may have reserved it for an isolated message, and then gives it no other.
-    pub may_be_reserved: bool,
 }
 
 /// A receipt within one queue.
@@ -147,7 +174,7 @@ pub struct LeaseRef {
 }
 
 /// What a consumer does with a receipt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Ack,
     Nack(Retry),
@@ -155,11 +182,13 @@ pub enum Action {
 }
 
 /// The retry choice of a nack.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
     Backoff,
     After(u64),
     Never,
+    Unstarted,
+    Snooze(u64),
 }
 
 /// What a publish would store in one queue.
@@ -188,19 +217,17 @@ impl Message {
             state,
             attempts,
             uncounted,
-            suspect: false,
+            crashes: 0,
+            retry_at: None,
+            lapsed: None,
+            has_died: false,
             skipped,
             source,
         }
     }
 
-    /// The counted attempts of a suspect message, otherwise 0. Requeued messages are sorted by this.
-    pub fn suspect_attempts(&self) -> usize {
-        if self.suspect { self.attempts.len() - self.uncounted as usize } else { 0 }
-    }
-
-    pub fn is_ready(&self) -> bool {
-        matches!(self.state, State::Untracked | State::Requeued)
+    pub fn is_suspect(&self) -> bool {
+        self.crashes >= 2
     }
 
     pub fn exists(&self) -> bool {
@@ -234,23 +261,64 @@ impl Message {
 }
 
 impl Queue {
-    /// The ready messages in delivery order: by priority, with requeued ones before untracked ones.
+    /// The ready messages in delivery order: by priority and class. Retries are in the order in which they
+    /// became ready.
     pub fn ready(&self) -> Vec<usize> {
-        if self.settings.by_key {
-            return self.ready_by_key();
-        }
-        let mut ready: Vec<_> =
-            (0..self.messages.len()).filter(|&index| self.messages[index].is_ready()).collect();
-        ready.sort_by_key(|&index| {
+        let is_ready = |&index: &usize| {
             let message = &self.messages[index];
+            (message.state == State::Untracked && !self.is_held_back(index))
+                || if self.settings.by_key { self.is_head(index) } else { message.state == State::Requeued }
+        };
+        let mut ready: Vec<_> = (0..self.messages.len()).filter(is_ready).collect();
+        ready.sort_by_key(|&index| {
+            let (message, class) = (&self.messages[index], self.class(index));
+            let turn = self.class_order().iter().position(|&other| other == class);
             (
                 std::cmp::Reverse(message.priority),
-                message.state == State::Untracked,
-                message.suspect_attempts(),
-                index,
+                turn,
+                message.retry_at.filter(|_| class == ReadyClass::Retry),
             )
         });
         ready
+    }
+
+    pub fn class(&self, index: usize) -> ReadyClass {
+        match &self.messages[index] {
+            message if message.state == State::Untracked => ReadyClass::New,
+            _ if self.settings.fifo => ReadyClass::Requeued,
+            message if message.is_suspect() => ReadyClass::Suspect,
+            message if message.retry_at.is_some() => ReadyClass::Retry,
+            _ => ReadyClass::Requeued,
+        }
+    }
+
+    pub fn class_order(&self) -> [ReadyClass; 4] {
+        let mut order = [ReadyClass::Suspect, ReadyClass::Retry, ReadyClass::Requeued, ReadyClass::New];
+        order.rotate_left(if self.retry_had_last_turn { 2 } else { 0 });
+        order
+    }
+
+    /// Lets a message that was deleted without having been processed be published again.
+    pub fn forget_id(&mut self, index: usize) {
+        self.ids.retain(|&(_, other, _)| other != index);
+    }
+
+    pub fn is_held_back(&self, index: usize) -> bool {
+        self.messages[index].state == State::Untracked
+            && self.held_back.first().is_some_and(|&(first, _)| first <= index)
+    }
+
+    /// Adds messages at the end of the queue.
+    pub fn append(&mut self, messages: Vec<Message>) {
+        let waiting = messages.iter().find(|message| !message.scheduled && self.settings.delay_ms > 0);
+        self.held_back.extend(waiting.map(|message| (self.messages.len(), message.published_at)));
+        self.held_back.dedup_by_key(|(_, at)| *at);
+        self.messages.extend(messages);
+    }
+
+    /// Lets the messages go for which the queue's delay has ended.
+    pub fn end_delays(&mut self, now: u64) {
+        self.held_back.retain(|&(_, at)| at + self.settings.delay_ms > now);
     }
 
     pub fn first_untracked(&self, priority: u32) -> Option<usize> {
@@ -264,7 +332,7 @@ impl Queue {
     }
 
     /// The index after the last message that is tracked or removed.
-    fn high_water_mark(&self) -> usize {
+    pub fn high_water_mark(&self) -> usize {
         self.messages
             .iter()
             .rposition(|message| message.state != State::Untracked)
@@ -293,6 +361,8 @@ impl Model {
             alive: true,
             messages: Vec::new(),
             ids: Vec::new(),
+            held_back: Vec::new(),
+            retry_had_last_turn: false,
         });
         "ok".to_owned()
     }
@@ -322,7 +392,11 @@ impl Model {
             }
             let priority = if queue.is_ordered() { 0 } else { *priority };
             let waits = *delay > 0 && !queue.is_ordered();
-            let state = if waits { State::Delayed(now + delay) } else { State::Untracked };
+            let state = if waits {
+                State::Delayed(now + queue.settings.delay_ms.max(*delay))
+            } else {
+                State::Untracked
+            };
             let message = Message::new(label.clone(), *size, now, None);
             let (key, time_to_live) = (key.clone(), *time_to_live);
             planned.new.push(Message { priority, key, state, scheduled: waits, time_to_live, ..message });
@@ -330,8 +404,9 @@ impl Model {
         let existing = || queue.messages.iter().filter(|message| message.exists()).chain(&planned.new);
         let (count, bytes) = (existing().count() as u64, existing().map(|message| message.size).sum::<u64>());
         let over = |held: u64, max: u64| max > 0 && held > max;
-        let Settings { messages_max, bytes_max, .. } = queue.settings;
-        let full = !planned.new.is_empty() && (over(count, messages_max) || over(bytes, bytes_max));
+        let Settings { messages_max, bytes_max, drop_oldest, .. } = queue.settings;
+        let full =
+            !drop_oldest && !planned.new.is_empty() && (over(count, messages_max) || over(bytes, bytes_max));
         (!full).then_some(planned)
     }
 
@@ -339,7 +414,7 @@ impl Model {
     pub fn store(&mut self, index: usize, planned: PlannedPublish) -> Vec<String> {
         let queue = &mut self.queues[index];
         queue.ids = planned.ids;
-        queue.messages.extend(planned.new);
+        queue.append(planned.new);
         let duplicate = |(label, first): (String, usize)| format!("{label}={}", queue.messages[first].label);
         planned.duplicates.into_iter().map(duplicate).collect()
     }
@@ -351,6 +426,7 @@ impl Model {
         let ready: Vec<_> = self.queues[queue].ready().into_iter().take(count).collect();
         for &index in &ready {
             self.queues[queue].messages[index].state = State::Gone;
+            self.queues[queue].forget_id(index);
         }
         format!("{} gone", ready.len())
     }
@@ -358,167 +434,61 @@ impl Model {
     /// Dispatches up to `count` messages to a consumer that starts without leases. Expired messages are
     /// removed if they are at the front, and otherwise end the delivery.
     pub fn lease(&mut self, queue: &str, count: usize, ms: Option<u64>, owner: &str, kind: Kind) -> String {
-        let Some(index) = self.alive(queue) else { return self.grant(queue, &[], ms, owner, kind) };
         self.ended_leases.clear();
-        if self.queues[index].settings.by_key {
-            return self.lease_by_key(index, count, |model, candidate| {
-                model.grant(queue, &[candidate], ms, owner, kind)
-            });
+        let Some(index) = self.alive(queue) else { return "no-queue".to_owned() };
+        let terms = self.terms(index, ms, owner, kind);
+        let queue = &mut self.queues[index];
+        if queue.settings.by_key {
+            return list(&queue.lease_by_key(count, &terms));
         }
-        let mut receipts = Vec::new();
-        for next in self.queues[index].candidates() {
-            let is_isolated = self.queues[index].needs_isolation(next);
-            let is_expired = self.queues[index].is_expired(next, self.now);
-            let must_be_first = is_isolated || is_expired;
+        let (mut receipts, mut has_suspect, mut refused_priority) = (Vec::new(), false, None);
+        for next in queue.candidates() {
+            let (is_suspect, priority) = (queue.messages[next].is_suspect(), queue.messages[next].priority);
+            if is_suspect && refused_priority == Some(priority) {
+                continue;
+            }
+            let is_expired = queue.is_expired(next, self.now);
             if receipts.len() == count
-                || !self.queues[index].may_lease(next, owner, self.epoch)
-                || (must_be_first && !receipts.is_empty())
+                || !queue.may_lease(next, owner, self.epoch)
+                || queue.would_wait_on_the_clock(next)
+                || (is_expired && !receipts.is_empty())
             {
                 break;
             }
             if is_expired {
-                self.queues[index].expire(next);
-                continue;
-            }
-            receipts.push(self.grant(queue, &[next], ms, owner, kind));
-            if is_isolated {
-                break;
+                queue.expire(next);
+            } else if is_suspect && std::mem::replace(&mut has_suspect, true) {
+                refused_priority = Some(priority);
+            } else {
+                queue.retry_had_last_turn &= !receipts.is_empty();
+                receipts.extend(queue.start_attempt(next, &terms));
             }
         }
         list(&receipts)
     }
 
-    /// Leases each candidate that is requeued, blocked or the first untracked one, if ordering allows it.
-    pub fn grant(
-        &mut self,
-        queue: &str,
-        candidates: &[usize],
-        ms: Option<u64>,
-        owner: &str,
-        kind: Kind,
-    ) -> String {
+    /// A `Lease` command with these candidates.
+    pub fn grant(&mut self, queue: &str, candidates: &[usize], owner: &str) -> String {
         self.ended_leases.clear();
-        let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
-        let queue = &mut self.queues[queue];
-        let mut granted = Vec::new();
-        for &candidate in candidates {
-            let first = queue.messages.get(candidate).and_then(|it| queue.first_untracked(it.priority));
-            if !queue.may_lease(candidate, owner, self.epoch) {
-                continue;
-            }
-            let Some(message) = queue.messages.get_mut(candidate) else { continue };
-            if !matches!(message.state, State::Requeued | State::Blocked) && first != Some(candidate) {
-                continue;
-            }
-            let duration = ms.unwrap_or(queue.settings.lease_ms);
-            let (granted_at, deadline) = (self.now, self.now + duration);
-            message.attempts.push(self.epoch);
-            message.state = match queue.settings.at_most_once {
-                true => State::Gone,
-                false => {
-                    State::Leased(Lease { owner: owner.to_owned(), kind, granted_at, deadline, duration })
-                }
-            };
-            granted.push(message.receipt());
-        }
-        list(&granted)
+        let Some(index) = self.alive(queue) else { return "no-queue".to_owned() };
+        let terms = self.terms(index, None, owner, Kind::Stream);
+        let queue = &mut self.queues[index];
+        queue.retry_had_last_turn = false;
+        list(&candidates.iter().filter_map(|&next| queue.start_attempt(next, &terms)).collect::<Vec<_>>())
     }
 
-    pub fn apply_receipts(&mut self, queue: usize, lease_refs: &[LeaseRef], action: Action) -> String {
-        self.ended_leases.clear();
-        if !self.queues[queue].alive {
-            return "no-queue".to_owned();
+    /// A lease that begins now.
+    fn terms(&self, queue: usize, ms: Option<u64>, owner: &str, kind: Kind) -> Lease {
+        let duration = ms.unwrap_or(self.queues[queue].settings.lease_ms);
+        Lease {
+            owner: owner.to_owned(),
+            kind,
+            epoch: self.epoch,
+            granted_at: self.now,
+            deadline: self.queues[queue].deadline(self.now, self.now + duration),
+            duration,
+            on_expiry: OnExpiry::Count,
         }
-        let mut order: Vec<_> = (0..lease_refs.len()).collect();
-        if self.queues[queue].is_ordered() && matches!(action, Action::Nack(_)) {
-            order.sort_by_key(|&position| std::cmp::Reverse(lease_refs[position].sequence));
-        }
-        let mut results = vec![""; lease_refs.len()];
-        for position in order {
-            results[position] = self.apply_receipt(queue, lease_refs[position], action);
-        }
-        if results.iter().all(|&result| result == "ok") { "ok".to_owned() } else { results.join(" ") }
-    }
-
-    /// The index of the receipt's message, or why the receipt is rejected.
-    pub fn check_receipt(&self, queue: usize, lease_ref: LeaseRef) -> Result<usize, &'static str> {
-        let index = lease_ref.sequence.checked_sub(1).ok_or("invalid")?;
-        let is_below_mark = index < self.queues[queue].high_water_mark();
-        let message = self.queues[queue].messages.get(index).ok_or("invalid")?;
-        let latest = message.attempts.len();
-        if lease_ref.attempt == 0
-            || lease_ref.epoch > self.epoch
-            || (message.state == State::Untracked && !is_below_mark)
-        {
-            return Err("invalid");
-        }
-        if matches!(message.state, State::Gone | State::Dead(_) | State::Untracked | State::Blocked) {
-            return Err("gone");
-        }
-        if lease_ref.attempt > latest || lease_ref.epoch > message.attempts[latest - 1] {
-            return Err("invalid");
-        }
-        if lease_ref.attempt < latest {
-            return Err("superseded");
-        }
-        if lease_ref.epoch == message.attempts[latest - 1] { Ok(index) } else { Err("invalid") }
-    }
-
-    fn apply_receipt(&mut self, queue: usize, lease_ref: LeaseRef, action: Action) -> &'static str {
-        let index = match self.check_receipt(queue, lease_ref) {
-            Ok(index) => index,
-            Err("gone") if matches!(action, Action::Ack) => return "ok",
-            Err(failure) => return failure,
-        };
-        let now = self.now;
-        let message = &mut self.queues[queue].messages[index];
-        let holds = message.lease().is_some_and(|lease| lease.deadline > now);
-        match (action, &mut message.state) {
-            (Action::Ack, _) => self.end(queue, index, State::Gone),
-            (Action::Nack(retry), _) if holds => _ = self.requeue(queue, index, RequeueCause::Nack(retry)),
-            (Action::Extend(ms), State::Leased(lease)) if holds => lease.deadline = now + ms,
-            (Action::Nack(_) | Action::Extend(_), _) => return "expired",
-        }
-        "ok"
-    }
-
-    /// Changes a message's state, and records the end of its lease if that is from this epoch.
-    pub fn end(&mut self, queue: usize, index: usize, state: State) {
-        let message = &mut self.queues[queue].messages[index];
-        let granted = message.attempts.last().copied();
-        if let State::Leased(lease) = std::mem::replace(&mut message.state, state)
-            && granted == Some(self.epoch)
-        {
-            self.ended_leases.push((lease.owner, message.size));
-        }
-    }
-
-    pub fn release(&mut self, queue: &str, owner: &str, counted: bool) -> String {
-        self.ended_leases.clear();
-        let Some(queue) = self.last(queue) else { return "0 released".to_owned() };
-        self.streams.retain(|stream| stream.queue != queue || stream.name != owner);
-        let epoch = self.epoch;
-        let held = |message: &Message| {
-            message.attempts.last() == Some(&epoch)
-                && message.lease().is_some_and(|lease| lease.owner == owner)
-        };
-        self.release_where(queue, counted, held)
-    }
-
-    fn release_where(&mut self, queue: usize, counted: bool, held: impl Fn(&Message) -> bool) -> String {
-        let mut started_groups = BTreeSet::new();
-        let mut released = 0;
-        for index in 0..self.queues[queue].messages.len() {
-            if self.queues[queue].alive && held(&self.queues[queue].messages[index]) {
-                let Queue { settings, messages, .. } = &self.queues[queue];
-                let key = messages[index].key.clone().filter(|_| settings.by_key);
-                let ordered = settings.fifo || key.is_some();
-                let first = !ordered || started_groups.insert(key);
-                let cause = if counted && first { RequeueCause::Release } else { RequeueCause::Server };
-                released += self.requeue(queue, index, cause);
-            }
-        }
-        format!("{released} released")
     }
 
     pub fn purge(&mut self, queue: &str) -> String {
@@ -531,6 +501,9 @@ impl Model {
                 gone += 1;
             }
         }
+        let Queue { ids, messages, held_back, .. } = &mut self.queues[queue];
+        held_back.clear();
+        ids.retain(|&(_, index, _)| messages[index].exists());
         format!("{gone} gone")
     }
 
@@ -542,6 +515,7 @@ impl Model {
         for &index in selected {
             if self.queues[queue].messages[index].exists() {
                 self.end(queue, index, State::Gone);
+                self.queues[queue].forget_id(index);
                 gone += 1;
             }
         }
@@ -584,37 +558,28 @@ impl Model {
         while expired < limit as u64 {
             let first = self.deadlines().first().copied();
             let Some((_, queue, index)) = first.filter(|&(deadline, ..)| deadline <= self.now) else { break };
-            expired += self.fire_timer(queue, index);
+            if let Some(index) = index {
+                expired += self.fire_timer(queue, index);
+            } else {
+                self.queues[queue].end_delays(self.now);
+                expired += 1;
+            }
         }
         format!("{expired} expired")
-    }
-
-    /// Starts a new epoch, which releases the leases of all streams.
-    pub fn restart(&mut self) -> String {
-        self.ended_leases.clear();
-        self.streams.clear();
-        self.epoch += 1;
-        let released = |text: String| text.trim_end_matches(" released").parse::<u64>().expect("a number");
-        let stream = |message: &Message| message.lease().is_some_and(|lease| lease.kind == Kind::Stream);
-        let all = (0..self.queues.len())
-            .map(|queue| released(self.release_where(queue, false, stream)))
-            .sum::<u64>();
-        format!("{all} released")
     }
 
     pub fn depth(&self, queue: &str) -> String {
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let messages = &self.queues[queue].messages;
-        let ready = if self.queues[queue].settings.by_key {
-            self.queues[queue].ready().len()
-        } else {
-            messages.iter().filter(|message| message.is_ready()).count()
-        };
+        let ready = self.queues[queue].ready().len();
         let leased = messages.iter().filter(|message| message.lease().is_some()).count();
         let bytes =
             messages.iter().filter(|message| message.exists()).map(|message| message.size).sum::<u64>();
         let mut text = format!("{ready} ready {leased} leased {bytes} bytes");
-        let delayed = messages.iter().filter(|message| matches!(message.state, State::Delayed(_))).count();
+        let is_delayed = |&index: &usize| {
+            matches!(messages[index].state, State::Delayed(_)) || self.queues[queue].is_held_back(index)
+        };
+        let delayed = (0..messages.len()).filter(is_delayed).count();
         let dead = messages.iter().filter(|message| matches!(message.state, State::Dead(_))).count();
         let existing = messages.iter().filter(|message| message.exists()).count();
         let blocked = existing - ready - leased - delayed - dead;
@@ -644,39 +609,30 @@ impl Model {
         )
     }
 
-    /// Deadlines of all leases and ends of all delays, earliest first.
-    pub fn deadlines(&self) -> BTreeSet<(u64, usize, usize)> {
+    /// Deadlines of all leases and ends of all delays, earliest first, each with its queue and message. A
+    /// queue's own delay has no message.
+    pub fn deadlines(&self) -> BTreeSet<(u64, usize, Option<usize>)> {
         let mut deadlines = BTreeSet::new();
         for (id, queue) in self.queues.iter().enumerate().filter(|(_, queue)| queue.alive) {
             for (index, message) in queue.messages.iter().enumerate() {
-                deadlines.extend(message.deadline().map(|deadline| (deadline, id, index)));
+                deadlines.extend(message.deadline().map(|deadline| (deadline, id, Some(index))));
             }
+            deadlines
+                .extend(queue.held_back.first().map(|&(_, at)| (at + queue.settings.delay_ms, id, None)));
         }
         deadlines
     }
 
     pub fn join(&mut self, queue: &str, name: &str, messages: usize, bytes: u64) {
         let queue = self.alive(queue).expect("only a queue that is there is joined");
-        self.streams.push(Stream {
-            queue,
-            name: name.to_owned(),
-            messages,
-            bytes,
-            unsent: Vec::new(),
-            may_be_reserved: false,
-        });
+        self.streams.push(Stream { queue, name: name.to_owned(), messages, bytes, unsent: Vec::new() });
     }
 
     /// Follows the `reply` of a `dispatch` line. The dispatcher may choose the consumers, so this checks
-    /// only ordering, credit, isolation, expiry, and that no idle consumer is left waiting.
+    /// only ordering, credit, suspects, expiry, and that no idle consumer is left waiting.
     pub fn dispatched(&mut self, queue: &str, reply: &str) {
         let index = self.alive(queue).expect("only a queue that is there has streams");
         let actions = if reply == "none" { "" } else { reply };
-        let queue_state = &self.queues[index];
-        let has_isolated = queue_state.candidates().into_iter().any(|next| queue_state.needs_isolation(next));
-        for stream in self.streams.iter_mut().filter(|stream| stream.queue == index) {
-            stream.may_be_reserved |= has_isolated;
-        }
         // A key whose head expires stays busy for the rest of that pass.
         let mut expired_keys = Vec::new();
         for pair in actions.split_whitespace() {
@@ -687,12 +643,14 @@ impl Model {
                 .iter()
                 .position(|message| Some(message.label.as_str()) == label)
                 .expect("a known label");
-            // Only a message that waits for an idle consumer may be overtaken. `grant` checks key order.
+            // Classes take turns, and a suspect may be overtaken. `grant` checks key order.
+            let may_be_overtaken = |other: usize| {
+                let (class, own_class) = (self.queues[index].class(other), self.queues[index].class(first));
+                class == ReadyClass::Suspect
+                    || (class != own_class && messages[other].priority == messages[first].priority)
+            };
             let mut earlier = self.queues[index].candidates().into_iter().take_while(|&other| other != first);
-            assert!(
-                settings.by_key || earlier.all(|other| self.queues[index].needs_isolation(other)),
-                "{pair} is out of order"
-            );
+            assert!(settings.by_key || earlier.all(may_be_overtaken), "{pair} is out of order");
             assert_eq!(
                 self.queues[index].is_expired(first, self.now),
                 name == "expired",
@@ -706,7 +664,7 @@ impl Model {
             if name == "blocked" {
                 assert_eq!(self.queues[index].first_untracked(0), Some(first), "{pair} is out of order");
                 assert!(
-                    !self.queues[index].holds_key(first, "nobody", self.epoch)
+                    !self.queues[index].holds_group(first, "nobody", self.epoch)
                         || expired_keys.contains(&messages[first].key),
                     "the key of {pair} is free"
                 );
@@ -715,18 +673,19 @@ impl Model {
             }
             let size = messages[first].size;
             assert!(self.may_hold(index, name, size), "{name} has no credit for {receipt}");
-            let is_idle =
-                self.streams.iter().any(|stream| stream.name == name && self.held(stream).is_empty());
-            assert!(is_idle || !self.queues[index].needs_isolation(first), "{pair} is not isolated");
-            // In an ordered queue, the owner of the earlier messages gets the next, even if it is not active.
-            let oldest =
-                self.streams.iter().find(|stream| stream.queue == index).expect("a stream has joined");
-            let continues = self.queues[index].is_ordered() && !is_idle;
+            let is_held_suspect = |other: &Message| {
+                other.is_suspect() && other.lease().is_some_and(|lease| lease.owner == name)
+            };
             assert!(
-                !settings.single || oldest.name == name || continues,
+                !messages[first].is_suspect() || !messages.iter().any(is_held_suspect),
+                "{name} holds two suspects"
+            );
+            let holders = self.queues[index].stream_owners();
+            assert!(
+                !settings.single || holders.is_empty() || holders.contains(&name),
                 "{name} is not the active consumer"
             );
-            let granted = self.grant(queue, &[first], None, name, Kind::Stream);
+            let granted = self.grant(queue, &[first], name);
             assert_eq!(granted, receipt, "{name} got a message that it may not lease");
             if self.queues[index].settings.at_most_once {
                 let stream = self.streams.iter_mut().find(|stream| stream.name == name).expect("it joined");
@@ -747,9 +706,11 @@ impl Model {
             return;
         }
         let mut here = self.streams.iter().filter(|stream| stream.queue == index);
-        let turn = if settings.single { 1 } else { usize::MAX };
-        let idle =
-            here.by_ref().take(turn).find(|stream| !stream.may_be_reserved && self.held(stream).is_empty());
+        let is_idle = |stream: &Stream| self.held(stream).is_empty();
+        if settings.single && !(here.clone().all(is_idle) && self.queues[index].stream_owners().is_empty()) {
+            return;
+        }
+        let idle = here.find(|stream| is_idle(stream));
         assert!(idle.is_none(), "{idle:?} is idle but did not get {}", messages[next].label);
     }
 

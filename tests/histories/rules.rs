@@ -1,32 +1,23 @@
-//! The model's rules for ordering, retries, expiry and dead letters.
+//! The model's rules for ordering, expiry and dead letters.
 //!
 //! Messages are identified by their index in [`Queue::messages`].
 
-use super::model::{Kind, Message, Model, Queue, Retry, Settings, State, list};
+use bbq_engine::ReadyClass;
 
-/// Why a lease ends without an ack.
-#[derive(Clone, Copy, Debug)]
-pub enum RequeueCause {
-    Nack(Retry),
-    Deadline,
-    Release,
-    Server,
-}
+use super::model::{Kind, Lease, Message, Model, Queue, Settings, State, list};
 
 /// How many blocked messages the dispatcher leases along with the head of their key.
 const FOLLOWERS_MAX: usize = 64;
 
 impl Queue {
-    /// Whether the message is suspect and about to have its last attempt.
-    pub fn needs_isolation(&self, index: usize) -> bool {
-        let (message, max_attempts) = (&self.messages[index], self.settings.max_attempts);
-        message.suspect && max_attempts > 0 && message.suspect_attempts() + 1 >= max_attempts
-    }
-
-    /// Removes an expired message, or marks it dead if the queue has a dead-letter queue.
+    /// Removes an expired message, or marks it dead if the queue asks for that.
     pub fn expire(&mut self, index: usize) {
-        self.messages[index].state =
-            if self.settings.dead.is_some() { State::Dead("time_to_live") } else { State::Gone };
+        let message = &mut self.messages[index];
+        message.has_died = self.settings.dead_expired;
+        message.state = if message.has_died { State::Dead("time_to_live") } else { State::Gone };
+        if !message.has_died {
+            self.forget_id(index);
+        }
     }
 
     /// The ready messages in delivery order, up to the first delayed message of a FIFO queue.
@@ -43,103 +34,58 @@ impl Queue {
         time_to_live.into_iter().chain(all).any(|ms| published_at + ms <= now)
     }
 
-    /// Whether `owner` may lease the message. In an ordered queue, it must hold all earlier ones.
+    /// Whether `owner` may lease the message.
     pub fn may_lease(&self, index: usize, owner: &str, epoch: u32) -> bool {
-        let holds = |message: &Message| {
-            let same =
-                |it: &super::model::Lease| it.owner == owner && message.attempts.last() == Some(&epoch);
-            matches!(message.state, State::Gone | State::Dead(_)) || message.lease().is_some_and(same)
-        };
-        !self.settings.paused
-            && (!self.settings.fifo || self.messages.iter().take(index).all(holds))
-            && (!self.settings.by_key || self.holds_key(index, owner, epoch))
+        !self.settings.paused && self.holds_group(index, owner, epoch)
+    }
+
+    /// Whether the processing timeout would run while the message waits for an earlier one of its group.
+    pub fn would_wait_on_the_clock(&self, index: usize) -> bool {
+        self.settings.timeout_ms > 0 && self.group(index).any(|other| self.messages[other].lease().is_some())
+    }
+
+    /// Leases a message that is requeued, blocked or the first untracked one, if ordering allows it. Returns
+    /// the receipt.
+    pub fn start_attempt(&mut self, index: usize, lease: &Lease) -> Option<String> {
+        let message = self.messages.get(index)?;
+        let is_available = matches!(message.state, State::Requeued | State::Blocked)
+            || (self.first_untracked(message.priority) == Some(index) && !self.is_held_back(index));
+        if !is_available || !self.may_lease(index, &lease.owner, lease.epoch) {
+            return None;
+        }
+        let message = &mut self.messages[index];
+        self.retry_had_last_turn |= message.retry_at.take().is_some();
+        message.lapsed = None;
+        message.attempts.push(lease.epoch);
+        message.state = if self.settings.at_most_once { State::Gone } else { State::Leased(lease.clone()) };
+        Some(message.receipt())
+    }
+
+    /// The streams that hold leases.
+    pub fn stream_owners(&self) -> Vec<&str> {
+        let leases = self.messages.iter().filter_map(Message::lease);
+        leases.filter(|lease| lease.kind == Kind::Stream).map(|lease| lease.owner.as_str()).collect()
     }
 }
 
 impl Model {
-    /// Ends a lease, and returns how many leases ended, including revoked ones.
-    pub fn requeue(&mut self, queue: usize, index: usize, cause: RequeueCause) -> u64 {
-        let settings = self.queues[queue].settings.clone();
-        let message = &mut self.queues[queue].messages[index];
-        message.uncounted += u32::from(matches!(cause, RequeueCause::Server));
-        let abandoned = matches!(cause, RequeueCause::Deadline | RequeueCause::Release);
-        message.suspect |= abandoned && !settings.fifo && !settings.by_key;
-        let counted = message.attempts.len() - message.uncounted as usize;
-        let exhausted = settings.max_attempts > 0 && counted >= settings.max_attempts;
-        let delayed = |ms: u64| if ms > 0 { State::Delayed(self.now + ms) } else { State::Requeued };
-        let backoff = settings.backoff.map_or(State::Requeued, |(initial, growth, max)| {
-            let grown = (1..counted).fold(initial, |delay, _| (delay * growth).min(max));
-            delayed(grown.min(max))
-        });
-        let state = match cause {
-            RequeueCause::Server => State::Requeued,
-            RequeueCause::Nack(Retry::Never) => State::Dead("nack"),
-            RequeueCause::Nack(_) | RequeueCause::Deadline | RequeueCause::Release if exhausted => {
-                State::Dead("max_attempts")
-            }
-            RequeueCause::Nack(Retry::After(ms)) => delayed(ms),
-            RequeueCause::Nack(Retry::Backoff) | RequeueCause::Deadline => backoff,
-            RequeueCause::Release => State::Requeued,
-        };
-        let dead = matches!(state, State::Dead(_));
-        let state = if dead && settings.dead.is_none() { State::Gone } else { state };
-        self.end(queue, index, state);
-        let mut ended = 1;
-        for later in index + 1..self.queues[queue].messages.len() {
-            let key = |index: usize| &self.queues[queue].messages[index].key;
-            let same = settings.by_key && key(index).is_some() && key(index) == key(later);
-            if (settings.fifo || same) && !dead && self.queues[queue].messages[later].lease().is_some() {
-                self.end(queue, later, State::Requeued);
-                let message = &mut self.queues[queue].messages[later];
-                message.attempts.extend(message.attempts.last().copied());
-                message.skipped.push(message.attempts.len());
-                message.uncounted += 2;
-                ended += 1;
-            }
-        }
-        ended
-    }
-
-    /// Ends a message's lease or delay.
-    pub fn fire_timer(&mut self, queue: usize, index: usize) -> u64 {
-        let message = &self.queues[queue].messages[index];
-        if let Some(lease) = message.lease() {
-            let is_old = lease.kind == Kind::Stream && message.attempts.last() != Some(&self.epoch);
-            return self.requeue(
-                queue,
-                index,
-                if is_old { RequeueCause::Server } else { RequeueCause::Deadline },
-            );
-        }
-        self.queues[queue].messages[index].state = State::Requeued;
-        1
-    }
-
     /// Expires the leading requeued and the leading untracked messages of each priority.
     pub fn expire(&mut self, queue: &str) -> String {
         self.ended_leases.clear();
         let Some(index) = self.alive(queue) else { return "no-queue".to_owned() };
-        let mut expired = Vec::new();
-        for (priority, state) in
-            (0..10).rev().flat_map(|priority| [(priority, State::Requeued), (priority, State::Untracked)])
-        {
-            let by_key = self.queues[index].settings.by_key;
-            let here = |it: &usize| {
-                let message = &self.queues[index].messages[*it];
-                let head = by_key && state == State::Requeued;
-                let existing = if head { self.queues[index].is_head(*it) } else { message.state == state };
-                message.priority == priority && existing
+        let (queue, mut expired) = (&self.queues[index], Vec::new());
+        let mut ready = queue.ready();
+        ready.extend((0..queue.messages.len()).filter(|&it| queue.is_held_back(it)));
+        for (priority, is_new) in (0..10).rev().flat_map(|priority| [(priority, false), (priority, true)]) {
+            let here = |&it: &usize| {
+                queue.messages[it].priority == priority && (queue.class(it) == ReadyClass::New) == is_new
             };
-            let over = |it: &usize| self.queues[index].is_expired(*it, self.now);
-            let mut existing: Vec<_> = (0..self.queues[index].messages.len()).filter(here).collect();
-            existing.sort_by_key(|&it| (self.queues[index].messages[it].suspect_attempts(), it));
-            let gone: Vec<_> = existing.into_iter().take_while(over).collect();
-            for it in gone {
-                self.queues[index].expire(it);
-                expired.push(self.queues[index].messages[it].label.clone());
-            }
+            expired
+                .extend(ready.iter().copied().filter(here).take_while(|&it| queue.is_expired(it, self.now)));
         }
-        list(&expired)
+        let queue = &mut self.queues[index];
+        expired.iter().for_each(|&it| queue.expire(it));
+        list(&expired.into_iter().map(|it| queue.messages[it].label.clone()).collect::<Vec<_>>())
     }
 
     /// Whether the chain of dead-letter queues from `name` would lead back to it.
@@ -166,7 +112,15 @@ impl Model {
         if self.is_cycle(queue, &settings) {
             return "cycle".to_owned();
         }
-        self.queues[index].settings = settings;
+        let queue = &mut self.queues[index];
+        queue.settings = settings;
+        queue.end_delays(self.now);
+        // An update also forgets the publishes of which no message is left.
+        let ends = queue.held_back.iter().skip(1).map(|&(first, _)| first).chain([queue.messages.len()]);
+        let is_left =
+            |&(&(first, _), end): &(&(usize, u64), usize)| (first..end).any(|it| queue.is_held_back(it));
+        let left = queue.held_back.iter().zip(ends).filter(is_left).map(|(&run, _)| run).collect();
+        queue.held_back = left;
         "ok".to_owned()
     }
 
@@ -225,7 +179,7 @@ impl Model {
         let key = message.key.clone();
         let priority = if self.queues[to].is_ordered() { 0 } else { priority };
         let arrived = Message { priority, key, ..Message::new(label.clone(), size, self.now, Some(source)) };
-        self.queues[to].messages.push(arrived);
+        self.queues[to].append(vec![arrived]);
         label
     }
 }
@@ -235,132 +189,137 @@ impl Queue {
         self.settings.fifo || self.settings.by_key
     }
 
-    /// The live messages before `index` with the same key.
-    fn before(&self, index: usize) -> impl Iterator<Item = &Message> {
-        let key = self.messages[index].key.clone();
-        let alive = |message: &&Message| !matches!(message.state, State::Gone | State::Dead(_));
-        let of_key = move |message: &&Message| key.is_some() && message.key == key;
-        self.messages[..index].iter().filter(alive).filter(of_key)
+    pub fn is_same_group(&self, one: usize, other: usize) -> bool {
+        let key = |index: usize| &self.messages[index].key;
+        self.settings.fifo || (self.settings.by_key && key(one).is_some() && key(one) == key(other))
     }
 
-    /// Whether the message is requeued or blocked, and the first of its key.
+    /// The other live messages of the same ordering group.
+    pub fn group(&self, index: usize) -> impl Iterator<Item = usize> {
+        let end = if self.is_ordered() { self.messages.len() } else { 0 };
+        (0..end).filter(move |&other| {
+            let is_live = !matches!(self.messages[other].state, State::Gone | State::Dead(_));
+            other != index && is_live && self.is_same_group(index, other)
+        })
+    }
+
+    /// Whether the message is requeued or blocked, and waits for no other message of its key.
     pub(super) fn is_head(&self, index: usize) -> bool {
-        let waits = matches!(self.messages[index].state, State::Requeued | State::Blocked);
-        waits && self.before(index).next().is_none()
+        matches!(self.messages[index].state, State::Requeued | State::Blocked)
+            && self.group(index).all(|other| other > index && self.messages[other].lease().is_none())
     }
 
-    /// The heads, followed by the untracked messages.
-    pub(super) fn ready_by_key(&self) -> Vec<usize> {
-        let untracked = |&index: &usize| self.messages[index].state == State::Untracked;
-        let all = 0..self.messages.len();
-        all.clone().filter(|&index| self.is_head(index)).chain(all.filter(untracked)).collect()
-    }
-
-    /// Whether `owner` holds all earlier messages with the same key.
-    pub(super) fn holds_key(&self, index: usize, owner: &str, epoch: u32) -> bool {
-        let holds = |message: &Message| {
-            message.attempts.last() == Some(&epoch)
-                && message.lease().is_some_and(|lease| lease.owner == owner)
-        };
-        index >= self.messages.len() || self.before(index).all(holds)
+    /// Whether `owner` holds all earlier messages of the ordering group, none of which is a suspect, and
+    /// nobody holds a later one.
+    pub(super) fn holds_group(&self, index: usize, owner: &str, epoch: u32) -> bool {
+        self.group(index).all(|other| {
+            let message = &self.messages[other];
+            match message.lease() {
+                Some(lease) => other < index && lease.is_of(owner, epoch) && !message.is_suspect(),
+                None => other > index,
+            }
+        })
     }
 
     /// The blocked messages of `head`'s key, or none if the key has other tracked messages.
     fn followers(&self, head: usize) -> Vec<usize> {
-        let key = &self.messages[head].key;
-        let others = (0..self.messages.len()).filter(|&index| {
-            let message = &self.messages[index];
-            let alive = !matches!(message.state, State::Gone | State::Dead(_) | State::Untracked);
-            index != head && key.is_some() && message.key == *key && alive
-        });
-        let others: Vec<_> = others.collect();
-        let blocked = |&index: &usize| self.messages[index].state == State::Blocked;
-        if others.iter().all(blocked) { others } else { Vec::new() }
+        let state = |index: usize| &self.messages[index].state;
+        let others: Vec<_> = self.group(head).filter(|&index| *state(index) != State::Untracked).collect();
+        if others.iter().all(|&index| *state(index) == State::Blocked) { others } else { Vec::new() }
+    }
+
+    /// Like [`Model::lease`] for a `BY_KEY` queue. Repeats the pass if it only expired or blocked messages.
+    pub(super) fn lease_by_key(&mut self, count: usize, lease: &Lease) -> Vec<String> {
+        loop {
+            let mut pass = KeyedPass { credit: count, ..KeyedPass::default() };
+            if !self.settings.paused {
+                pass.run(self, lease);
+            }
+            if !pass.needs_another_pass || !pass.receipts.is_empty() {
+                return pass.receipts;
+            }
+        }
     }
 }
 
-impl Model {
-    /// Like [`Self::lease`] for a `BY_KEY` queue. Repeats the pass if it only expired or blocked messages.
-    pub(super) fn lease_by_key(
-        &mut self,
-        queue: usize,
-        count: usize,
-        mut grant: impl FnMut(&mut Self, usize) -> String,
-    ) -> String {
-        let mut receipts = Vec::new();
-        while !self.queues[queue].settings.paused
-            && self.pass_by_key(queue, count, &mut grant, &mut receipts)
-            && receipts.is_empty()
-        {}
-        assert!(!receipts.iter().any(|receipt| receipt == "none"), "a head could not be leased");
-        list(&receipts)
+/// One pass of the dispatcher over a `BY_KEY` queue, for one consumer.
+#[derive(Default)]
+struct KeyedPass {
+    credit: usize,
+    /// Whether the dispatcher has noticed that the credit is used up. It does not if the last lease was a
+    /// suspect or continued a key, and then goes on blocking messages until it meets a free key.
+    is_done: bool,
+    has_suspect: bool,
+    /// Whether the pass has leased or blocked a message. An expired message then ends it.
+    has_candidates: bool,
+    /// The keys whose head expired. They wait for the next pass.
+    deferred: Vec<String>,
+    needs_another_pass: bool,
+    receipts: Vec<String>,
+}
+
+impl KeyedPass {
+    fn run(&mut self, queue: &mut Queue, lease: &Lease) {
+        // The dispatcher plans the whole pass before any of it is applied.
+        let followers = |index: usize| if queue.is_head(index) { queue.followers(index) } else { Vec::new() };
+        let ready = queue.ready().into_iter().map(|index| (index, queue.class(index), followers(index)));
+        for (index, class, followers) in ready.collect::<Vec<_>>() {
+            if self.is_done || (self.credit == 0 && queue.settings.single) {
+                return;
+            }
+            if class == ReadyClass::Suspect && (self.has_suspect || self.credit == 0) {
+                continue;
+            }
+            let key = queue.messages[index].key.clone();
+            if queue.is_expired(index, lease.granted_at) {
+                self.needs_another_pass |= self.has_candidates || class != ReadyClass::New;
+                if self.has_candidates {
+                    return;
+                }
+                self.deferred.extend(key.filter(|_| class != ReadyClass::New));
+                queue.expire(index);
+                continue;
+            }
+            let is_deferred = key.is_some_and(|key| self.deferred.contains(&key));
+            let is_free = !is_deferred && queue.group(index).all(|other| other > index);
+            if is_free || class != ReadyClass::New {
+                if self.credit == 0 {
+                    return;
+                }
+                assert!(self.lease(queue, index, lease), "a head could not be leased");
+                self.has_suspect |= class == ReadyClass::Suspect;
+                self.is_done = self.credit == 0 && class != ReadyClass::Suspect;
+                for follower in followers.into_iter().take(FOLLOWERS_MAX) {
+                    if queue.is_expired(follower, lease.granted_at) || !self.lease(queue, follower, lease) {
+                        break;
+                    }
+                }
+            } else if is_deferred || !self.lease(queue, index, lease) {
+                if queue.settings.at_most_once {
+                    return;
+                }
+                self.add_candidate(queue);
+                queue.messages[index].state = State::Blocked;
+            }
+        }
     }
 
-    /// Leases the heads with their followers, then leases or blocks the untracked messages. Returns whether
-    /// it met an expired message that may be holding up others.
-    fn pass_by_key(
-        &mut self,
-        queue: usize,
-        count: usize,
-        grant: &mut impl FnMut(&mut Self, usize) -> String,
-        receipts: &mut Vec<String>,
-    ) -> bool {
-        let now = self.now;
-        // The keys whose head expired. They wait for the next pass.
-        let mut deferred = Vec::new();
-        // Whether the last lease went to the consumer because it already held the key.
-        let mut continued_key = false;
-        let heads: Vec<_> = (0..self.queues[queue].messages.len())
-            .filter(|&index| self.queues[queue].is_head(index))
-            .collect();
-        for head in heads {
-            let is_expired = self.queues[queue].is_expired(head, now);
-            if receipts.len() == count || (is_expired && !receipts.is_empty()) {
-                return false;
-            }
-            if is_expired {
-                self.queues[queue].expire(head);
-                deferred.push(self.queues[queue].messages[head].key.clone());
-                continue;
-            }
-            let followers = self.queues[queue].followers(head).into_iter().take(FOLLOWERS_MAX);
-            let followers = followers.take_while(|&index| !self.queues[queue].is_expired(index, now));
-            let run: Vec<_> = std::iter::once(head).chain(followers).take(count - receipts.len()).collect();
-            continued_key = run.len() > 1;
-            receipts.extend(run.into_iter().map(|index| grant(self, index)));
+    /// Leases a message if the consumer has credit and may take it.
+    fn lease(&mut self, queue: &mut Queue, index: usize, lease: &Lease) -> bool {
+        if self.credit == 0
+            || queue.would_wait_on_the_clock(index)
+            || !queue.may_lease(index, &lease.owner, lease.epoch)
+        {
+            return false;
         }
-        let mut has_blocked = false;
-        while let Some(next) = self.queues[queue].first_untracked(0) {
-            // If a lease that continues a key uses up the credit, the dispatcher only notices at the next
-            // message with a free key. It blocks the messages before that one.
-            let has_credit = receipts.len() < count;
-            if !has_credit && (!continued_key || self.queues[queue].settings.single) {
-                break;
-            }
-            if self.queues[queue].is_expired(next, now) {
-                if has_blocked || !receipts.is_empty() {
-                    return true;
-                }
-                self.queues[queue].expire(next);
-                continue;
-            }
-            let key = &self.queues[queue].messages[next].key;
-            let is_deferred = key.is_some() && deferred.contains(key);
-            let is_busy = self.queues[queue].before(next).next().is_some();
-            if !has_credit && !is_busy && !is_deferred {
-                break;
-            }
-            let receipt = if is_deferred || !has_credit { "none".to_owned() } else { grant(self, next) };
-            if receipt != "none" {
-                receipts.push(receipt);
-                continued_key = is_busy;
-            } else if self.queues[queue].settings.at_most_once {
-                break;
-            } else {
-                self.queues[queue].messages[next].state = State::Blocked;
-                has_blocked = true;
-            }
-        }
-        !deferred.is_empty()
+        self.add_candidate(queue);
+        self.receipts.push(queue.start_attempt(index, lease).expect("the message is available"));
+        self.credit -= 1;
+        true
+    }
+
+    fn add_candidate(&mut self, queue: &mut Queue) {
+        queue.retry_had_last_turn &= self.has_candidates;
+        self.has_candidates = true;
     }
 }

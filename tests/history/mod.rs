@@ -56,7 +56,7 @@ pub const fn first_id(process: u32) -> u64 {
 /// The RPC of a call, which determines when its leases end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallKind {
-    /// Subscribe: leases also end with the call or the server.
+    /// Subscribe: leases can also end with the call or the server, or with an earlier lease of their group.
     Stream,
     /// Receive: leases outlive the call and the server, until their deadline.
     Receive,
@@ -195,10 +195,11 @@ pub enum Event {
         lease: Lease,
         until: u64,
     },
-    /// The extension succeeded.
+    /// The extension succeeded. If it came late, it has restored a lease that had expired.
     Extended {
         lease: Lease,
         until: u64,
+        at: u64,
     },
     /// The final drain of a queue starts: no more faults are injected. The server reports `depth` messages.
     Draining {
@@ -249,6 +250,9 @@ pub enum Event {
     },
     /// The cluster's leader has changed or is about to. Any stream may have ended, or may continue.
     LeaderChanged,
+    /// Until it stops, the server may reach its limit on tracked messages. It then only redelivers messages,
+    /// whatever the priority of the new ones.
+    TrackingLimited,
     /// The server has stopped, which ends all calls.
     Down,
     /// Like `Down`, but publishes confirmed before their fsync may be lost.
@@ -268,7 +272,7 @@ pub enum Anomaly {
     Corrupted,
     /// A message was delivered although its publish certainly failed.
     FailedPublishDelivered,
-    /// One publish was stored under two sequences.
+    /// One publish was stored under two sequences, and the first was neither purged nor expired.
     DuplicatePublish,
     /// Two messages have the same sequence.
     SequenceReused,
@@ -288,6 +292,8 @@ pub enum Anomaly {
     NotAtomic,
     /// A queue delivered a message that had already been dead-lettered or redriven out of it.
     DeliveredAfterMove,
+    /// A message became a dead letter although its ack succeeded.
+    AckedDeadLetter,
     /// A message was dead-lettered with attempts or time left.
     PrematureDeadLetter,
     /// A settlement succeeded with a superseded receipt.
@@ -298,7 +304,7 @@ pub enum Anomaly {
     DeliveredAfterPurge,
     /// A paused queue granted a lease.
     DeliveredWhilePaused,
-    /// A queue with a single active consumer served two consumers in overlapping periods.
+    /// A queue served another consumer while its single active consumer was keeping its leases.
     ConcurrentConsumers,
     /// A message was delivered before its delay or retry backoff had elapsed.
     DeliveredEarly,

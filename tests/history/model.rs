@@ -29,7 +29,7 @@ pub struct QueueModel {
 }
 
 impl QueueModel {
-    /// At-least-once, synced and unordered.
+    /// At-least-once, synced and unordered, with unlimited attempts and no backoff.
     pub const DEFAULT: Self = Self {
         mode: Mode::AtLeastOnce,
         durability: Durability::Synced,

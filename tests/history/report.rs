@@ -82,6 +82,7 @@ fn concerns(event: &Event, violation: &Violation, ids: &HashSet<Id>) -> bool {
         Event::PowerCut
         | Event::Down
         | Event::LeaderChanged
+        | Event::TrackingLimited
         | Event::BackingUp { .. }
         | Event::BackedUp { .. }
         | Event::Killing { .. } => true,

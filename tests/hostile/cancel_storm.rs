@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use bbq_client::{Client, Transport};
+use bbq_client::proto;
 
+use crate::support::raw::Raw;
 use crate::support::server::Server;
 use crate::support::waiting::eventually;
+use crate::wire_h3;
 
 /// The calls after which the server should have reached its steady-state size.
 const WARM_UP_CALLS: usize = 10_000;
@@ -15,13 +17,10 @@ const CONCURRENCY: usize = 50;
 /// The limit on resident memory, as a percentage of its value after the warm-up.
 const GROWTH_PERCENT: u64 = 110;
 
-/// Opens and cancels `calls` Subscribe calls, each with a credit of one message.
-async fn storm(client: &Client, calls: usize) {
+/// Makes `calls` calls with `open`, and cancels each by dropping it.
+async fn storm<T>(calls: usize, open: impl AsyncFn() -> T) {
     for _ in 0..calls / CONCURRENCY {
-        let open = (0..CONCURRENCY).map(|_| client.subscribe("jobs").max_in_flight(1).start());
-        let open = futures_util::future::join_all(open).await;
-        // Dropping a subscription cancels its call on the wire.
-        open.into_iter().for_each(|subscription| drop(subscription.expect("a subscription")));
+        drop(futures_util::future::join_all((0..CONCURRENCY).map(|_| open())).await);
     }
 }
 
@@ -48,14 +47,23 @@ async fn cancelled_subscriptions_leave_nothing_behind() {
     let limits = ["--set", "http3.early_cancels_burst=1000000", "--set", "store.checkpoint_interval_ms=500"];
     let mut server = Server::start_with(&limits).await;
     let admin = server.client().await;
-    admin.create_queue("jobs", bbq_client::proto::QueueSettings::default()).await.expect("a queue");
+    // Every cancel counts as an attempt.
+    let settings = proto::QueueSettings { max_attempts: Some(0), ..Default::default() };
+    admin.create_queue("jobs", settings).await.expect("a queue");
     let messages: Vec<_> = (0..10).map(|n: u32| bbq_client::Message::new(n.to_string())).collect();
     admin.publish_all("jobs", messages).await.expect("published");
-    let clients = [server.client_over(Transport::Http3).await, server.client_over(Transport::Http2).await];
+    let (h3, h2) = (wire_h3::Raw::connect(&server).await, Raw::connect(&server).await);
+    let request =
+        proto::SubscribeRequest { queue: "jobs".to_owned(), max_in_flight: 1, ..Default::default() };
+    let over_h3 = async || {
+        let (_, mut response) = h3.subscribe(&request).await;
+        response.read_exact(&mut [0]).await.expect("response headers");
+        response
+    };
+    let over_h2 = async || h2.queues.clone().subscribe(request.clone()).await.expect("a stream");
 
     let both = async |calls: usize| {
-        let [h3, h2] = &clients;
-        tokio::join!(storm(h3, calls / 2), storm(h2, calls / 2));
+        tokio::join!(storm(calls / 2, &over_h3), storm(calls / 2, &over_h2));
         wait_until_idle(&server).await;
         resident_kib(&server)
     };

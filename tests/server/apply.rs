@@ -212,7 +212,10 @@ async fn a_partial_backoff_keeps_the_other_fields() {
     server.run(&[&["queue", "create", "a"][..], &backoff].concat()).await.ok();
     let (_directory, path) = file("[queues.a]\nretry_initial = \"2s\"\npaused = false\n");
     let dry = server.run(&["apply", "-f", &path, "--dry-run"]).await;
-    assert_eq!(dry.stdout, "~ queue a\n    retry_initial: 1s -> 2s\n    paused: true -> false\n");
+    let expected = "~ queue a\n    retry_initial: 1s -> 2s\n    paused: true -> false\n  \
+                    ? retry_max: 10s (not in the file; --prune makes it 1h)\n  \
+                    ? retry_multiplier: 3.0 (not in the file; --prune makes it 2.0)\n";
+    assert_eq!(dry.stdout, expected);
     let changes = server.run(&["apply", "-f", &path, "--json"]).await.json().remove(0)["changes"].clone();
     let backoff = |initial: &str| json!({"initial": initial, "multiplier": 3.0, "max": "10s"});
     assert_eq!(changes["retry_backoff"], json!({"from": backoff("1s"), "to": backoff("2s")}));
@@ -221,7 +224,73 @@ async fn a_partial_backoff_keeps_the_other_fields() {
     assert_eq!(actions(&server.run(&["apply", "-f", &path, "--json"]).await.json()), [("a", "none", false)]);
     let (_other, none) = file("[queues.a]\nretry_initial = \"0s\"\n");
     let text = server.run(&["apply", "-f", &none]).await.ok();
-    let all = "~ queue a\n    retry_initial: 2s -> none\n    retry_max: 10s -> none\n    \
+    let all = "~ queue a\n    retry_initial: 2s -> 0s\n    retry_max: 10s -> none\n    \
                retry_multiplier: 3.0 -> none\n";
     assert_eq!(text, all);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_and_bindings_that_the_file_omits_are_listed_and_pruned_on_request() {
+    let server = Server::start().await;
+    server
+        .run(&["queue", "create", "a", "--max-messages", "5", "--retry-initial", "0s", "--paused"])
+        .await
+        .ok();
+    server.run(&["topic", "create", "t"]).await.ok();
+    server.run(&["topic", "bind", "t", "a", "--pattern", "old.#"]).await.ok();
+    let (_directory, path) =
+        file("[queues.a]\npaused = true\n[topics.t]\nbindings = [{ queue = \"a\", pattern = \"new.#\" }]\n");
+    let listed = server.run(&["apply", "-f", &path]).await.ok();
+    for line in [
+        "  ? max_messages: 5 (not in the file; --prune makes it none)\n",
+        "  ? retry_initial: 0s (not in the file; --prune makes it 1s)\n",
+        "? binding t to a (not in the file; --prune removes it)\n    pattern: old.#\n",
+    ] {
+        assert!(listed.contains(line), "{line:?} is not in {listed}");
+    }
+    assert!(!listed.contains("paused"), "{listed}");
+    assert_eq!(server.run(&["apply", "-f", &path, "--dry-run"]).await.code, Some(0));
+    assert_eq!(server.run(&["apply", "-f", &path, "--dry-run", "--prune"]).await.code, Some(3));
+
+    let steps = server.run(&["apply", "-f", &path, "--prune", "--json"]).await.json();
+    let expected =
+        [("a", "update", true), ("t", "none", false), ("t to a", "none", false), ("t to a", "delete", true)];
+    assert_eq!(actions(&steps), expected);
+    assert_eq!(server.run(&["apply", "-f", &path]).await.ok(), "= queue a\n= topic t\n= binding t to a\n");
+    // The queue now equals one that was created from the file.
+    server.run(&["queue", "create", "--from", &path]).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_with_default_settings_has_nothing_to_prune() {
+    let server = Server::start().await;
+    let kinds = "[queues.a]\n[queues.b]\nordering = \"fifo\"\n[queues.c]\ndelivery = \"at-most-once\"\n\
+                 [queues.d]\nretry_initial = \"2h\"\n[queues.e]\nretry_max = \"500ms\"\n";
+    let (_directory, path) = file(kinds);
+    server.run(&["apply", "-f", &path]).await.ok();
+    for prune in [&[][..], &["--prune"]] {
+        let listed = server.run(&[&["apply", "-f", &path], prune].concat()).await.ok();
+        assert_eq!(listed, "= queue a\n= queue b\n= queue c\n= queue d\n= queue e\n");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_deletes_messages_says_how_many_beforehand() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "a"]).await.ok();
+    server.run(&["publish", "a", "leased", "two", "three"]).await.ok();
+    server.run(&["receive", "a", "--lease-duration", "10m"]).await.ok();
+    let deleted = async |settings: &str| {
+        let (_directory, path) = file(&format!("[queues.a]\n{settings}\n"));
+        let dry = server.run(&["apply", "-f", &path, "--dry-run", "--json"]).await;
+        serde_json::from_str::<Value>(&dry.stdout).unwrap()["deleted_messages"].clone()
+    };
+    assert_eq!(deleted("time_to_live = \"1ms\"").await, 2);
+    assert_eq!(deleted("time_to_live = \"1h\"").await, 0);
+    assert_eq!(deleted("time_to_live = \"1ms\"\ndead_letter_expired = true").await, 0);
+    server.until_counts("a", 2, 1).await;
+    let (_directory, path) = file("[queues.a]\ntime_to_live = \"1ms\"\n");
+    let applied = server.run(&["apply", "-f", &path]).await;
+    assert_eq!(applied.stderr, "warning: the change of queue a deletes 2 messages\n");
+    server.until_counts("a", 0, 1).await;
 }

@@ -327,3 +327,106 @@ async fn the_cli_names_the_missing_permission() {
     let error = crate::support::Cli::new(&["publish", "q", "x"]).profile(&path).run().await.error_line();
     assert!(error.contains("unknown, expired or revoked") && error.contains("bbq token create"), "{error}");
 }
+
+/// Creates `jobs` with one dead letter.
+async fn create_jobs_with_a_dead_letter(admin: &Client) {
+    admin.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    admin.publish("jobs", "secret").await.unwrap();
+    let held = admin.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
+    admin.nack("jobs", &[held[0].receipt()], &Nack::dead_letter("")).await.unwrap();
+}
+
+/// Whether a token that manages `pattern` can use `jobs.dead`. Asserts that all calls and listings agree.
+async fn reaches_dead_letter_queue(server: &Server, admin: &Client, pattern: &str) -> bool {
+    let (_, secret) = token(server, vec![grant(Permission::Manage, pattern)]).await;
+    let client = connect(server, Some(&secret), Transport::Http2).await;
+    let mut calls = every_call(admin, &client, "jobs.dead").await;
+    calls.retain(|(name, _)| !["Backup", "ListTokens", "CreateToken", "RevokeToken"].contains(name));
+    // The server's queue has other settings, and only a caller with a permission may learn that.
+    calls.retain(|(_, outcome)| outcome.as_ref().err().and_then(Error::reason) != Some("QUEUE_EXISTS"));
+    calls.push(("ExplainDelivery", client.explain_delivery("jobs.dead", 0).await.map(drop)));
+    let count = calls.len();
+    let allowed = allowed(calls);
+    assert!(allowed.is_empty() || allowed.len() == count, "{pattern} allows only {allowed:?}");
+    let listed = client.list_queues("", PageRequest::default()).await.unwrap().items;
+    let mut reports = client.watch_stats(proto::WatchStatsRequest::default()).await.unwrap();
+    let watched = within("a report", reports.next()).await.unwrap().unwrap().queues;
+    assert_eq!(listed.iter().any(|queue| queue.name == "jobs.dead"), !allowed.is_empty(), "{pattern}");
+    assert_eq!(watched.iter().any(|report| report.queue == "jobs.dead"), !allowed.is_empty(), "{pattern}");
+    !allowed.is_empty()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_for_a_queue_cover_its_dead_letter_queue_only_if_the_server_created_it() {
+    let server = Server::start().await;
+    let admin = server.client().await;
+    create_jobs_with_a_dead_letter(&admin).await;
+    crate::support::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
+    let expected = [
+        // (pattern, covers the server's queue, covers a user's queue)
+        ("jobs", true, false),
+        ("jobs*", true, true),
+        ("jobs.dead", true, true),
+        ("jobs.*", false, true),
+        ("other", false, false),
+    ];
+    for (pattern, is_covered, _) in expected {
+        assert_eq!(reaches_dead_letter_queue(&server, &admin, pattern).await, is_covered, "{pattern}");
+    }
+    admin.delete_queue("jobs.dead").await.unwrap();
+    admin.create_queue("jobs.dead", QueueSettings::default()).await.unwrap();
+    for (pattern, _, is_covered) in expected {
+        assert_eq!(reaches_dead_letter_queue(&server, &admin, pattern).await, is_covered, "{pattern}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_for_a_queue_neither_create_nor_name_a_missing_dead_letter_queue() {
+    let server = Server::start().await;
+    let (_, secret) = token(&server, vec![grant(Permission::Manage, "jobs")]).await;
+    let client = connect(&server, Some(&secret), Transport::Http2).await;
+    let named = QueueSettings { dead_letter_queue: "jobs.dead".to_owned(), ..QueueSettings::default() };
+    let calls = vec![
+        ("create", client.create_queue("jobs.dead", QueueSettings::default()).await.map(drop)),
+        ("name", client.create_queue("jobs", named).await.map(drop)),
+    ];
+    assert_eq!(allowed(calls), [""; 0]);
+    assert!(matches!(client.get_queue("jobs.dead").await, Err(Error::NotFound(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_grants_that_would_cover_a_default_dead_letter_queue_have_it_created() {
+    let server = Server::start().await;
+    let admin = server.client().await;
+    admin.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    for (pattern, is_covered) in [("jobs.*", false), ("other", false), ("jobs", true)] {
+        let (_, secret) = token(&server, vec![grant(Permission::Consume, pattern)]).await;
+        let client = connect(&server, Some(&secret), Transport::Http2).await;
+        assert_eq!(
+            client.receive("jobs.dead", 1, Duration::ZERO, None).await.is_ok(),
+            is_covered,
+            "{pattern}"
+        );
+        assert_eq!(admin.get_queue("jobs.dead").await.is_ok(), is_covered, "{pattern}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_grants_for_a_dead_letter_queue_hold_through_a_follower() {
+    let leader = Server::start().await;
+    let follower = crate::support::Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    let admin = leader.client().await;
+    create_jobs_with_a_dead_letter(&admin).await;
+    crate::support::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;
+    for (pattern, is_covered) in [("jobs", true), ("jobs.*", false)] {
+        let (_, secret) = token(&leader, vec![grant(Permission::Consume, pattern)]).await;
+        let url = format!("https://{}", follower.address);
+        let profile = bbq_client::Profile { url, ..leader.profile_of(Some(&secret), Transport::Http2) };
+        let client = Client::connect(profile).await.unwrap();
+        let outcome = crate::support::eventually("the follower knows the token", async || {
+            let outcome = client.get_queue("jobs.dead").await;
+            matches!(outcome, Ok(_) | Err(Error::PermissionDenied(_))).then_some(outcome)
+        });
+        assert_eq!(outcome.await.is_ok(), is_covered, "{pattern}");
+    }
+}

@@ -75,3 +75,21 @@ async fn the_scaler_counts_ready_and_leased_messages() {
     client.revoke_token(&token.id).await.unwrap();
     assert!(call_scaler(&server, "GetMetrics", &measure).await.unwrap_err().contains("has no valid token"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scaler_follows_the_grants_for_a_default_dead_letter_queue() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    client.publish("jobs", "m").await.unwrap();
+    let held = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
+    client.nack("jobs", &[held[0].receipt()], &bbq_client::Nack::dead_letter("")).await.unwrap();
+    crate::support::eventually("the queue exists", async || client.get_queue("jobs.dead").await.ok()).await;
+    let is_active = async |grant: &str| {
+        let secret = server.run(&["token", "create", "scaler", "--grant", grant]).await.ok();
+        let trigger = json!({ "scalerMetadata": { "queue": "jobs.dead", "token": secret.trim() } });
+        call_scaler(&server, "IsActive", &trigger).await
+    };
+    assert!(is_active("consume:jobs").await.is_ok());
+    assert!(is_active("consume:jobs.*").await.unwrap_err().contains("lacks the permission"));
+}

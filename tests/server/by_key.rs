@@ -35,7 +35,7 @@ fn text(delivery: &Delivery) -> &str {
 
 async fn server() -> Server {
     let server = Server::start().await;
-    server.run(&["queue", "create", QUEUE, "--ordering", "by-key"]).await.ok();
+    server.run(&["queue", "create", QUEUE, "--ordering", "by-key", "--retry-initial", "0s"]).await.ok();
     server
 }
 

@@ -44,7 +44,7 @@ async fn fill(client: &Client) -> u64 {
     let window = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
     let retried = QueueSettings {
         dead_letter_queue: "dead".to_owned(),
-        max_attempts: 1,
+        max_attempts: Some(1),
         deduplication_window: window,
         ..Default::default()
     };

@@ -43,7 +43,8 @@ async fn a_queue_is_created_shown_listed_purged_and_deleted() {
     assert_eq!(created["name"], "team/q");
     let expected = json!({
         "ordering": "unordered", "delivery": "at-most-once", "durability": "buffered",
-        "lease_duration": "1m 30s", "overflow": "reject",
+        "lease_duration": "1m 30s", "overflow": "reject", "max_attempts": 0,
+        "retry_backoff": {"initial": "0s"},
     });
     for (key, value) in created["settings"].as_object().unwrap() {
         assert_eq!(Some(value), expected.get(key), "{key}");
@@ -219,9 +220,8 @@ async fn unacked_messages_are_requeued_when_the_subscriber_exits() {
         server.until_counts("q", 2, 0).await;
     }
     let again = server.run(&["receive", "q", "--json", "--ack"]).await.json();
-    // A subscriber that stops gracefully returns its messages unstarted. Only the killed one's attempt
-    // counts.
-    assert_eq!((&again[0]["sequence"], &again[0]["attempt"]), (&json!(1), &json!(2)));
+    // A graceful stop counts no attempt, nor does the first crash of a consumer with several messages.
+    assert_eq!((&again[0]["sequence"], &again[0]["attempt"]), (&json!(1), &json!(1)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,6 +244,27 @@ async fn receipts_settle_from_another_process() {
     assert!(expires(&after) > expires(&before), "{after:?}");
     assert_eq!((&after[0]["kind"], &after[0]["sequence"]), (&json!("receive"), &json!(3)));
     server.until_counts("q", 1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snooze_uses_no_attempt_and_the_ack_of_a_dead_letter_fails() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q", "--max-attempts", "1"]).await.ok();
+    server.run(&["publish", "q", "a"]).await.ok();
+    let receive = async |lease: &str| {
+        let args = ["receive", "q", "--wait", "60s", "--lease-duration", lease, "--json"];
+        let delivery = server.run(&args).await.json().remove(0);
+        assert_eq!(delivery["attempt"], 1);
+        delivery["receipt"].as_str().unwrap().to_owned()
+    };
+    let first = receive("1h").await;
+    let snoozed = server.run(&["nack", "q", &first, "--snooze", "--delay", "100ms"]).await.ok();
+    assert_eq!(snoozed, format!("{first} snoozed\n"));
+    let second = receive("1s").await;
+    server.until_counts("q", 0, 0).await;
+    let late = server.run(&["ack", "q", &second]).await;
+    assert_eq!((late.code, &late.stdout), (Some(1), &format!("{second} dead_lettered\n")));
+    assert!(late.stderr.contains("has become a dead letter"), "{late:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -410,11 +431,10 @@ async fn a_partial_backoff_update_keeps_the_other_fields() {
         (&["--retry-multiplier", "4"], json!({"initial": "2s", "multiplier": 4.0, "max": "10s"})),
         (&["--retry-max", "1m"], json!({"initial": "2s", "multiplier": 4.0, "max": "1m"})),
         (&["--max-attempts", "7"], json!({"initial": "2s", "multiplier": 4.0, "max": "1m"})),
-        (&["--retry-initial", "0s"], Value::Null),
+        (&["--retry-initial", "0s"], json!({"initial": "0s"})),
+        (&["--retry-multiplier", "3"], json!({"initial": "1s", "multiplier": 3.0, "max": "1h"})),
     ] {
         server.run(&[&["queue", "update", "q"], argv].concat()).await.ok();
         assert_eq!(show_queue(&server).await["settings"]["retry_backoff"], expected, "{argv:?}");
     }
-    let error = server.run(&["queue", "update", "q", "--retry-multiplier", "3"]).await.error_line();
-    assert!(error.contains("queue q") && error.contains("--retry-initial"), "{error}");
 }

@@ -13,7 +13,8 @@ use crate::support::{Server, eventually, within};
 async fn server() -> Server {
     let server = Server::start().await;
     server.run(&["queue", "create", "dead"]).await.ok();
-    let create = ["queue", "create", "jobs", "--max-attempts", "2", "--dead-letter-queue", "dead"];
+    let create =
+        ["queue", "create", "jobs", "--max-attempts=2", "--retry-initial=0s", "--dead-letter-queue=dead"];
     server.run(&create).await.ok();
     server
 }
@@ -42,11 +43,20 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
     assert_eq!((queue_stats(&client, "jobs").await.ready, queue_stats(&client, "jobs").await.dead), (0, 0));
     let dead_letters = server.run(&["peek", "dead", "--json"]).await.json();
     assert_eq!(dead_letters.len(), 2);
+    let failure = &dead_letters[1]["last_failure"];
     assert_eq!(
-        dead_letters[1]["attributes"],
+        (&dead_letters[1]["attempt"], &failure["error"]),
+        (&json!(2), &json!("nacked without a reason"))
+    );
+    let mut attributes = dead_letters[1]["attributes"].clone();
+    assert!(attributes["bbq-dead-letter-failed-at"].take().is_string() && failure["failed_at"].is_string());
+    assert_eq!(
+        attributes,
         json!({
             "kind": "a", "bbq-dead-letter-queue": "jobs", "bbq-dead-letter-reason": "max_attempts",
             "bbq-dead-letter-attempts": "2", "bbq-dead-letter-sequence": "2",
+            "bbq-dead-letter-error": "nacked without a reason", "bbq-dead-letter-peer": failure["peer"],
+            "bbq-dead-letter-failed-at": null,
         })
     );
     assert_eq!(dead_letters[1]["body"], "two");
@@ -101,7 +111,7 @@ async fn a_nacked_message_waits_for_its_retry_delay() {
     let server = Server::start().await;
     let create = ["queue", "create", "jobs", "--retry-initial", "1h", "--retry-multiplier", "2", "--json"];
     let created = server.run(&create).await.json().remove(0);
-    let backoff = json!({"initial": "1h", "multiplier": 2.0, "max": "12h"});
+    let backoff = json!({"initial": "1h", "multiplier": 2.0, "max": "1h"});
     assert_eq!(created["settings"]["retry_backoff"], backoff);
     server.run(&["publish", "jobs", "a", "b"]).await.ok();
     let client = server.client().await;
@@ -132,24 +142,200 @@ async fn a_dead_letter_queue_cannot_form_a_cycle_or_be_deleted_while_in_use() {
     server.run(&["queue", "delete", "dead"]).await.ok();
 }
 
-/// Without a dead-letter queue, pending dead letters would stay forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dead_letter_queue_cannot_be_unset_while_dead_letters_are_pending() {
-    let server = server().await;
-    server
-        .run(&["queue", "create", "early", "--max-attempts", "1", "--dead-letter-queue", "later"])
-        .await
-        .ok();
+async fn waiting_dead_letters_move_to_the_default_queue_once_no_other_is_named() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--dead-letter-queue", "later"]).await.ok();
     let client = server.client().await;
-    client.publish("early", "a").await.unwrap();
-    assert_eq!(nack_all(&client, "early", &Nack::new()).await, 1);
-    let without = ["queue", "update", "early", "--dead-letter-queue", ""];
-    let error = server.run(&without).await.error_line();
-    assert!(error.contains("has dead messages (1)") && error.contains("bbq queue create later"), "{error}");
-    server.run(&["queue", "update", "early", "--max-attempts", "2"]).await.ok();
-    server.run(&["queue", "create", "later"]).await.ok();
-    eventually("the move", async || (queue_stats(&client, "later").await.ready == 1).then_some(())).await;
-    server.run(&without).await.ok();
+    client.publish("jobs", "a").await.unwrap();
+    assert_eq!(nack_all(&client, "jobs", &Nack::dead_letter("")).await, 1);
+    server.process.stderr.contains("bbq queue create later").await;
+    server.run(&["queue", "update", "jobs", "--dead-letter-queue", ""]).await.ok();
+    eventually("the move", async || (queue_stats(&client, "jobs").await.dead == 0).then_some(())).await;
+    assert_eq!(queue_stats(&client, "jobs.dead").await.ready, 1);
+}
+
+/// Publishes `count` messages, rejects them, and waits until they have left the queue.
+async fn dead_letter(client: &Client, queue: &str, count: usize) {
+    client.publish_all(queue, vec!["m".into(); count]).await.unwrap();
+    reject_and_wait(client, queue).await;
+}
+
+async fn reject_and_wait(client: &Client, queue: &str) {
+    eventually("the messages have moved", async || {
+        nack_all(client, queue, &Nack::dead_letter("no good")).await;
+        let stats = queue_stats(client, queue).await;
+        (stats.ready + stats.dead == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_finds_the_dead_letters_of_a_queue_and_leaves_other_messages_alone() {
+    let server = server().await;
+    server.run(&["queue", "create", "other", "--dead-letter-queue", "dead"]).await.ok();
+    server.run(&["queue", "create", "plain"]).await.ok();
+    let client = server.client().await;
+    client.publish("plain", "healthy").await.unwrap();
+    let nothing = server.run(&["redrive", "plain", "--target", "other"]).await.ok();
+    assert_eq!(nothing, "0 messages moved: plain has no dead-letter queue yet\n");
+    assert_eq!(client.purge_queue("plain").await.unwrap(), 1);
+
+    for (queue, count) in [("jobs", 2), ("other", 3), ("plain", 4)] {
+        dead_letter(&client, queue, count).await;
+    }
+    let moved = server.run(&["redrive", "jobs", "--json"]).await.json();
+    assert_eq!(moved, [json!({"queue": "dead", "moved": 2, "left": 0})]);
+    assert_eq!((queue_stats(&client, "jobs").await.ready, queue_stats(&client, "dead").await.ready), (2, 3));
+    assert_eq!(server.run(&["redrive", "plain", "2"]).await.ok(), "1 message moved out of plain.dead\n");
+    assert_eq!(server.run(&["redrive", "plain.dead"]).await.ok(), "3 messages moved out of plain.dead\n");
+    assert_eq!(queue_stats(&client, "plain").await.ready, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_keeps_its_first_publish_time_through_a_redrive_and_a_second_death() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs"]).await.ok();
+    let client = server.client().await;
+    client.publish("jobs", "m").await.unwrap();
+    let peek = async |queue| {
+        let page = client.peek(queue, proto::MessageState::Unspecified, Default::default()).await;
+        page.unwrap().items.remove(0)
+    };
+    let published_at = peek("jobs").await.published_at;
+    for _ in 0..2 {
+        reject_and_wait(&client, "jobs").await;
+        let dead = peek("jobs.dead").await;
+        assert_eq!((dead.published_at, dead.attempt), (published_at, 1));
+        assert_eq!(dead.last_failure.unwrap().error, "no good");
+        server.run(&["redrive", "jobs"]).await.ok();
+        let redriven = peek("jobs").await;
+        assert_eq!((redriven.published_at, redriven.attempt, redriven.last_failure), (published_at, 0, None));
+    }
+    let delivered = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
+    assert_eq!(delivered[0].published_at().map(prost_types::Timestamp::from), published_at);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_made_by_hand_under_the_default_name_gets_no_dead_letters_and_the_remedy_is_shown() {
+    let server = Server::start().await;
+    for queue in ["jobs", "jobs.dead"] {
+        server.run(&["queue", "create", queue]).await.ok();
+    }
+    server.run(&["publish", "jobs", "secret"]).await.ok();
+    let client = server.client().await;
+    assert_eq!(nack_all(&client, "jobs", &Nack::dead_letter("")).await, 1);
+    server.run(&["publish", "jobs", "healthy"]).await.ok();
+    let remedy = "bbq queue update jobs --dead-letter-queue jobs.dead";
+    server.process.stderr.contains(remedy).await;
+    let explanation = server.run(&["explain", "jobs"]).await.ok();
+    assert!(explanation.contains(remedy), "{explanation}");
+    assert!(explanation.contains("`bbq queue update jobs --dead-letter-queue NAME`"), "{explanation}");
+    let redrive = server.run(&["redrive", "jobs"]).await;
+    assert!(redrive.stderr.contains("still holds 1 dead letter; `bbq explain jobs`"), "{redrive:?}");
+    assert_eq!(
+        (queue_stats(&client, "jobs").await.dead, queue_stats(&client, "jobs.dead").await.ready),
+        (1, 0)
+    );
+    server.run(&remedy.split(' ').skip(1).collect::<Vec<_>>()).await.ok();
+    server.until_counts("jobs.dead", 1, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_consumer_or_update_has_the_server_create_the_default_queue() {
+    let server = server().await;
+    let client = server.client().await;
+    for queue in ["a", "b", "c"] {
+        server.run(&["queue", "create", queue]).await.ok();
+    }
+    for args in [["peek", "a.dead"], ["receive", "jobs.dead"], ["receive", "missing.dead"]] {
+        let error = server.run(&args).await.error_line();
+        assert!(error.contains("the server creates") && !error.contains("queue create"), "{error}");
+    }
+    assert!(client.receive("a.dead", 1, Duration::ZERO, None).await.unwrap().is_empty());
+    let mut subscription = client.subscribe("b.dead").start().await.unwrap();
+    server.run(&["queue", "update", "c.dead", "--max-messages=5", "--retry-initial=2s"]).await.ok();
+    for queue in ["a", "b", "c"] {
+        dead_letter(&client, queue, 1).await;
+    }
+    let delivery = within("the dead letter", subscription.next()).await.unwrap().unwrap();
+    assert_eq!(delivery.body().as_ref(), b"m");
+    assert_eq!(
+        (queue_stats(&client, "a.dead").await.ready, queue_stats(&client, "c.dead").await.ready),
+        (1, 1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn creating_a_queue_under_a_default_name_warns_unless_its_source_names_it() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "a"]).await.ok();
+    server.run(&["queue", "create", "b", "--dead-letter-queue", "b.dead"]).await.ok();
+    let output = server.run(&["queue", "create", "a.dead"]).await;
+    assert!(output.code == Some(0) && output.stderr.contains("only if a names it"), "{output:?}");
+    assert_eq!(server.run(&["queue", "create", "b.dead"]).await.stderr, "");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("queues.toml");
+    let text = "[queues.'c.dead']\n[queues.'d.dead']\n[queues.d]\ndead_letter_queue = 'd.dead'\n";
+    std::fs::write(&file, text).unwrap();
+    let output = server.run(&["apply", "-f", file.to_str().unwrap()]).await;
+    assert!(output.code == Some(0) && output.stderr.contains("only if c names it"), "{output:?}");
+    assert!(!output.stderr.contains("d.dead"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_moves_dead_letters_that_died_again_in_their_order() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs"]).await.ok();
+    let client = server.client().await;
+    server.run(&["publish", "jobs", "a", "b"]).await.ok();
+    reject_and_wait(&client, "jobs").await;
+    assert_eq!(nack_all(&client, "jobs.dead", &Nack::dead_letter("")).await, 2);
+    dead_letter(&client, "jobs", 1).await;
+    assert_eq!(server.run(&["redrive", "jobs.dead", "1"]).await.stdout, "1 message moved out of jobs.dead\n");
+    assert_eq!(server.run(&["redrive", "jobs"]).await.ok(), "2 messages moved out of jobs.dead\n");
+    assert_eq!(server.run(&["subscribe", "jobs", "--count", "3"]).await.ok(), "a\nb\nm\n");
+    assert_eq!(queue_stats(&client, "jobs.dead").await.dead, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_moves_or_mentions_the_dead_letters_that_are_left_in_the_default_queue() {
+    let server = server().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "changed"]).await.ok();
+    for queue in ["changed", "dead"] {
+        dead_letter(&client, queue, 1).await;
+    }
+    server.run(&["queue", "update", "changed", "--dead-letter-queue", "dead"]).await.ok();
+    let output = server.run(&["redrive", "changed", "1"]).await;
+    assert!(output.stderr.contains("`bbq redrive changed.dead --source changed` moves them"), "{output:?}");
+    let moved = server.run(&["redrive", "changed"]).await.ok();
+    assert_eq!(moved, "0 messages moved out of dead\n1 message moved out of changed.dead\n");
+    let output = server.run(&["redrive", "dead"]).await;
+    assert!(output.stderr.contains("`bbq redrive dead.dead --source dead` moves them"), "{output:?}");
+    server.run(&["redrive", "dead.dead", "--source", "dead"]).await.ok();
+    assert_eq!(
+        (queue_stats(&client, "changed").await.ready, queue_stats(&client, "dead").await.ready),
+        (1, 1)
+    );
+    assert_eq!(server.run(&["redrive", "changed"]).await.stderr, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_frees_the_deduplication_id_of_a_redriven_message_but_deleting_it_does_not() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--deduplication-window", "1h"]).await.ok();
+    let client = server.client().await;
+    let publish = ["publish", "jobs", "--dedup-id", "1", "m"];
+    server.run(&publish).await.ok();
+    reject_and_wait(&client, "jobs").await;
+    server.run(&["redrive", "jobs"]).await.ok();
+    server.run(&["message", "delete", "jobs", "2"]).await.ok();
+    assert_eq!(server.run(&publish).await.code, Some(0));
+    assert_eq!(queue_stats(&client, "jobs").await.ready, 0);
+    assert_eq!(client.purge_queue("jobs").await.unwrap(), 0);
+    server.run(&publish).await.ok();
+    assert_eq!(queue_stats(&client, "jobs").await.ready, 1);
 }
 
 /// A redrive respects the target's limits and reports how many messages it moved.
@@ -163,7 +349,7 @@ async fn a_redrive_stops_when_the_target_is_full() {
     let redrive = ["redrive", "dead"];
     let error = server.run(&redrive).await.error_line();
     let expected =
-        "2 messages were moved: queue jobs is full: it holds 2 messages, the publish adds 1 message";
+        "2 messages were moved: the redrive stopped, because queue jobs is full: it holds 2 messages";
     assert!(error.contains(expected), "{error}");
     assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "jobs").await.ready), (1, 2));
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "a\n");
@@ -173,12 +359,13 @@ async fn a_redrive_stops_when_the_target_is_full() {
     server.run(&["queue", "create", "tight", "--max-bytes", "10"]).await.ok();
     server.run(&["publish", "dead", &"x".repeat(20)]).await.ok();
     let error = server.run(&["redrive", "dead", "--target", "tight"]).await.error_line();
-    assert!(error.contains("more than the queue's limit of 10 bytes"), "{error}");
+    assert!(error.contains("its limit is 10 bytes (max_bytes)"), "{error}");
     assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "tight").await.ready), (1, 0));
-    // A target that drops its oldest messages accepts everything.
+    // A redrive costs no other messages, so it also stops at a target that drops its oldest ones.
     server.run(&["queue", "update", "tight", "--overflow", "drop-oldest"]).await.ok();
-    server.run(&["redrive", "dead", "--target", "tight"]).await.ok();
-    assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "tight").await.ready), (0, 1));
+    let error = server.run(&["redrive", "dead", "--target", "tight"]).await.error_line();
+    assert!(error.contains("queue tight is full"), "{error}");
+    assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "tight").await.ready), (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,7 +489,8 @@ fn consume_until_poison(profile: Profile) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_poison_message_does_not_dead_letter_finished_messages() {
     let server = server().await;
-    let settings = ["--ordering", "by-key", "--max-attempts", "2", "--dead-letter-queue", "dead"];
+    let settings =
+        ["--ordering=by-key", "--max-attempts=2", "--retry-initial=0s", "--dead-letter-queue=dead"];
     server.run(&[&["queue", "create", "keyed"], &settings[..]].concat()).await.ok();
     let client = server.client().await;
     for body in ["a", "b", "c", "poison"] {

@@ -1,4 +1,4 @@
-//! Messages that are published with a delay.
+//! Messages that are published with a delay, and queues that have one.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use crate::support::raw::{Raw, expect_status};
-use crate::support::{Server, within};
+use crate::support::{Server, eventually, within};
 
 fn message(body: &'static str, seconds: i64) -> proto::Message {
     let delay = (seconds > 0).then_some(prost_types::Duration { seconds, nanos: 0 });
@@ -77,29 +77,65 @@ async fn a_delay_is_rejected_in_an_ordered_queue() {
     let server = Server::start().await;
     server.run(&["queue", "create", "line", "--ordering", "fifo"]).await.ok();
     server.run(&["queue", "create", "any"]).await.ok();
-    server.run(&["topic", "create", "t"]).await.ok();
-    for queue in ["line", "any"] {
-        server.run(&["topic", "bind", "t", queue]).await.ok();
-    }
     let mut raw = Raw::connect(&server).await;
     let messages = || vec![message("a", 0), message("b", 5)];
-    let topic = || Target::Topic("t".to_owned());
     let transact = proto::TransactRequest {
         publishes: vec![request(queue("any"), messages()), request(queue("line"), messages())],
         ..Default::default()
     };
     for (code, reason, _, text) in [
         expect_status(raw.queues.publish(request(queue("line"), messages())).await),
-        expect_status(raw.queues.publish(request(topic(), messages())).await),
         expect_status(raw.queues.transact(transact).await),
     ] {
         assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "DELAY_NOT_SUPPORTED"));
         assert!(text.contains("queue line") && text.contains("UNORDERED"), "{text}");
     }
     assert_eq!(counts(&server, "any").await, (0.into(), 0.into()), "all or nothing");
-    raw.queues.publish(request(topic(), vec![message("c", 0)])).await.unwrap();
     raw.queues.publish(request(queue("any"), messages())).await.unwrap();
-    assert_eq!(counts(&server, "any").await, (2.into(), 1.into()));
+    assert_eq!(counts(&server, "any").await, (1.into(), 1.into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_settings_of_one_bound_queue_do_not_fail_a_delayed_publish_to_a_topic() {
+    let server = Server::start().await;
+    server.run(&["topic", "create", "t"]).await.ok();
+    let queues = [
+        &["any"][..],
+        &["line", "--ordering", "fifo"],
+        &["short", "--time-to-live", "10ms"],
+        &["slow", "--ordering", "fifo", "--delay", "5h"],
+    ];
+    for queue in queues {
+        server.run(&[&["queue", "create"], queue].concat()).await.ok();
+        server.run(&["topic", "bind", "t", queue[0]]).await.ok();
+    }
+    server.run(&["publish", "--topic", "t", "--delay", "1h", "--ttl", "2h", "a"]).await.ok();
+    assert_eq!(counts(&server, "any").await, (0.into(), 1.into()));
+    assert_eq!(counts(&server, "slow").await, (0.into(), 1.into()));
+    assert_eq!(server.run(&["subscribe", "line", "--count", "1"]).await.ok(), "a\n");
+    eventually("the copy expires", async || (counts(&server, "short").await.1 == 0).then_some(())).await;
+}
+
+/// The timer alone must trigger the delivery.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fifo_queue_with_a_delay_delivers_late_and_in_order() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q", "--ordering", "fifo", "--delay", "700ms"]).await.ok();
+    let client = server.client().await;
+    let started = tokio::time::Instant::now();
+    client.publish("q", bbq_client::Message::new("a")).await.unwrap();
+    let got = client.receive("q", 1, Duration::from_secs(30), None).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(699), "it came after {:?}", started.elapsed());
+    client.ack("q", &[got[0].receipt()]).await.unwrap();
+
+    server.run(&["queue", "update", "q", "--delay", "1h"]).await.ok();
+    server.run(&["publish", "q", "b", "c"]).await.ok();
+    assert_eq!(counts(&server, "q").await, (0.into(), 2.into()));
+    let text = server.run(&["explain", "q", "3"]).await.ok();
+    assert!(text.contains("delays every message by 1h") && text.contains("all earlier messages"), "{text}");
+    server.run(&["queue", "update", "q", "--delay", "0s"]).await.ok();
+    server.run(&["publish", "q", "d"]).await.ok();
+    assert_eq!(server.run(&["subscribe", "q", "--count", "3"]).await.ok(), "b\nc\nd\n");
 }
 
 /// Delayed messages cost memory, so their number is limited. Removing one frees its slot.

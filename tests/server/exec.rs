@@ -1,4 +1,4 @@
-//! `bbq subscribe --exec`: concurrency, shutdown, and the command's environment.
+//! `bbq subscribe --exec`: concurrency, failures, lost leases, shutdown, and the command's environment.
 
 use std::fs::OpenOptions;
 use std::path::PathBuf;
@@ -36,9 +36,10 @@ impl Gate {
     }
 }
 
+/// A queue without a backoff, so that a nacked message is ready at once.
 async fn server_with(messages: &[&str]) -> Server {
     let server = Server::start().await;
-    server.run(&["queue", "create", "q"]).await.ok();
+    server.run(&["queue", "create", "q", "--retry-initial", "0s"]).await.ok();
     server.run(&[&["publish", "q", "--attr", "kind=x"], messages].concat()).await.ok();
     server
 }
@@ -274,7 +275,7 @@ async fn failed_acks_are_reported_once() {
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(1));
     let stderr = worker.stderr.text();
-    assert!(!stderr.contains("cannot ack or nack"), "{stderr}");
+    assert!(!stderr.contains("the ack failed"), "{stderr}");
     assert!(stderr.ends_with("error: 3 messages were not settled and will be redelivered\n"), "{stderr}");
     let mut warnings: Vec<_> = stderr.lines().filter(|line| line.starts_with("warning: ")).collect();
     let count = warnings.len();
@@ -282,17 +283,111 @@ async fn failed_acks_are_reported_once() {
     assert!(count >= 1 && warnings.len() == count, "{stderr}");
 }
 
+/// Starts a worker whose command never ends, and returns it with the process id of the command's child. The
+/// command would answer a SIGTERM with exit code 0, which must not get its message acked.
+async fn hanging_worker(server: &Server, args: &[&str]) -> (Process, Pid) {
+    let command = "trap 'exit 0' TERM; sleep 1000 & echo $!; wait";
+    let worker = server.cli(&[&["subscribe", "q", "--exec", command], args].concat()).spawn();
+    let child = Pid::from_raw(worker.stdout.lines(1).await[0].parse().unwrap()).unwrap();
+    (worker, child)
+}
+
+async fn until_exited(child: Pid) {
+    eventually("the child has exited", async || test_kill_process(child).is_err().then_some(())).await;
+}
+
+async fn next_attempt(server: &Server) -> Value {
+    server.run(&["receive", "q", "--wait", "60s", "--json"]).await.json()[0]["attempt"].clone()
+}
+
 /// Child processes must not keep working on a message that is redelivered to another worker.
 #[tokio::test(flavor = "multi_thread")]
-async fn killing_a_command_kills_its_children() {
+async fn a_shutdown_kills_commands_with_their_children_and_counts_no_attempt() {
+    for (grace, signals, code) in [("10ms", &[Signal::INT][..], 0), ("1h", &[Signal::INT, Signal::TERM], 1)] {
+        let server = server_with(&["a"]).await;
+        let (mut worker, child) = hanging_worker(&server, &["--grace", grace]).await;
+        test_kill_process(child).unwrap();
+        for signal in signals {
+            worker.signal(*signal);
+        }
+        assert_eq!(worker.wait().await.code(), Some(code));
+        until_exited(child).await;
+        assert_eq!(next_attempt(&server).await, 1);
+    }
+}
+
+/// As under systemd, which sends SIGTERM to every process of a service.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_the_shutdown_terminates_counts_no_attempt() {
+    let server = server_with(&["a", "b"]).await;
+    let gate = Gate::new().await;
+    let command = gate.command("kill -TERM $$");
+    let mut worker = server.cli(&["subscribe", "q", "--max-in-flight", "2", "--exec", &command]).spawn();
+    worker.stdout.lines(1).await;
+    server.until_counts("q", 0, 2).await;
+    worker.signal(Signal::TERM);
+    // The worker has seen the signal once it returns the prefetched message.
+    server.until_counts("q", 1, 1).await;
+    gate.open();
+    assert_eq!(worker.wait().await.code(), Some(0));
+    let again = server.run(&["receive", "q", "--max", "2", "--json"]).await.json();
+    assert_eq!(again.iter().map(|delivery| &delivery["attempt"]).collect::<Vec<_>>(), [1, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_is_killed_when_its_processing_timeout_ends_the_lease() {
     let server = server_with(&["a"]).await;
-    let command = "sleep 1000 & echo $!; wait";
-    let mut worker = server.cli(&["subscribe", "q", "--grace", "10ms", "--exec", command]).spawn();
-    let started = worker.stdout.lines(1).await;
-    let started = Pid::from_raw(started[0].parse().unwrap()).unwrap();
-    test_kill_process(started).unwrap();
-    worker.signal(Signal::INT);
-    worker.wait().await;
-    eventually("the child has exited", async || test_kill_process(started).is_err().then_some(())).await;
-    server.until_counts("q", 1, 0).await;
+    server.run(&["queue", "update", "q", "--processing-timeout", "3s", "--max-attempts", "1"]).await.ok();
+    let (worker, child) = hanging_worker(&server, &[]).await;
+    until_exited(child).await;
+    worker.stderr.contains("the lease was lost").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_is_killed_when_its_lease_cannot_be_extended() {
+    let mut server = server_with(&["a"]).await;
+    let (worker, child) = hanging_worker(&server, &["--lease-duration", "3s"]).await;
+    server.kill().await;
+    until_exited(child).await;
+    worker.stderr.contains("the lease was lost").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bad_message_does_not_hold_up_the_good_ones_of_a_default_queue() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q"]).await.ok();
+    server.run(&["publish", "q", "bad"]).await.ok();
+    server.run(&["publish", "q", "good", "--count", "100"]).await.ok();
+    let mut worker = server.cli(&["subscribe", "q", "--json", "--exec", "grep -q good"]).spawn();
+    worker.stdout.until("100 acks", |text| text.matches("\"acked\"").count() == 100).await;
+    worker.signal(Signal::TERM);
+    assert_eq!(worker.wait().await.code(), Some(0));
+    let rest = server.run(&["peek", "q", "--json"]).await.json();
+    assert_eq!(rest.iter().map(|message| &message["body"]).collect::<Vec<_>>(), ["bad"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_keeps_the_exit_status_and_the_end_of_standard_error() {
+    let server = server_with(&["a"]).await;
+    server.run(&["queue", "update", "q", "--retry-initial", "1h", "--retry-max", "1h"]).await.ok();
+    let command = "seq 100000 >&2; echo no such file >&2; exit 3";
+    let output = server.run(&["subscribe", "q", "--count", "1", "--exec", command]).await;
+    assert!(output.stderr.starts_with("1\n2\n") && output.stderr.contains("\n100000\nno such file\n"));
+    let waiting = server.run(&["peek", "q", "--json"]).await.json().remove(0);
+    assert_eq!(waiting["state"], "delayed");
+    let error = waiting["last_failure"]["error"].as_str().unwrap();
+    assert!(error.starts_with("the command ended with exit status: 3: "), "{error}");
+    assert!(error.ends_with("99999 100000 no such file"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exit_code_75_snoozes_only_if_asked_to() {
+    let server = server_with(&["a"]).await;
+    let outcomes = async |args: &[&str]| {
+        let subscribe = ["subscribe", "q", "--count", "2", "--json", "--exec", "exit 75"];
+        let ended = server.run(&[&subscribe, args].concat()).await.json();
+        ended.iter().map(|ended| json!([ended["outcome"], ended["attempt"]])).collect::<Value>()
+    };
+    assert_eq!(outcomes(&["--snooze", "100ms"]).await, json!([["snoozed", 1], ["snoozed", 1]]));
+    assert_eq!(outcomes(&[]).await, json!([["nacked", 1], ["nacked", 2]]));
 }

@@ -48,9 +48,7 @@ async fn a_full_queue_rejects_a_publish_and_names_the_remedy() {
 async fn drop_oldest_works_across_a_restart() {
     let mut server = Server::start().await;
     server.run(&["queue", "create", "q", "--max-messages", "3", "--overflow", "drop-oldest"]).await.ok();
-    let too_large = server.run(&["publish", "q", "a", "b", "c", "d"]).await.error_line();
-    assert!(!too_large.contains("DROP_OLDEST") && too_large.contains("raise the limit"), "{too_large}");
-    server.run(&["publish", "q", "a", "b", "c"]).await.ok();
+    server.run(&["publish", "q", "more than fit", "a", "b", "c"]).await.ok();
     server.run(&["publish", "q", "d"]).await.ok();
     server.kill().await;
     let server = server.restart().await;

@@ -14,6 +14,7 @@ mod cli_output;
 mod dead_letters;
 mod deadlines;
 mod delays;
+mod disconnects;
 mod documentation;
 mod drain;
 mod exec;

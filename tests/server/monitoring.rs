@@ -64,13 +64,14 @@ async fn every_metric_in_alerts_and_panels_is_exported() {
     let client = server.client().await;
     let settings = QueueSettings {
         max_messages: 100,
-        max_attempts: 1,
+        max_attempts: Some(1),
         dead_letter_queue: "jobs-failed".to_owned(),
         ..QueueSettings::default()
     };
     client.create_queue("jobs-failed", QueueSettings::default()).await.unwrap();
     client.create_queue("jobs", settings).await.unwrap();
     client.publish_all("jobs", vec![Message::new("a"), Message::new("b")]).await.unwrap();
+    client.create_topic("orders").await.unwrap();
     let taken = client.receive("jobs", 1, Duration::ZERO, None).await.unwrap();
     client.nack("jobs", &[taken[0].receipt()], &Nack::new()).await.unwrap();
     server.run(&["backup", server.data().join("../a.backup").to_str().unwrap()]).await.ok();
@@ -78,10 +79,6 @@ async fn every_metric_in_alerts_and_panels_is_exported() {
     let (rules, dashboard) = (page(RULES), dashboard());
     let mut wanted = metrics(&rules);
     wanted.extend(expressions(&dashboard).into_iter().flat_map(metrics));
-    // Counters appear on first use, and nothing expires or is dropped in this test.
-    for absent in ["bbq_messages_expired_total", "bbq_messages_dropped_total"] {
-        assert!(wanted.remove(absent));
-    }
     eventually("all metrics are exported", async || {
         let (_, text) = server.get("/metrics").await;
         let exported = metrics(&text);
@@ -92,6 +89,45 @@ async fn every_metric_in_alerts_and_panels_is_exported() {
         missing.is_empty().then_some(())
     })
     .await;
+}
+
+/// `z` is beyond `broker.queues_in_metrics`, so only the total and the log show its removals.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_removal_without_an_ack_is_counted_and_logged_once() {
+    let server =
+        Server::start_with(&["--set=store.checkpoint_interval_ms=100", "--set=broker.queues_in_metrics=3"])
+            .await;
+    let small = ["--max-messages=1", "--overflow=drop-oldest"];
+    for (queue, flags) in [("a", &small[..]), ("b", &["--discard-dead-letters"]), ("c", &[]), ("z", &small)] {
+        server.run(&[&["queue", "create", queue], flags].concat()).await.ok();
+    }
+    let client = server.client().await;
+    client.create_topic("t").await.unwrap();
+    for queue in ["a", "a", "a", "z", "z", "b"] {
+        client.publish(queue, "m").await.unwrap();
+    }
+    let held = client.receive("b", 1, Duration::from_secs(30), None).await.unwrap();
+    client.nack("b", &[held[0].receipt()], &Nack::dead_letter("")).await.unwrap();
+    server.run(&["publish", "c", "--ttl=1s", "m"]).await.ok();
+    client.publish_to_topic("t", "", "m").await.unwrap();
+    let expected = [
+        r#"bbq_queue_dropped_total{queue="a",reason="overflow"} 2"#,
+        r#"bbq_queue_dropped_total{queue="b",reason="discarded"} 1"#,
+        r#"bbq_queue_dropped_total{queue="c",reason="expired"} 1"#,
+        r#"bbq_queue_dropped_total{queue="c",reason="overflow"} 0"#,
+        r#"bbq_topic_dropped_total{topic="t",reason="unroutable"} 1"#,
+        r#"bbq_messages_dropped_total{reason="overflow"} 3"#,
+    ];
+    let text = eventually("all removals are counted", async || {
+        let (_, text) = server.get("/metrics").await;
+        expected.iter().all(|wanted| text.lines().any(|line| line == *wanted)).then_some(text)
+    })
+    .await;
+    assert!(!text.contains("queue=\"z\""));
+    for advice in ["dead_letter_expired", "discard_dead_letters", "no binding of the topic matched"] {
+        server.process.stderr.contains(advice).await;
+    }
+    assert_eq!(server.log().matches("the queue is full (DROP_OLDEST)").count(), 2, "once for a, once for z");
 }
 
 /// The value of a metric of a queue.

@@ -39,7 +39,7 @@ async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
     const MESSAGES: usize = 300;
     const ROUNDS_MAX: usize = 500;
     let mut server = Server::start().await;
-    server.run(&["queue", "create", QUEUE, "--ordering", "fifo"]).await.ok();
+    server.run(&["queue", "create", QUEUE, "--ordering", "fifo", "--retry-initial", "0s"]).await.ok();
     let client = server.client().await;
     client.publish_all(QUEUE, (0..MESSAGES).map(|n| n.to_string().into()).collect()).await.unwrap();
     let acks = Arc::new(Mutex::new(Acks::default()));
@@ -103,7 +103,7 @@ async fn work(client: Client, round: usize, acks: Arc<Mutex<Acks>>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fifo_nack_revokes_later_deliveries() {
     let server = Server::start().await;
-    server.run(&["queue", "create", QUEUE, "--ordering", "fifo"]).await.ok();
+    server.run(&["queue", "create", QUEUE, "--ordering", "fifo", "--retry-initial", "0s"]).await.ok();
     server.run(&["publish", QUEUE, "0", "1", "2"]).await.ok();
     let client = server.client().await;
     let mut stream = subscribe(&client, 3).await;
@@ -178,6 +178,6 @@ async fn settings_change_while_the_queue_is_in_use() {
     let shown = server.run(&["queue", "show", QUEUE, "--json"]).await.json().remove(0);
     assert_eq!(
         (&shown["settings"]["ordering"], shown["settings"].get("max_attempts")),
-        (&json!("fifo"), None)
+        (&json!("fifo"), Some(&json!(0)))
     );
 }

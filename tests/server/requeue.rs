@@ -1,16 +1,18 @@
-//! A consumer's messages are requeued when it cancels, disconnects, resets its stream, is killed or is
-//! stopped, over both transports.
+//! A consumer's messages are requeued when it leaves, resets its stream, disconnects or is killed, over both
+//! transports. The attempt counts if the stream has no session; the Rust client and the CLI always have one.
 //!
 //! Leases last an hour here, so lease expiry never causes the requeue.
 
 use std::any::Any;
 use std::net::{SocketAddr, UdpSocket};
 
-use bbq_client::{Client, Delivery, Profile, Subscription, Transport, proto};
+use bbq_client::{Client, Delivery, Subscription, Transport, proto};
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
+use tonic::Streaming;
 
+use crate::support::raw::{self, channel_at};
 use crate::support::{Process, Server, eventually, within};
 use crate::wire_h3::Raw;
 
@@ -57,9 +59,9 @@ impl Fixture {
         subscribe(&self.client).await
     }
 
-    /// Asserts that `waiting` gets every message as a second attempt, and acks them.
-    async fn assert_redelivered_to(&self, mut waiting: Subscription) {
-        let got = take(&mut waiting, 2).await;
+    /// Asserts that `waiting` gets every message with this attempt number, and acks them.
+    async fn assert_redelivered_to(&self, mut waiting: Subscription, attempt: u32) {
+        let got = take(&mut waiting, attempt).await;
         for ack in got.into_iter().map(Delivery::ack).collect::<Vec<_>>() {
             within("an ack", ack).await.unwrap();
         }
@@ -98,28 +100,33 @@ async fn rounds(transport: Transport, count: usize, mut leave: impl AsyncFnMut(&
         fixture.publish().await;
         let holder = leave(&fixture).await;
         let waiting = fixture.waiting().await;
+        let attempt = if matches!(holder, Holder::Drops(_) | Holder::Closes(..)) { 1 } else { 2 };
         let kept = holder.leave().await;
-        fixture.assert_redelivered_to(waiting).await;
+        fixture.assert_redelivered_to(waiting, attempt).await;
         drop(kept);
     }
 }
 
 /// A consumer that holds all messages, by the way it will leave.
 enum Holder {
-    Cancels(Subscription),
+    Drops(Subscription),
     Closes(Client, Subscription),
+    Cancels(Box<Http2Call>),
     Resets(Raw, quinn::SendStream, quinn::RecvStream),
     StopsReading(Raw, quinn::SendStream, quinn::RecvStream),
     ClosesQuic(Raw, quinn::SendStream, quinn::RecvStream),
-    IsCut(oneshot::Sender<()>, Client, Subscription),
+    IsCut(oneshot::Sender<()>, Box<Http2Call>),
 }
+
+type Http2Call = (raw::Raw, Streaming<proto::SubscribeResponse>);
 
 impl Holder {
     /// Leaves. The caller keeps the returned handles alive, so that dropping them is not what the server
     /// notices.
     async fn leave(self) -> Option<Box<dyn Any + Send>> {
         match self {
-            Self::Cancels(subscription) => drop(subscription),
+            Self::Drops(subscription) => drop(subscription),
+            Self::Cancels(call) => return Some(Box::new(call.0)),
             Self::Closes(client, _subscription) => client.close().await,
             Self::Resets(raw, mut send, mut recv) => {
                 // Cancel both directions, as clients do. The reset may fail because the request is already
@@ -136,16 +143,16 @@ impl Holder {
                 raw.connection.close(0xdead_u32.into(), b"gone");
                 return Some(Box::new((send, recv)));
             }
-            Self::IsCut(cut, client, subscription) => {
+            Self::IsCut(cut, call) => {
                 cut.send(()).unwrap();
-                return Some(Box::new((client, subscription)));
+                return Some(call);
             }
         }
         None
     }
 }
 
-async fn cancelled(transport: Transport) {
+async fn dropped(transport: Transport) {
     let mut holders = Vec::new();
     rounds(transport, ROUNDS, async |fixture| {
         if holders.is_empty() {
@@ -153,23 +160,23 @@ async fn cancelled(transport: Transport) {
         }
         let mut subscription = subscribe(&holders[0]).await;
         take(&mut subscription, 1).await;
-        Holder::Cancels(subscription)
+        Holder::Drops(subscription)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_stream_requeues_over_http3() {
-    cancelled(Transport::Http3).await;
+async fn a_dropped_subscription_requeues_uncounted_over_http3() {
+    dropped(Transport::Http3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_stream_requeues_over_http2() {
-    cancelled(Transport::Http2).await;
+async fn a_dropped_subscription_requeues_uncounted_over_http2() {
+    dropped(Transport::Http2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_connection_requeues_over_http3() {
+async fn a_closed_client_requeues_uncounted() {
     rounds(Transport::Http3, ROUNDS, async |fixture| {
         let client = fixture.server.client_over(Transport::Http3).await;
         let mut subscription = subscribe(&client).await;
@@ -179,17 +186,36 @@ async fn a_closed_connection_requeues_over_http3() {
     .await;
 }
 
+fn hold_all() -> proto::SubscribeRequest {
+    proto::SubscribeRequest { queue: QUEUE.to_owned(), max_in_flight: HELD, ..Default::default() }
+}
+
+/// Subscribes without a session, and reads all messages.
+async fn http2_call(fixture: &Fixture, address: SocketAddr) -> Box<Http2Call> {
+    let token = fixture.server.profile().token.unwrap();
+    let mut raw = raw::Raw::over(&channel_at(&fixture.server, address).await, &token);
+    let mut stream = within("a stream", raw.queues.subscribe(hold_all())).await.unwrap().into_inner();
+    let mut received = 0;
+    while received < HELD as usize {
+        received += within("messages", stream.message()).await.unwrap().unwrap().deliveries.len();
+    }
+    Box::new((raw, stream))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_stream_requeues_over_http2() {
+    rounds(Transport::Http2, 20, async |fixture| {
+        Holder::Cancels(http2_call(fixture, fixture.server.address).await)
+    })
+    .await;
+}
+
 /// The TCP connection is reset without any HTTP/2 frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_connection_requeues_over_http2() {
     rounds(Transport::Http2, ROUNDS, async |fixture| {
         let (address, cut) = relay(fixture.server.address).await;
-        let url = format!("https://{address}");
-        let profile = Profile { url, transport: Transport::Http2, ..fixture.server.profile() };
-        let client = within("connecting", Client::connect(profile)).await.unwrap();
-        let mut subscription = subscribe(&client).await;
-        take(&mut subscription, 1).await;
-        Holder::IsCut(cut, client, subscription)
+        Holder::IsCut(cut, http2_call(fixture, address).await)
     })
     .await;
 }
@@ -216,12 +242,7 @@ async fn relay(to: SocketAddr) -> (SocketAddr, oneshot::Sender<()>) {
 
 async fn raw(fixture: &Fixture) -> (Raw, quinn::SendStream, quinn::RecvStream) {
     let raw = Raw::connect(&fixture.server).await;
-    let request = proto::SubscribeRequest {
-        queue: QUEUE.to_owned(),
-        max_in_flight: HELD,
-        ..proto::SubscribeRequest::default()
-    };
-    let (send, recv) = raw.subscribe(&request).await;
+    let (send, recv) = raw.subscribe(&hold_all()).await;
     fixture.until_all_leased().await;
     (raw, send, recv)
 }
@@ -284,6 +305,7 @@ async fn process(fixture: &Fixture, transport: Transport, args: &[&str]) -> Proc
     process
 }
 
+/// The first crash of a session that holds several messages counts for none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_a_consumer_requeues() {
     for transport in TRANSPORTS {
@@ -292,7 +314,7 @@ async fn killing_a_consumer_requeues() {
         consumer.stdout.lines(HELD as usize).await;
         let waiting = fixture.waiting().await;
         consumer.kill().await;
-        fixture.assert_redelivered_to(waiting).await;
+        fixture.assert_redelivered_to(waiting, 1).await;
     }
 }
 
@@ -307,19 +329,6 @@ async fn killing_a_busy_consumer_requeues() {
         let waiting = fixture.waiting().await;
         // Don't wait for the process: its commands may keep its output open a little longer.
         consumer.signal(Signal::KILL);
-        fixture.assert_redelivered_to(waiting).await;
-    }
-}
-
-/// With SIGSTOP the connection stays open but stops responding.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_a_consumer_requeues() {
-    for transport in TRANSPORTS {
-        let fixture = Fixture::start(transport).await;
-        let mut consumer = process(&fixture, transport, &["--no-ack"]).await;
-        let waiting = fixture.waiting().await;
-        consumer.signal(Signal::STOP);
-        fixture.assert_redelivered_to(waiting).await;
-        consumer.kill().await;
+        fixture.assert_redelivered_to(waiting, 1).await;
     }
 }

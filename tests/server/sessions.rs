@@ -9,6 +9,7 @@ use crate::support::raw::Raw;
 use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "q";
+const LONG_RECONNECT: [&str; 2] = ["--set", "broker.session_reconnect_ms=3600000"];
 
 /// A worker that uses the protocol directly, without `bbq-client`.
 struct Worker {
@@ -62,9 +63,12 @@ impl Worker {
 }
 
 async fn server_with(messages: &[&str], max_attempts: u32) -> Server {
-    let server = Server::start().await;
+    fill(Server::start().await, messages, max_attempts).await
+}
+
+async fn fill(server: Server, messages: &[&str], max_attempts: u32) -> Server {
     let client = server.client().await;
-    let settings = proto::QueueSettings { max_attempts, ..proto::QueueSettings::default() };
+    let settings = proto::QueueSettings { max_attempts: Some(max_attempts), ..Default::default() };
     client.create_queue(QUEUE, settings).await.unwrap();
     for &message in messages {
         client.publish(QUEUE, Message::new(message.to_owned())).await.unwrap();
@@ -188,21 +192,24 @@ async fn a_closing_worker_keeps_its_leases_and_gets_no_new_ones() {
     assert_eq!(attempts(&other.take(2).await), [(2, 1), (3, 1)]);
 }
 
+/// Neither the wait for a session nor the backoff applies, and `concurrency` does not limit what counts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_worker_counts_attempts_only_for_messages_in_progress() {
-    let server = server_with(&["a", "b", "c"], 0).await;
-    let mut worker = Worker::start(&server, SubscribeRequest { concurrency: 1, ..subscription() }).await;
+async fn a_cancelled_stream_without_a_session_is_redelivered_at_once_and_counted() {
+    let server = fill(Server::start_with(&LONG_RECONNECT).await, &["a", "b", "c"], 0).await;
+    let backoff = proto::RetryBackoff { initial: lease(3600), ..Default::default() };
+    let settings = proto::QueueSettings { retry_backoff: Some(backoff), ..Default::default() };
+    server.client().await.update_queue(QUEUE, settings, vec!["retry_backoff".into()]).await.unwrap();
+    let request = SubscribeRequest { concurrency: 1, lease_duration: lease(3600), ..subscription() };
+    let mut worker = Worker::start(&server, request).await;
     assert_eq!(attempts(&worker.take(3).await), [(1, 1), (2, 1), (3, 1)]);
-    drop(worker);
     let mut next = Worker::start(&server, subscription()).await;
-    let mut again = attempts(&next.take(3).await);
-    again.sort_unstable();
-    assert_eq!(again, [(1, 2), (2, 1), (3, 1)]);
+    drop(worker.stream);
+    assert_eq!(attempts(&next.take(3).await), [(1, 2), (2, 2), (3, 2)]);
 }
 
 /// The worker is dead, but its connection has not timed out yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_leases_count_attempts_only_for_messages_in_progress() {
+async fn every_expired_lease_counts_as_an_attempt() {
     let server = server_with(&["a", "b", "c"], 0).await;
     let request = SubscribeRequest { concurrency: 1, lease_duration: lease(1), ..subscription() };
     let mut silent = Worker::start(&server, request).await;
@@ -211,29 +218,48 @@ async fn expired_leases_count_attempts_only_for_messages_in_progress() {
     let mut next = Worker::start(&server, subscription()).await;
     let mut again = attempts(&next.take(3).await);
     again.sort_unstable();
-    assert_eq!(again, [(1, 2), (2, 1), (3, 1)]);
+    assert_eq!(again, [(1, 2), (2, 2), (3, 2)]);
 }
 
-/// The last attempt is delivered in isolation, so that no other message is charged for the crash.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_poison_message_is_dropped_without_its_neighbours() {
-    let server = server_with(&["poison", "b", "c"], 2).await;
-    let mut worker = Worker::start(&server, SubscribeRequest { concurrency: 2, ..subscription() }).await;
-    worker.take(3).await;
-    drop(worker);
-    let mut worker = Worker::start(&server, SubscribeRequest { concurrency: 2, ..subscription() }).await;
-    let healthy = worker.take(1).await;
-    assert_eq!((healthy[0].sequence, healthy[0].last_attempt), (3, false));
-    worker.ack(&healthy[0].receipt).await;
-    let isolated = worker.take(1).await;
-    assert_eq!((isolated[0].sequence, isolated[0].last_attempt), (1, true));
-    server.until_counts(QUEUE, 1, 1).await;
-    drop(worker);
-    let mut worker = Worker::start(&server, subscription()).await;
-    let last = worker.take(1).await;
-    assert_eq!(attempts(&last), [(2, 2)], "the poisoned one is dropped, its neighbour is not");
-    worker.ack(&last[0].receipt).await;
+async fn a_worker_that_reconnects_keeps_its_message_and_uses_no_attempt() {
+    let server = fill(Server::start_with(&LONG_RECONNECT).await, &["a"], 1).await;
+    let client = server.client().await;
+    let mut worker = Worker::start(&server, in_session(&[])).await;
+    let receipts = [worker.take(1).await.remove(0).receipt];
+    for _ in 0..3 {
+        drop(worker);
+        eventually("the stream is gone", async || {
+            (client.get_queue(QUEUE).await.unwrap().stats.unwrap().consumers == 0).then_some(())
+        })
+        .await;
+        server.until_counts(QUEUE, 0, 1).await;
+        worker = Worker::start(&server, in_session(&receipts)).await;
+    }
+    worker.ack(&receipts[0]).await;
     server.until_counts(QUEUE, 0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_does_not_reconnect_loses_its_messages_before_their_leases_end() {
+    let server = Server::start_with(&["--set", "broker.session_reconnect_ms=100"]).await;
+    let server = fill(server, &["a", "b", "c"], 1).await;
+    let request = SubscribeRequest { lease_duration: lease(3600), ..in_session(&[]) };
+    Worker::start(&server, request).await.take(3).await;
+    let mut next = Worker::start(&server, subscription()).await;
+    assert_eq!(attempts(&next.take(3).await), [(1, 1), (2, 1), (3, 1)], "a first crash is not counted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_leaves_returns_its_messages_at_once_and_uncounted() {
+    let server = fill(Server::start_with(&LONG_RECONNECT).await, &["a"], 1).await;
+    let request = SubscribeRequest { lease_duration: lease(3600), ..in_session(&[]) };
+    let mut worker = Worker::start(&server, request).await;
+    worker.take(1).await;
+    let mut leaving = Worker::start(&server, SubscribeRequest { closing: true, ..in_session(&[]) }).await;
+    assert_eq!(within("the end of the stream", leaving.stream.message()).await.unwrap(), None);
+    let mut next = Worker::start(&server, subscription()).await;
+    assert_eq!(attempts(&next.take(1).await), [(1, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

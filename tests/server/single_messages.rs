@@ -5,7 +5,8 @@ use std::time::Duration;
 use bbq_client::{Nack, proto};
 use serde_json::{Value, json};
 
-use crate::support::{Server, within};
+use crate::support::raw::Raw;
+use crate::support::{Server, eventually, within};
 
 /// Returns the sequences in the queue.
 async fn sequences(server: &Server, queue: &str) -> Vec<Value> {
@@ -99,6 +100,118 @@ async fn explain_names_the_blocked_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn explain_shows_the_failure_that_holds_up_a_message_or_a_queue() {
+    let server = Server::start().await;
+    let client = server.client().await.with_consumer_name("worker-7");
+    for ordering in ["unordered", "fifo", "by-key"] {
+        server
+            .run(&["queue", "create", ordering, "--ordering", ordering, "--retry-initial", "1h"])
+            .await
+            .ok();
+        let key: &[&str] = if ordering == "by-key" { &["--key", "k"] } else { &[] };
+        let bodies: &[&str] = if ordering == "unordered" { &["a"] } else { &["a", "b"] };
+        server.run(&[&["publish", ordering], key, bodies].concat()).await.ok();
+        let mut raw = Raw::connect(&server).await;
+        let taken = client.receive(ordering, 1, Duration::ZERO, None).await.unwrap();
+        let (queue, receipts) = (ordering.to_owned(), vec![taken[0].receipt().to_owned()]);
+        let nack =
+            proto::NackRequest { queue, receipts, reason: "no such user".into(), ..Default::default() };
+        raw.queues.nack(nack).await.unwrap();
+        assert!(client.receive(ordering, 1, Duration::ZERO, None).await.unwrap().is_empty());
+        for args in [&[ordering][..], &[ordering, "1"], &[ordering, &bodies.len().to_string()]] {
+            let (_, text) = explain(&server, args).await;
+            for part in ["Message 1 last failed", "on worker-7", "\"no such user\"", "will be retried"] {
+                assert!(text.contains(part), "{args:?}: {text}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_names_the_later_lease_that_a_message_waits_for() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    for (ordering, key) in [("fifo", &[][..]), ("by-key", &["--key", "k"])] {
+        server
+            .run(&["queue", "create", ordering, "--ordering", ordering, "--retry-initial", "0s"])
+            .await
+            .ok();
+        server.run(&[&["publish", ordering, "a", "b"], key].concat()).await.ok();
+        let lease = Some(Duration::from_secs(3600));
+        let taken = client.receive(ordering, 2, Duration::ZERO, lease).await.unwrap();
+        client.nack(ordering, &[taken[0].receipt()], &Nack::new()).await.unwrap();
+        assert_eq!(explain(&server, &[ordering, "1"]).await.0, "order");
+        for args in [&[ordering][..], &[ordering, "1"]] {
+            let (_, text) = explain(&server, args).await;
+            assert!(text.contains("waits for message 2"), "{args:?}: {text}");
+        }
+    }
+}
+
+/// Subscribes with a session of its own, and returns the stream once it has delivered `count` messages.
+async fn hold(server: &Server, session: &str, count: usize) -> tonic::Streaming<proto::SubscribeResponse> {
+    let (queue, session) = ("jobs".to_owned(), session.to_owned());
+    let request = proto::SubscribeRequest { queue, session, max_in_flight: 9, ..Default::default() };
+    let mut stream = Raw::connect(server).await.queues.subscribe(request).await.unwrap().into_inner();
+    let mut delivered = 0;
+    while delivered < count {
+        delivered += within("a delivery", stream.message()).await.unwrap().unwrap().deliveries.len();
+    }
+    stream
+}
+
+async fn until_explained(server: &Server, args: &[&str], part: &str) -> String {
+    eventually(part, async || {
+        let (blocked_reason, text) = explain(server, args).await;
+        text.contains(part).then_some(blocked_reason)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_says_that_a_lease_waits_for_its_disconnected_consumer() {
+    let server = Server::start_with(&["--set", "broker.session_reconnect_ms=600000"]).await;
+    server.run(&["queue", "create", "jobs", "--lease-duration", "1h"]).await.ok();
+    server.run(&["publish", "jobs", "a"]).await.ok();
+    let stream = hold(&server, "s", 1).await;
+    assert!(explain(&server, &["jobs", "1"]).await.1.contains("unless it is extended"));
+    drop(stream);
+    assert_eq!(until_explained(&server, &["jobs", "1"], "has disconnected").await, "leased");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_says_that_a_suspect_waits_for_a_consumer_without_one() {
+    let server = Server::start_with(&["--set", "broker.session_reconnect_ms=1"]).await;
+    server.run(&["queue", "create", "jobs", "--lease-duration", "1h", "--retry-initial", "0s"]).await.ok();
+    server.run(&["publish", "jobs", "a", "b"]).await.ok();
+    for session in ["s", "t"] {
+        drop(hold(&server, session, 2).await);
+        until_explained(&server, &["jobs", "2"], "has no consumers").await;
+    }
+    let _stream = hold(&server, "u", 1).await;
+    for args in [&["jobs"][..], &["jobs", "2"]] {
+        let (blocked_reason, text) = explain(&server, args).await;
+        assert_eq!(blocked_reason, "busy", "{text}");
+        assert!(text.contains("Message 2 is suspected of crashing consumers: 2"), "{text}");
+        assert!(text.contains("one holds message 1."), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purged_message_can_be_published_again_with_its_deduplication_id() {
+    let mut server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--deduplication-window", "1h"]).await.ok();
+    server.run(&["publish", "jobs", "--dedup-id", "x", "a"]).await.ok();
+    server.run(&["queue", "purge", "jobs"]).await.ok();
+    assert!(server.stop().await.success());
+    let server = server.restart().await;
+    for body in ["b", "c"] {
+        server.run(&["publish", "jobs", "--dedup-id", "x", body]).await.ok();
+    }
+    assert_eq!(sequences(&server, "jobs").await, [2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_delayed_message_ages_only_once_it_is_ready() {
     let server = Server::start().await;
     let client = server.client().await;
@@ -107,10 +220,10 @@ async fn a_delayed_message_ages_only_once_it_is_ready() {
     server.run(&["publish", "jobs", "--delay=1h", "later"]).await.ok();
     assert_eq!(oldest().await, None);
     server.run(&["publish", "jobs", "--delay=1s", "soon"]).await.ok();
-    let since = crate::support::eventually("the message is ready", oldest).await;
+    let since = eventually("the message is ready", oldest).await;
     let ready = client.peek("jobs", proto::MessageState::Ready, Default::default()).await.unwrap();
     assert!(since.seconds > ready.items[0].published_at.unwrap().seconds, "the delay does not count as age");
-    crate::support::eventually("the metric shows the age", async || {
+    eventually("the metric shows the age", async || {
         let metrics = server.get("/metrics").await.1;
         let age = metrics.lines().find(|line| line.starts_with("bbq_queue_oldest_message_age_seconds{"))?;
         (!age.ends_with(" 0")).then_some(())

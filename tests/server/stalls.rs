@@ -19,7 +19,12 @@ const HOUR: i64 = 3600;
 async fn queue(server: &Server) -> Client {
     let client = server.client().await;
     let lease_duration = Some(prost_types::Duration { seconds: 2, nanos: 0 });
-    let settings = proto::QueueSettings { lease_duration, ..proto::QueueSettings::default() };
+    let no_backoff = proto::RetryBackoff { initial: Some(Default::default()), ..Default::default() };
+    let settings = proto::QueueSettings {
+        lease_duration,
+        retry_backoff: Some(no_backoff),
+        ..proto::QueueSettings::default()
+    };
     client.create_queue("q", settings).await.unwrap();
     client
 }
@@ -150,7 +155,7 @@ async fn wall_clock_jumps_do_not_change_lease_durations() {
 }
 
 /// A stream reads one response and then stalls. Its leases expire, and no backlog builds up in the server.
-/// Deliveries that were never sent don't count as attempts, so no message is dropped.
+/// Deliveries that were never sent don't count as attempts, so no message is dead-lettered.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_stops_reading_takes_no_memory_and_loses_nothing() {
     const MESSAGES: u64 = 2000;
@@ -159,7 +164,7 @@ async fn a_stream_that_stops_reading_takes_no_memory_and_loses_nothing() {
     let client = server.client().await;
     let settings = proto::QueueSettings {
         lease_duration: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
-        max_attempts: 3,
+        max_attempts: Some(3),
         ..proto::QueueSettings::default()
     };
     client.create_queue("q", settings).await.unwrap();

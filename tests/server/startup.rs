@@ -192,7 +192,7 @@ async fn a_directory_of_another_format_is_left_alone() {
     server.stop().await;
     let format = server.data().join("FORMAT");
     let text = std::fs::read_to_string(&format).unwrap();
-    let other = text.replacen("format 3 ", "format 99 ", 1);
+    let other = text.replacen("format 4 ", "format 99 ", 1);
     assert_ne!(other, text);
     std::fs::write(&format, &other).unwrap();
     assert_fails(

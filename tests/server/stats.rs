@@ -62,7 +62,7 @@ async fn a_watch_reports_counts_immediately_and_then_rates() {
     assert!(report.redelivered_per_second == 0.0, "{report:?}");
     let receipts: Vec<_> = taken.iter().map(|delivery| delivery.receipt().to_owned()).collect();
     client.nack("q", &[&receipts[0]], &bbq_client::Nack::new()).await.unwrap();
-    client.receive("q", 1, Duration::ZERO, None).await.unwrap();
+    client.receive("q", 1, Duration::from_secs(30), None).await.unwrap();
     let report = until(&mut reports, |report| report.redelivered_per_second > 0.0).await;
     assert!(report.delivered_per_second >= report.redelivered_per_second, "{report:?}");
     client.ack("q", &[&receipts[1]]).await.unwrap();
@@ -96,6 +96,31 @@ async fn the_oldest_message_of_a_watched_queue_is_found_on_disk() {
     let mut all = watch(&client, "", "q").await;
     eventually("a prefix watch finds it too", async || {
         next(&mut all).await.queues[0].stats.unwrap().oldest_published_at.map(drop)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_in_backoff_has_an_age() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "q", "--retry-initial", "1h"]).await.ok();
+    client.publish("q", Message::new("a")).await.unwrap();
+    let oldest = async || client.get_queue("q").await.unwrap().stats.unwrap().oldest_published_at;
+    let published_at = oldest().await.expect("the message is ready");
+    let taken = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
+    assert_eq!(oldest().await, None, "a leased message does not wait");
+    client.nack("q", &[taken[0].receipt()], &bbq_client::Nack::new()).await.unwrap();
+    assert_eq!(oldest().await, Some(published_at));
+    for (queue, prefix) in [("q", ""), ("", "q")] {
+        let mut reports = watch(&client, queue, prefix).await;
+        until(&mut reports, |report| report.stats.unwrap().oldest_published_at == Some(published_at)).await;
+    }
+    eventually("the metric shows the age", async || {
+        let metrics = server.get("/metrics").await.1;
+        metrics.lines().find(|line| *line == "bbq_queue_delayed{queue=\"q\"} 1")?;
+        let age = metrics.lines().find(|line| line.starts_with("bbq_queue_oldest_message_age_seconds{"))?;
+        (!age.ends_with(" 0")).then_some(())
     })
     .await;
 }

@@ -20,8 +20,9 @@ async fn until_empty(server: &Server, queue: &str) {
 async fn an_expired_message_is_dead_lettered_with_the_reason() {
     let server = Server::start().await;
     server.run(&["queue", "create", "dead"]).await.ok();
-    let create = ["queue", "create", "jobs", "--time-to-live", "1h", "--dead-letter-queue", "dead", "--json"];
-    let created = server.run(&create).await.json().remove(0);
+    let create = ["queue", "create", "jobs", "--time-to-live", "1h", "--dead-letter-queue", "dead"];
+    let created =
+        server.run(&[&create[..], &["--dead-letter-expired", "--json"]].concat()).await.json().remove(0);
     assert_eq!(created["settings"]["time_to_live"], "1h");
     server.run(&["publish", "jobs", "short", "--ttl", "50ms", "--attr", "kind=a"]).await.ok();
     server.run(&["publish", "jobs", "long"]).await.ok();
@@ -37,6 +38,23 @@ async fn an_expired_message_is_dead_lettered_with_the_reason() {
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "long\n");
     let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.lines().any(|line| line == "bbq_messages_expired_total 1"), "{metrics}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_message_that_cannot_become_a_dead_letter_is_reported() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "full", "--max-messages", "1"]).await.ok();
+    server.run(&["publish", "full", "old"]).await.ok();
+    for (queue, target, cause) in [("a", "full", "is full"), ("b", "missing", "does not exist")] {
+        server
+            .run(&["queue", "create", queue, "--dead-letter-expired", "--dead-letter-queue", target])
+            .await
+            .ok();
+        server.run(&["publish", queue, "stays"]).await.ok();
+        server.run(&["publish", queue, "expires", "--ttl", "1ms"]).await.ok();
+        let warning = format!("cannot become dead letters: the dead-letter queue {target} {cause}");
+        server.process.stderr.contains(&warning).await;
+    }
 }
 
 /// A new time to live also applies to messages that are already in the queue.
@@ -74,4 +92,15 @@ async fn messages_expire_while_the_server_is_down() {
         assert_eq!(server.run(&["subscribe", queue, "--count", "1"]).await.ok(), "last\n");
         until_empty(&server, queue).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_queue_has_room_once_the_messages_behind_the_first_have_expired() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q", "--max-messages", "10"]).await.ok();
+    server.run(&["publish", "q", "stays"]).await.ok();
+    server.run(&[&["publish", "q", "--ttl", "1s"][..], &["goes"; 9]].concat()).await.ok();
+    eventually("room", async || (show_queue(&server, "q").await["ready"] == 1).then_some(())).await;
+    server.run(&[&["publish", "q"][..], &["new"; 9]].concat()).await.ok();
+    assert_eq!(server.run(&["subscribe", "q", "--count", "2"]).await.ok(), "stays\nnew\n");
 }

@@ -139,7 +139,9 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         "Clean up" => assert_eq!(first("purged"), "1"),
         other => panic!("no expectation for the section {other:?}"),
     }
-    assert!(!printed.contains("\"failures\"") && !printed.contains("rror"), "{heading}: {printed}");
+    // The reason of the session's own nack is shown in fields whose names end with `error`.
+    let rest = printed.replace("error\": \"no such address\"", "");
+    assert!(!rest.contains("\"failures\"") && !rest.contains("rror"), "{heading}: {printed}");
 }
 
 async fn run_session(tool: &str, transport: &str) {

@@ -159,8 +159,8 @@ async fn the_cli_rejects_out_of_range_settings() {
         &server.run(&["publish", "q", "x", "--attr", "bbq-x=1"]).await.error_line(),
         &["bbq-x", "reserved for the server"],
     );
-    let error = server.run(&["nack", "q", "1.1.1.1", "--delay", "13h"]).await.error_line();
-    assert_mentions(&error, &["delay", "12h"]);
+    let error = server.run(&["queue", "create", "new", "--delay", "31d"]).await.error_line();
+    assert_mentions(&error, &["settings.delay", "30"]);
     let once = ["queue", "create", "new", "--delivery", "at-most-once", "--max-attempts", "3"];
     assert_mentions(
         &server.run(&once).await.error_line(),
@@ -205,7 +205,7 @@ async fn a_failed_receipt_reports_its_reason() {
     );
     assert_eq!(reasons(client.extend("q", &[&first], None).await.unwrap()), [ReceiptFailure::Superseded]);
 
-    // A nack ends the lease, and the message is ready again.
+    // A nack ends the lease for good.
     assert_eq!(client.nack("q", &[&second], &Nack::new()).await.unwrap(), []);
     assert_eq!(reasons(client.extend("q", &[&second], None).await.unwrap()), [ReceiptFailure::Expired]);
     assert_eq!(reasons(client.nack("q", &[&second], &Nack::new()).await.unwrap()), [ReceiptFailure::Expired]);
@@ -213,11 +213,11 @@ async fn a_failed_receipt_reports_its_reason() {
     let third = take("q", Some(Duration::from_secs(1))).await;
     eventually("the lease expired", async || {
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
-        (stats.ready == 1).then_some(())
+        (stats.leased == 0).then_some(())
     })
     .await;
-    assert_eq!(reasons(client.extend("q", &[&third], None).await.unwrap()), [ReceiptFailure::Expired]);
-    // A late ack counts if the message was not redelivered, and repeating it is harmless.
+    // A late call counts if the message was not redelivered, and repeating an ack is harmless.
+    assert_eq!(client.extend("q", &[&third], None).await.unwrap(), []);
     assert_eq!(client.ack("q", &[&third]).await.unwrap(), []);
     assert_eq!(client.ack("q", &[&third]).await.unwrap(), []);
     assert_eq!(reasons(client.nack("q", &[&third], &Nack::new()).await.unwrap()), [ReceiptFailure::Gone]);

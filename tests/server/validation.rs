@@ -28,17 +28,22 @@ async fn an_invalid_setting_is_rejected_by_name() {
     let (_server, mut raw) = server_with_queue().await;
     let negative = Some(Duration { seconds: -1, nanos: 0 });
     let two_days = Some(Duration { seconds: 172_800, nanos: 0 });
-    let backoff = proto::RetryBackoff { initial: None, multiplier: 2.0, max: None };
+    let two_months = Some(Duration { seconds: 60 * 86_400, nanos: 0 });
+    let backoff = proto::RetryBackoff { initial: negative, multiplier: 2.0, max: None };
     for (field, settings) in [
         ("ordering", Settings { ordering: 99, ..Default::default() }),
         ("delivery", Settings { delivery: 99, ..Default::default() }),
         ("durability", Settings { durability: 99, ..Default::default() }),
         ("lease_duration", Settings { lease_duration: Some(Duration::default()), ..Default::default() }),
-        ("max_attempts", Settings { max_attempts: 3, delivery: 2, ..Default::default() }),
+        ("max_attempts", Settings { max_attempts: Some(3), delivery: 2, ..Default::default() }),
         ("retry_backoff.initial", Settings { retry_backoff: Some(backoff), ..Default::default() }),
         ("dead_letter_queue", Settings { dead_letter_queue: "a b".to_owned(), ..Default::default() }),
         ("dead_letter_queue", Settings { dead_letter_queue: "other/dead".to_owned(), ..Default::default() }),
         ("time_to_live", Settings { time_to_live: negative, ..Default::default() }),
+        ("delay", Settings { delay: negative, ..Default::default() }),
+        ("delay", Settings { delay: two_months, ..Default::default() }),
+        ("delay", Settings { delay: two_days, time_to_live: two_days, ..Default::default() }),
+        ("processing_timeout", Settings { processing_timeout: two_months, ..Default::default() }),
         ("overflow", Settings { overflow: proto::Overflow::DropOldest.into(), ..Default::default() }),
         ("overflow", Settings { overflow: 99, ..Default::default() }),
         ("deduplication_window", Settings { deduplication_window: two_days, ..Default::default() }),
@@ -152,23 +157,22 @@ async fn an_invalid_consumer_field_is_rejected_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_invalid_settlement_field_is_rejected_by_name() {
+async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_number_of_receipts() {
     let (_server, mut raw) = server_with_queue().await;
-    let day = Some(Duration { seconds: 86_400, nanos: 0 });
+    let year = Some(Duration { seconds: 365 * 86_400, nanos: 0 });
     let (queue, receipts) = (|| "q".to_owned(), || vec!["1.1.1.1".to_owned()]);
-    for (field, request) in [
-        ("delay", proto::NackRequest { delay: day, ..Default::default() }),
-        (
-            "delay",
-            proto::NackRequest { delay: Some(Duration::default()), dead_letter: true, ..Default::default() },
-        ),
-        ("reason", proto::NackRequest { reason: "y".repeat(1025), ..Default::default() }),
+    let nack = || proto::NackRequest { queue: queue(), receipts: receipts(), ..Default::default() };
+    for request in [
+        proto::NackRequest { delay: year, ..nack() },
+        proto::NackRequest { delay: Some(Duration::default()), dead_letter: true, ..nack() },
+        proto::NackRequest { reason: "y".repeat(1025), ..nack() },
     ] {
-        let request = proto::NackRequest { queue: queue(), receipts: receipts(), ..request };
-        assert_invalid_field(raw.queues.nack(request).await, field);
+        raw.queues.nack(request).await.unwrap();
     }
-    let request = proto::ExtendRequest { queue: queue(), receipts: receipts(), lease_duration: day };
-    assert_invalid_field(raw.queues.extend(request).await, "lease_duration");
+    let request = proto::ExtendRequest { queue: queue(), receipts: receipts(), lease_duration: year };
+    raw.queues.extend(request).await.unwrap();
+    let request = proto::NackRequest { dead_letter: true, snooze: true, ..nack() };
+    assert_eq!(expect_status(raw.queues.nack(request).await).0, Code::InvalidArgument);
     let request = proto::AckRequest { queue: queue(), receipts: Vec::new() };
     assert_invalid_field(raw.queues.ack(request).await, "receipts");
     let request = proto::AckRequest { queue: queue(), receipts: vec![String::new(); 10_001] };

@@ -1,4 +1,4 @@
-//! `bbq queue watch` on a terminal.
+//! Commands that behave differently on a terminal.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::support::{Server, eventually};
+use crate::support::{Server, eventually, within};
 
 /// Opens a pseudo-terminal and returns its master and slave ends.
 fn terminal() -> (File, File) {
@@ -67,4 +67,26 @@ async fn keys_open_a_queue_and_delete_a_message() {
     master.write_all(b"q").unwrap();
     let status = tokio::time::timeout(Duration::from_secs(20), watch.wait()).await.unwrap().unwrap();
     assert!(status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_queue_asks_if_it_holds_messages() {
+    let server = Server::start().await;
+    let delete = async |queue: &str, answer: &str| {
+        let (mut master, slave) = terminal();
+        master.write_all(answer.as_bytes()).unwrap();
+        let mut command = crate::support::command::bbq();
+        command.args(["queue", "delete", queue, "--profile"]).arg(server.profile_path()).kill_on_drop(true);
+        command.stdin(slave.try_clone().unwrap()).stderr(slave).stdout(Stdio::null());
+        within("the exit", command.status()).await.unwrap().success()
+    };
+    for queue in ["empty", "full"] {
+        server.run(&["queue", "create", queue]).await.ok();
+    }
+    server.run(&["publish", "full", "one"]).await.ok();
+    assert!(delete("empty", "").await);
+    assert!(!delete("full", "\n").await);
+    server.until_counts("full", 1, 0).await;
+    assert!(delete("full", "y\n").await);
+    assert!(server.run(&["queue", "list", "--json"]).await.json().is_empty());
 }

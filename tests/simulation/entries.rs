@@ -141,7 +141,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         let deduplication_window = Duration(draw(2) * 50);
         return Command::CreateQueue {
             name,
-            settings: QueueSettings { deduplication_window, ..QueueSettings::default() },
+            settings: QueueSettings { deduplication_window, retry_backoff: None, ..QueueSettings::default() },
         };
     }
     let queue = queues[scheduler.below(queues.len())];

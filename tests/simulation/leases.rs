@@ -55,10 +55,8 @@ impl Client {
         handout.keep();
         let mut expiry = Expiry::of(lease_ms, before);
         if self.draw(|rng| rng.random_bool(0.5)) {
-            self.sleep_up_to(lease_ms).await;
-            if let Some(later) = self.extend_all(queue, &deliveries).await? {
-                expiry = later;
-            }
+            self.sleep_up_to(lease_ms * 3 / 2).await;
+            expiry = self.extend_all(queue, &deliveries).await?;
         }
         tokio::time::sleep_until(expiry.earliest - SLACK).await;
         let held = self.leased(queue).await?;
@@ -78,17 +76,16 @@ impl Client {
         Ok(())
     }
 
-    /// Extends the leases and returns their new expiry; `None` if one had already expired.
-    async fn extend_all(
-        &self,
-        queue: &QueueName,
-        deliveries: &[Delivery],
-    ) -> Result<Option<Expiry>, BrokerError> {
+    /// Extends the leases and returns their new expiry. That restores the ones that have expired.
+    async fn extend_all(&self, queue: &QueueName, deliveries: &[Delivery]) -> Result<Expiry, BrokerError> {
         let (longer, before) = (self.random_lease_ms(), Instant::now());
         let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
         let settlement = Settlement::Extend(Some(bbq_types::Duration(longer)));
         let rejected = self.handle.settle(queue.clone(), receipts, settlement).await?;
-        Ok(rejected.is_empty().then(|| Expiry::of(longer, before)))
+        if !rejected.is_empty() {
+            self.report_violation(format!("nobody else uses {queue}, but extensions failed: {rejected:?}"));
+        }
+        Ok(Expiry::of(longer, before))
     }
 
     /// A lease duration in milliseconds. Mostly short, because most incarnations are.

@@ -130,7 +130,7 @@ impl Link for Client {
 
     async fn set_paused(&self, queue: &str, paused: bool) -> CallResult<()> {
         let settings = QueueSettings { paused, ..QueueSettings::default() };
-        self.handle.update(name(queue), Patch { fields: vec![SettingsField::Paused], settings }).await?;
+        self.handle.update(name(queue), Patch::new(vec![SettingsField::Paused], settings)).await?;
         Ok(())
     }
 
@@ -165,12 +165,8 @@ impl Link for Client {
     async fn redrive(&self, from: &str, to: &str, max: u32) -> CallResult<()> {
         let window = PageRequest { from: Sequence(0), count: max as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
-        let moved = |PeekedMessage { message, sub_queue, .. }| MessageMove {
-            sequence: message.sequence,
-            size: message.content.size(),
-            sub_queue,
-            to: (name(to), message.content),
-        };
+        let moved =
+            |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: name(to) };
         let messages = page.items.into_iter().map(moved).collect();
         self.trace(self.call(self.handle.move_messages(name(from), messages)).await??.messages);
         Ok(())
@@ -296,6 +292,7 @@ fn part(target: Target, messages: Vec<Message>) -> Part {
 fn encode(message: Message) -> Content {
     let time = |time: Duration| bbq_types::Duration(time.as_millis().try_into().unwrap());
     let envelope = Envelope {
+        first_published_at: None,
         key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),
         deduplication: message.deduplication_id.parse().ok().map(|id| DeduplicationId([1, id])),
         priority: Priority::new(message.priority).unwrap(),

@@ -2,7 +2,7 @@
 //! clock, disk and scheduler. Everything follows from a seed, so a failure replays exactly.
 //!
 //! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
-//! replica truncation, and a Raft cluster.
+//! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests.
 
 pub mod clients;
 mod clocks;
@@ -11,6 +11,7 @@ mod entries;
 mod faults;
 mod incarnation;
 mod leases;
+mod life_cycle;
 mod link;
 pub mod raft_cluster;
 pub mod replicas;

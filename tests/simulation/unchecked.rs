@@ -133,7 +133,7 @@ impl Client {
 
 /// The settings of one of [`UNCHECKED_QUEUES`].
 fn queue_settings(queue: &str) -> QueueSettings {
-    let plain = QueueSettings::default();
+    let plain = QueueSettings { retry_backoff: None, ..QueueSettings::default() };
     match queue {
         "mixed" => QueueSettings { ordering: Ordering::Fifo, ..plain },
         "tried" => {

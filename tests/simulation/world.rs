@@ -213,6 +213,9 @@ impl World {
         } else if self.faults.inject_error(&disk, self.bugs.bug.and_then(Bug::hides)) {
             steps = steps.max(ERROR_STEPS);
         }
+        if settings.tracked_messages_max < BrokerSettings::default().tracked_messages_max {
+            self.shared.workload.history.record(Event::TrackingLimited);
+        }
         let phase = match last {
             true => Phase::Drain,
             false if self.faults.is_light() => Phase::Light,

@@ -76,6 +76,12 @@ impl Process {
         stdin.flush().await.expect("flush standard input");
     }
 
+    /// Like [`Self::write`], but does nothing if the process has exited.
+    pub async fn try_write(&mut self, text: &[u8]) {
+        let stdin = self.stdin.as_mut().expect("standard input is open");
+        let _ = within("writing to standard input", stdin.write_all(text)).await;
+    }
+
     pub fn close_stdin(&mut self) {
         self.stdin = None;
     }

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bbq::disconnect::Disconnect;
 use bbq::transport::h2::{self, H2Settings, PlainListener};
 use bbq::transport::{BindError, Drain};
 use bytes::Bytes;
@@ -23,7 +24,7 @@ use tonic::body::Body;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tower::ServiceExt as _;
 
-use crate::support::probe::{Event, next, until};
+use crate::support::probe::{Event, disconnect, next, until};
 use crate::support::{Counts, Probe, Server, Setup, eventually, within};
 
 async fn channel(server: &Server) -> Channel {
@@ -262,6 +263,31 @@ async fn a_silent_client_is_noticed_by_pings() {
     let mut rest = Vec::new();
     // It is closed, with or without an alert.
     let _ = within("the end", tls.read_to_end(&mut rest)).await;
+}
+
+/// The server can send neither its ping nor GOAWAY, so the connection itself reports nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_stalls_the_writer_is_silent() {
+    let h2 = H2Settings { keep_alive_ms: 1_500, keep_alive_timeout_ms: 3_000, ..H2Settings::default() };
+    let (server, mut events) = Server::with(Setup { h2, ..Setup::default() });
+    let mut tls = raw(&server).await;
+    let window_update = |stream: u8| [0, 0, 4, 8, 0, 0, 0, 0, stream, 0x40, 0, 0, 0].to_vec();
+    let frames = [opened(1, "/t/Disconnect"), opened(3, "/t/Flood"), window_update(0), window_update(3)];
+    tls.write_all(&frames.concat()).await.unwrap();
+    assert_eq!(disconnect(&mut events).await, Disconnect::Silent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_eviction_and_a_drain_are_the_servers_doing() {
+    let h2 = H2Settings { connections_max: 1, drain_ms: 10, ..H2Settings::default() };
+    let (server, mut events) = Server::with(Setup { h2, ..Setup::default() });
+    let first = channel(&server).await;
+    let _evicted = send(&first, request("/t/Disconnect", Body::empty())).await;
+    let second = channel(&server).await;
+    assert_eq!(disconnect(&mut events).await, Disconnect::Server);
+    let _drained = send(&second, request("/t/Disconnect", Body::empty())).await;
+    server.drain.begin();
+    assert_eq!(disconnect(&mut events).await, Disconnect::Server);
 }
 
 #[tokio::test]

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
+use bbq::disconnect::Disconnect;
 use bbq::transport::h3::H3Settings;
 use bbq::transport::quic::QuicSettings;
 
 use crate::support::client::Raw;
 use crate::support::frames;
-use crate::support::probe::{Event, next, until};
+use crate::support::probe::{Event, disconnect, next, until};
 use crate::support::{Server, Setup, eventually, within};
 
 const EXCESSIVE_LOAD: u64 = 0x107;
@@ -226,4 +227,19 @@ async fn cancels_after_the_response_began_are_not_rate_limited() {
         until(&mut events, &body_dropped("/t/Idle")).await;
     }
     assert!(raw.connection.close_reason().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_eviction_and_a_drain_are_the_servers_doing() {
+    let h3 = H3Settings { connections_max: 1, drain_ms: 10, ..H3Settings::default() };
+    let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
+    let first = Raw::connect(&server).await;
+    let mut evicted = first.send_all(&frames::call("/t/Disconnect")).await;
+    idle(&mut evicted).await;
+    let second = Raw::connect(&server).await;
+    assert_eq!(disconnect(&mut events).await, Disconnect::Server);
+    let mut drained = second.send_all(&frames::call("/t/Disconnect")).await;
+    idle(&mut drained).await;
+    server.drain.begin();
+    assert_eq!(disconnect(&mut events).await, Disconnect::Server);
 }

@@ -161,12 +161,16 @@ fn delivered<L: Link>(
 }
 
 async fn handle<L: Link>(actor: &Actor<L>, lease: Lease, receipt: L::Receipt) {
+    if actor.one_in(100) {
+        // A late call counts, unless the message was leased again.
+        actor.sleep(PAST_LEASE_MS).await;
+    }
     if actor.one_in(25) {
         let longer = actor.random_in(1000..=2000);
         let until = actor.link.now() + longer;
         actor.record(Event::Extending { lease, until });
         if let Ok(true) = actor.link.extend(lease.queue, &receipt, longer).await {
-            actor.record(Event::Extended { lease, until });
+            actor.record(Event::Extended { lease, until, at: actor.link.now() });
             actor.sleep(1500).await;
         }
     }

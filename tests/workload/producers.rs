@@ -6,6 +6,7 @@
 use super::actor::{Actor, Batch};
 use super::link::{Failure, Link};
 use super::messages::publishing_event;
+use super::queues::model;
 use crate::history::{Event, Queue};
 
 const UNCONFIRMED_MAX: usize = 50;
@@ -35,7 +36,8 @@ fn new_batch(actor: &Actor<impl Link>, queue: Queue) -> Batch {
     let mut batch: Batch = (0..count).map(|_| actor.message(queue)).collect();
     let now = actor.link.now();
     actor.workload.history.record_all(batch.iter().map(|message| publishing_event(queue, message, now)));
-    if actor.one_in(3) {
+    // A dropped message frees its id. Its retry would displace messages that the checker cannot count.
+    if actor.one_in(3) && model(queue).drop_oldest_at.is_none() {
         for (id, message) in &mut batch {
             message.deduplication_id = id.0.to_string();
         }

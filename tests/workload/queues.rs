@@ -150,6 +150,7 @@ pub fn settings(queue: Queue) -> QueueSettings {
         },
         max_attempts: model.max_attempts.unwrap_or_default(),
         dead_letter_queue: dead_letter_queue(queue).map(name),
+        dead_letter_expired: dead_letter_queue(queue).is_some(),
         time_to_live: types::Duration(if queue == QUEUE_TTL { QUEUE_TTL_MS } else { 0 }),
         retry_backoff: match model.backoff {
             Some(initial) => Some(backoff(initial, 1000)),

@@ -91,6 +91,8 @@ impl Remote {
 
     fn settings_to_proto(&self, settings: QueueSettings) -> proto::QueueSettings {
         let time = |time: types::Duration| Duration::from(time).try_into().ok().filter(|_| time.0 > 0);
+        let no_backoff =
+            proto::RetryBackoff { initial: Some(prost_types::Duration::default()), ..Default::default() };
         macro_rules! choice {
             ($value:expr, $type:ident: $($choice:ident)+) => {
                 match $value { $(types::$type::$choice => proto::$type::$choice.into(),)+ }
@@ -101,18 +103,19 @@ impl Remote {
             delivery: choice!(settings.delivery, DeliveryMode: AtLeastOnce AtMostOnce),
             durability: choice!(settings.durability, Durability: Synced Buffered),
             overflow: choice!(settings.overflow, Overflow: Reject DropOldest),
-            max_attempts: settings.max_attempts,
+            max_attempts: Some(settings.max_attempts),
             max_messages: settings.max_messages,
             max_bytes: settings.max_bytes,
             dead_letter_queue: settings
                 .dead_letter_queue
                 .map(|it| self.name(it.as_str()))
                 .unwrap_or_default(),
-            retry_backoff: settings.retry_backoff.map(|it| proto::RetryBackoff {
+            dead_letter_expired: settings.dead_letter_expired,
+            retry_backoff: Some(settings.retry_backoff.map_or(no_backoff, |it| proto::RetryBackoff {
                 initial: time(it.initial),
                 multiplier: f64::from(it.multiplier_thousandths) / 1000.0,
                 max: time(it.max),
-            }),
+            })),
             time_to_live: time(settings.time_to_live),
             deduplication_window: time(settings.deduplication_window),
             single_active_consumer: settings.single_active_consumer,

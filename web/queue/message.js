@@ -90,7 +90,10 @@ export class MessageDetails {
   }
 }
 
-function metadata({ attempt = 0, publishedAt, message = {} }) {
+const failureText = ({ error, consumerName, peer, failedAt }) =>
+  `${error} (${consumerName || peer}, ${age(since(failedAt))} ago)`;
+
+function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
   const own = Object.entries(message.attributes ?? {}).filter(([name]) => !name.startsWith(DEAD_LETTER));
   const field = (name, value) =>
     value
@@ -114,6 +117,7 @@ function metadata({ attempt = 0, publishedAt, message = {} }) {
     <dl>
       ${field("published", `${dateTime(publishedAt)}, ${age(since(publishedAt))} ago`)}
       ${field("attempts", String(attempt))} ${field("ordering key", message.orderingKey)}
+      ${field("last failure", lastFailure && failureText(lastFailure))}
       ${field("priority", message.priority && String(message.priority))}
       ${field("delay", message.delay && duration(milliseconds(message.delay)))}
       ${field("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}

@@ -46,6 +46,12 @@ const number = {
   hint: "Empty: no limit.",
 };
 
+const attempts = {
+  ...number,
+  toInput: (value) => String(value ?? ""),
+  hint: "0: no limit. Empty: 25, or no limit in an ordered queue.",
+};
+
 const size = {
   ...number,
   display: (value) => (Number(value) ? formatSize(value) : "no limit"),
@@ -66,21 +72,19 @@ const choice = (prefix, ...choices) => ({
   parse: (text) => prefix + text,
 });
 
+const hasBackoff = (value) => parseFloat(value?.initial) > 0;
+
 const backoff = {
   display(value) {
-    if (!value?.initial) return "none";
-    const max = value.max ? displayDuration(value.max) : "12 h";
+    if (!hasBackoff(value)) return "none";
+    const max = displayDuration(value.max);
     const growth = `, then ${value.multiplier} times longer each time, up to ${max}`;
     return displayDuration(value.initial) + (value.multiplier > 1 ? growth : "");
   },
   toInput: (value) =>
-    value?.initial
-      ? [
-          displayDuration(value.initial),
-          value.multiplier ?? 1,
-          value.max ? displayDuration(value.max) : "",
-        ].join(", ")
-      : "",
+    hasBackoff(value)
+      ? [displayDuration(value.initial), value.multiplier, displayDuration(value.max)].join(", ")
+      : "0s",
   parse(text) {
     if (!text) return undefined;
     const [initial, multiplier, max] = text.split(",").map((part) => part.trim());
@@ -90,7 +94,7 @@ const backoff = {
       ...(max && { max: parseDuration(max) }),
     };
   },
-  hint: "Initial delay, multiplier and maximum delay: 1s, 2, 10m. Empty: none.",
+  hint: "Initial delay, multiplier and maximum delay: 1s, 2, 10m. 0s: none. Empty: 1s, 2, 1h.",
 };
 
 /** Each setting's JSON name, value type and description. */
@@ -112,10 +116,14 @@ const SETTINGS = [
     "with SYNCED a confirmed message survives a power cut",
   ],
   ["leaseDuration", time("30 s"), "how long a consumer may keep a message before it has to extend the lease"],
-  ["maxAttempts", number, "after this many attempts a message becomes a dead letter"],
+  ["processingTimeout", time("no limit"), "after this long an attempt fails, even if its lease is extended"],
+  ["maxAttempts", attempts, "after this many attempts a message becomes a dead letter"],
   ["retryBackoff", backoff, "how long a failed message waits"],
-  ["deadLetterQueue", text, "where dead letters go; without one they are deleted"],
+  ["deadLetterQueue", text, "where dead letters go; without one, to this queue's name plus .dead"],
+  ["discardDeadLetters", flag, "dead letters are deleted instead of kept"],
+  ["delay", time("none"), "how long after its publish every message becomes ready"],
   ["timeToLive", time("no limit"), "how long a message may wait for a consumer"],
+  ["deadLetterExpired", flag, "an expired message becomes a dead letter instead of being deleted"],
   ["singleActiveConsumer", flag, "only the first consumer gets messages"],
   ["paused", flag, "publishing continues, delivery stops"],
   ["maxMessages", number, "how many messages the queue may hold"],

@@ -44,6 +44,13 @@ export class Catalog {
         target.isDeadLetterQueue = true;
         target.isShared ||= (target.source ??= name) !== name;
       }
+      // The default dead-letter queue exists only once it has been needed, so the link starts from it.
+      for (const { name } of page.queues ?? []) {
+        const source = name.endsWith(".dead") && this.queues.get(name.slice(0, -".dead".length));
+        if (!source?.settings || source.settings.deadLetterQueue || source.settings.discardDeadLetters) continue;
+        source.defaultDeadLetterQueue = name;
+        this.#entry(name).isDeadLetterQueue = true;
+      }
       pageToken = page.nextPageToken ?? "";
       onUpdate();
     } while (pageToken && wantsMore());

@@ -38,12 +38,14 @@ const lacksConsumer = (queue) =>
 
 const isPaused = (queue) => Boolean(queue.settings?.paused);
 
+const deadLetterQueueOf = (queue) => queue.settings?.deadLetterQueue || queue.defaultDeadLetterQueue;
+
 /**
  * A queue's dead letters: those in its dead-letter queue, plus those waiting to be moved there. The messages
  * of a shared dead-letter queue count for that queue, because they may come from any source.
  */
 function deadLetters(queue, queues) {
-  const target = queues.get(queue.settings?.deadLetterQueue);
+  const target = queues.get(deadLetterQueueOf(queue));
   const stats = queue.isShared ? queue.stats : target?.isShared ? null : target?.stats;
   return queue.stats.dead + (stats ? stats.ready + stats.leased + stats.delayed + stats.blocked : 0);
 }
@@ -68,7 +70,7 @@ const columns = (queues) => ({
     value: (queue) => deadLetters(queue, queues),
     cell: (queue) => {
       const number = deadLetters(queue, queues);
-      const target = queue.settings?.deadLetterQueue;
+      const target = deadLetterQueueOf(queue);
       if (!number) return zero(0);
       return target
         ? html`<a class="dead" href=${routes.queue(target)} title=${`in ${target}`}>${count(number)}</a>`

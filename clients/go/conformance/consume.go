@@ -71,20 +71,20 @@ func cancel(w *fixture) {
 	for sequence := uint64(4); sequence <= 10; sequence++ {
 		delivery := w.next(second)
 		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)},
-			[2]uint64{sequence, 2})
+			[2]uint64{sequence, 1})
 		again = append(again, delivery)
 	}
 	for _, delivery := range again[:6] {
 		must(delivery.Ack(w.ctx))
 	}
 	// Closing the client requeues the last message immediately. A busy machine may need another try.
-	for attempt, end := uint64(3), time.Now().Add(bound); ; attempt += 2 {
+	for end := time.Now().Add(bound); ; {
 		since := time.Now()
 		must(other.Close())
 		third := w.subscribe(0)
 		delivery := w.next(third)
 		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)},
-			[2]uint64{10, attempt})
+			[2]uint64{10, 1})
 		if time.Since(since) < atOnce {
 			must(delivery.Ack(w.ctx))
 			break
@@ -92,7 +92,7 @@ func cancel(w *fixture) {
 		same("whether it may still come at once", time.Now().Before(end), true)
 		third.Close()
 		other, second = w.secondClient()
-		same("the attempt", uint64(w.next(second).Attempt), attempt+1)
+		same("the attempt", w.next(second).Attempt, uint32(1))
 	}
 	w.counts(0, 0)
 }

@@ -72,7 +72,8 @@ func get[T any](value T, err error) T {
 
 func same(what string, actual, expected any) {
 	if !reflect.DeepEqual(actual, expected) {
-		panic(failure{fmt.Errorf("%s is %.300v, not %.300v", what, actual, expected)})
+		found, wanted := fmt.Sprint(actual), fmt.Sprint(expected)
+		panic(failure{fmt.Errorf("%s is %.300s, not %.300s", what, found, wanted)})
 	}
 }
 
@@ -116,9 +117,10 @@ func (w *fixture) publishNumbers(count int) {
 	w.publish(numbers...)
 }
 
+// counts waits for these counts, and until no message is in its backoff.
 func (w *fixture) counts(ready, leased uint64) {
 	w.until(fmt.Sprintf("%d ready, %d leased", ready, leased), func(stats *bbqv1.QueueStats) bool {
-		return stats.GetReady() == ready && stats.GetLeased() == leased
+		return stats.GetReady() == ready && stats.GetLeased() == leased && stats.GetDelayed() == 0
 	})
 }
 

@@ -37,7 +37,8 @@ func leaseExpiry(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue, bbq.Paused(true)))
 	w.counts(1, 0)
 	late := []string{third.Receipt}
-	same("the late extension", why(w.client.Extend(w.ctx, w.queue, late, 0)), "EXPIRED")
+	same("the late extension", why(w.client.Extend(w.ctx, w.queue, late, time.Minute)), "")
+	w.counts(0, 1)
 	same("the late ack", why(w.client.Ack(w.ctx, w.queue, late)), "")
 	w.counts(0, 0)
 }

@@ -33,6 +33,8 @@ var scenarios = map[string]func(*fixture){
 	"auto":            auto,
 }
 
+var workers = map[string]func(*fixture) error{"work": work, "scripted": scripted}
+
 func main() {
 	fixture := fixture{ctx: context.Background()}
 	scenario := flag.String("scenario", "", "what to do")
@@ -46,7 +48,7 @@ func main() {
 		os.Exit(1)
 	}
 	// A worker runs until it is signalled, and reports no result.
-	if *scenario != "work" {
+	if workers[*scenario] == nil {
 		say(map[string]string{"result": "passed"})
 	}
 }
@@ -63,8 +65,8 @@ func run(fixture *fixture, scenario, transport string) (err error) {
 	}()
 	fixture.profile = *get(bbq.FindProfile())
 	fixture.profile.Transport = map[string]string{"h3": "http3", "h2": "http2"}[transport]
-	if scenario == "work" {
-		return work(fixture)
+	if worker := workers[scenario]; worker != nil {
+		return worker(fixture)
 	}
 	do, ok := scenarios[scenario]
 	if !ok {

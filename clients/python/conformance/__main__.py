@@ -29,7 +29,7 @@ async def main() -> str:
 
 try:
     # A worker prints no result: the host stops it with a signal and checks its exit code.
-    if asyncio.run(main()) != "work":
+    if asyncio.run(main()) not in ("work", "scripted"):
         print(json.dumps({"result": "passed"}), flush=True)
 except Exception as error:
     why = " ".join(f"{type(error).__name__}: {error}".split())

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
+import threading
 import time
 from collections import Counter
 from dataclasses import replace
@@ -20,6 +22,8 @@ from bbq_client import (
     Permanent,
     Profile,
     ReceiptError,
+    RetryAfter,
+    Snooze,
     Unavailable,
 )
 from bbq_client.proto import (
@@ -64,7 +68,7 @@ async def publish_consume(harness: Harness) -> None:
     working = asyncio.create_task(
         harness.client.work(harness.queue, handler, concurrency=500, max_in_flight=500)
     )
-    await harness.until(ready=0, leased=0)
+    await harness.until(ready=0, leased=0, delayed=0)
     expect_equal(
         "the attempts", attempts, {number: 1 if number % 100 else 2 for number in range(harness.messages)}
     )
@@ -79,9 +83,7 @@ async def cancel(harness: Harness) -> None:
     took_all: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def consume() -> None:
-        # Closing the client requeues the messages that the application holds.
-        async with AsyncClient.connect(harness.profile) as client:
-            first = client.subscribe(harness.queue, lease=LONG_LEASE, concurrency=10, max_in_flight=10)
+        async with harness.subscribe(concurrency=10, max_in_flight=10) as first:
             for delivery in (await take(first, 10))[:3]:
                 await delivery.ack()
             took_all.set_result(None)
@@ -98,7 +100,7 @@ async def cancel(harness: Harness) -> None:
     again = []
     for sequence in range(4, 11):
         delivery = await next_delivery(second)
-        expect_equal("the redelivery", (delivery.sequence, delivery.attempt), (sequence, 2))
+        expect_equal("the redelivery", (delivery.sequence, delivery.attempt), (sequence, 1))
         again.append(delivery)
     for delivery in again[:-1]:
         await delivery.ack()
@@ -107,25 +109,19 @@ async def cancel(harness: Harness) -> None:
 
 
 async def expect_prompt_requeue(harness: Harness, other: AsyncClient) -> None:
-    """Closing `other`, which holds message 10 as attempt 2, requeues it promptly. May take a retry."""
-    attempt = 2
+    """Closing `other`, which holds message 10, requeues it promptly and uncounted. May take a retry."""
     async with asyncio.timeout(TIMEOUT):
         while True:
             started = time.monotonic()
             await other.close()
             async with harness.subscribe() as third:
                 delivery = await next_delivery(third)
-                expect_equal("the redelivery", (delivery.sequence, delivery.attempt), (10, attempt + 1))
+                expect_equal("the redelivery", (delivery.sequence, delivery.attempt), (10, 1))
                 if time.monotonic() - started < PROMPTLY:
                     await delivery.ack()
                     return
-            attempt += 2
             other = await AsyncClient.connect(harness.profile)
-            expect_equal(
-                "the attempt",
-                (await next_delivery(other.subscribe(harness.queue, lease=LONG_LEASE))).attempt,
-                attempt,
-            )
+            await next_delivery(other.subscribe(harness.queue, lease=LONG_LEASE))
 
 
 async def survives(harness: Harness, how: str) -> None:
@@ -210,7 +206,8 @@ async def lease_expiry(harness: Harness) -> None:
     third = await received()
     await client.ensure_queue(queue, paused=True)
     await harness.until(ready=1, leased=0)
-    expect_equal("the late extension", reasons(await client.extend(queue, [third.receipt])), ["EXPIRED"])
+    expect_equal("the late extension", await client.extend(queue, [third.receipt], LONG_LEASE), [])
+    await harness.until(ready=0, leased=1)
     expect_equal("the late ack", await client.ack(queue, [third.receipt]), [])
     await harness.until(ready=0, leased=0)
 
@@ -243,8 +240,6 @@ async def stale_receipt(harness: Harness) -> None:
             expect_equal(settling.__name__, reasons(await settling(queue, [first.receipt])), ["GONE"])
         for target, receipt in ((queue, "not-a-receipt"), (f"{queue}-2", second.receipt)):
             expect_equal("an ack", reasons(await client.ack(target, [receipt])), ["INVALID"])
-        # A yielded message would stay leased after the subscription closes.
-        await client.nack(queue, [second.receipt])
     async with harness.subscribe() as subscription:
         current = await next_delivery(subscription)
         try:
@@ -510,6 +505,44 @@ async def work(harness: Harness) -> None:
     await harness.client.work(harness.queue, handler)
 
 
+async def scripted(harness: Harness) -> None:
+    """A worker whose handlers the test host steers through standard input."""
+    loop = asyncio.get_running_loop()
+    waiting: dict[int, asyncio.Future[str]] = {}
+
+    def on_line(line: str) -> None:
+        sequence, _, command = line.partition(" ")
+        if (future := waiting.pop(int(sequence), None)) and not future.done():
+            future.set_result(command)
+
+    def read_lines() -> None:
+        # Not `sys.stdin`, whose lock a daemon thread must not hold when the interpreter exits.
+        for line in open(sys.stdin.fileno(), "rb", closefd=False):
+            loop.call_soon_threadsafe(on_line, line.decode(errors="replace").rstrip("\n"))
+        os._exit(0)
+
+    async def handler(job: AsyncDelivery) -> None:
+        waiting[job.sequence] = future = loop.create_future()
+        print("start", job.sequence, job.attempt, flush=True)
+        try:
+            verb, _, argument = (await future).partition(" ")
+        except asyncio.CancelledError:
+            print("cancelled", job.sequence, flush=True)
+            return
+        match verb:
+            case "fail":
+                raise RuntimeError(argument)
+            case "permanent":
+                raise Permanent("a permanent failure")
+            case "retry-after":
+                raise RetryAfter(float(argument) / 1000)
+            case "snooze":
+                raise Snooze(float(argument) / 1000)
+
+    threading.Thread(target=read_lines, daemon=True).start()
+    await harness.client.work(harness.queue, handler, concurrency=harness.subscriptions)
+
+
 ALL = [
     publish_consume,
     cancel,
@@ -531,4 +564,5 @@ ALL = [
     auto,
     node_lost,
     work,
+    scripted,
 ]

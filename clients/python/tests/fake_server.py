@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 from unittest import IsolatedAsyncioTestCase
@@ -14,8 +15,10 @@ from unittest import IsolatedAsyncioTestCase
 import grpc
 from bbq_client import AsyncClient, AsyncDelivery, Profile, proto
 from bbq_client._schema import METHODS
+from bbq_client.message import duration
 from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 from grpc import aio
 
 # The timeout of every wait, in seconds. Generous for busy machines; no passing test waits it out.
@@ -66,8 +69,12 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.on_publish: Callable[[proto.PublishRequest], Awaitable[None]] | None = None
         self.on_transact: Callable[[proto.TransactRequest], Awaitable[None]] | None = None
         self.on_settle: Callable[[], Awaitable[None]] | None = None
-        # Receipts that can't be extended.
-        self.expired: set[str] = set()
+        # The settlements that had arrived when a session ended. None until one has.
+        self.settled_at_leave: list[tuple[str, str]] | None = None
+        self.extends: list[proto.ExtendRequest] = []
+        self.on_extend: Callable[[], Awaitable[object]] | None = None
+        # The receipts that Ack and Extend refuse, with the reason.
+        self.refused: dict[str, proto.ReceiptFailureReason] = {}
         # The method and `traceparent` header of each traced call.
         self.traceparents: list[tuple[str, str]] = []
 
@@ -120,6 +127,9 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         if before := self.latest.get(request.session):
             before.set()
         replaced = self.latest[request.session] = asyncio.Event()
+        if request.closing and not request.receipts:
+            self.settled_at_leave = list(self.settled)
+            return
         self.streams += 1
         ending = asyncio.create_task(replaced.wait())
         pending: asyncio.Task[proto.SubscribeResponse | StatusError] | None = None
@@ -140,7 +150,7 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     async def ack(self, request: proto.AckRequest) -> proto.AckResponse:
         await self._settle("ack", request.receipts)
-        return proto.AckResponse()
+        return proto.AckResponse(failures=self._failures(request.receipts))
 
     async def nack(self, request: proto.NackRequest) -> proto.NackResponse:
         self.nacks.append(request)
@@ -148,17 +158,30 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         return proto.NackResponse()
 
     async def extend(self, request: proto.ExtendRequest) -> proto.ExtendResponse:
-        await self._settle("extend", request.receipts)
-        failed = [receipt for receipt in request.receipts if receipt in self.expired]
-        return proto.ExtendResponse(failures=[proto.ReceiptFailure(receipt=receipt) for receipt in failed])
+        self.extends.append(request)
+        if self.on_extend:
+            await self.on_extend()
+        return proto.ExtendResponse(failures=self._failures(request.receipts))
+
+    def _failures(self, receipts: Any) -> list[proto.ReceiptFailure]:
+        refused = [receipt for receipt in receipts if receipt in self.refused]
+        return [proto.ReceiptFailure(receipt=receipt, reason=self.refused[receipt]) for receipt in refused]
+
+    def extensions(self, receipt: str) -> int:
+        """How many Extend calls have listed the receipt."""
+        return sum(receipt in request.receipts for request in self.extends)
 
     async def _settle(self, operation: str, receipts: Any) -> None:
         if self.on_settle:
             await self.on_settle()
         self.settled += [(operation, receipt) for receipt in receipts]
 
-    def deliver(self, *bodies: str, attempt: int = 1, lease: float = 600) -> None:
-        """Sends one message per body. The body is also the receipt; its first letter is the sequence."""
+    def deliver(self, *bodies: str, attempt: int = 1, lease: float = 600, age: float | None = None) -> None:
+        """Sends one message per body. The body is also the receipt; its first letter is the sequence.
+
+        With `age`, `lease_expires_at` is set as if they had been sent that many seconds ago.
+        """
+        expires_at = None if age is None else Timestamp(seconds=int(time.time() - age + lease))
         self.outgoing.put_nowait(
             proto.SubscribeResponse(
                 deliveries=[
@@ -166,7 +189,9 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                         receipt=body,
                         sequence=ord(body[0]),
                         attempt=attempt,
-                        lease_remaining=Duration(seconds=int(lease), nanos=int(lease % 1 * 1e9)),
+                        lease_expires_at=expires_at,
+                        lease_remaining=duration(lease),
+                        lease_duration=duration(lease),
                         message=proto.Message(body=body.encode()),
                     )
                     for body in bodies
@@ -174,10 +199,10 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             )
         )
 
-    def lose(self, receipt: str) -> None:
+    def lose(self, receipt: str, why: str = "SUPERSEDED") -> None:
         """Reports a lease as lost."""
-        expired = proto.ReceiptFailure(receipt=receipt, reason=proto.ReceiptFailureReason.EXPIRED)
-        self.outgoing.put_nowait(proto.SubscribeResponse(lost=[expired]))
+        failure = proto.ReceiptFailure(receipt=receipt, reason=proto.ReceiptFailureReason[why])
+        self.outgoing.put_nowait(proto.SubscribeResponse(lost=[failure]))
 
     def restart(self) -> None:
         """Ends the stream as a restarting server does."""

@@ -94,6 +94,14 @@ class Blocking(TestCase):
             self.assertTrue(first.is_settled)
         self.assertEqual(self.server.settled, [("ack", "a"), ("nack", "b"), ("transact", "c")])
 
+    def test_an_exception_nacks_the_yielded_message_but_an_exit_does_not(self) -> None:
+        for error, settled in ((SystemExit(), []), (ValueError(), [("nack", "a")])):
+            self.deliver("a", "b")
+            with self.assertRaises(type(error)), self.client.subscribe("q") as subscription:
+                next(subscription)
+                raise error
+            self.assertEqual(self.server.settled_at_leave, settled)
+
     def test_a_worker_ends_when_the_client_is_closed(self) -> None:
         started, done = threading.Event(), []
 

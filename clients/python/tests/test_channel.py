@@ -260,16 +260,40 @@ class OverHttp3(IsolatedAsyncioTestCase):
         self.assertEqual(await asyncio.wait_for(asyncio.gather(calls[0], third), TIMEOUT), [b"x", b"x"])
         await self.until(lambda: old._quic.is_closing())
 
-    async def test_a_silent_server_is_dropped(self) -> None:
+    async def test_a_silent_server_is_dropped_without_a_close(self) -> None:
         calling = asyncio.create_task(self.http3.call("/x", b"", TIMEOUT))
         (server,) = self.connections
         await self.until(lambda: server.requests)
-        server.datagram_received = lambda data, addr: None  # type: ignore[method-assign]
+        # The server still hears the client.
+        server.transmit = lambda: None  # type: ignore[method-assign]
         with (
             mock.patch.object(_http3, "SILENT_INTERVALS_MAX", 2),
             self.assertRaisesRegex(Unavailable, "silent"),
         ):
             await asyncio.wait_for(calling, TIMEOUT)
+        assert self.http3._connection is not None
+        await asyncio.wait_for(self.http3._connection.wait_closed(), TIMEOUT)
+        self.assertFalse(server._quic.is_closing())
+        self.assertTrue(self.http3.is_open, "the socket lingers")
+
+    async def test_a_stateless_reset_is_no_sign_of_life(self) -> None:
+        await self.complete_call()
+        connection = self.http3._connection
+        assert connection is not None
+        connection._silent_intervals = 2
+        reset = b"\x40" + bytes(40)
+        with mock.patch.object(connection, "_udp") as udp:
+            udp.recvfrom.side_effect = BlockingIOError
+            connection.datagram_received(reset, connection._quic._network_paths[0].addr)
+        self.assertEqual(connection._silent_intervals, 2)
+
+    async def test_a_pause_beyond_the_idle_timeout_ends_the_connection_at_once(self) -> None:
+        connection = self.http3._connection
+        assert connection is not None
+        connection._keepalive_timer.cancel()
+        overdue = asyncio.get_running_loop().time() - _http3.IDLE_TIMEOUT - 1
+        connection._keepalive_timer = asyncio.get_running_loop().call_at(overdue, connection._keepalive)
+        await self.until(lambda: not self.http3.alive)
 
 
 class FakeTransport:

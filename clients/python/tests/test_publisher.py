@@ -82,8 +82,8 @@ class Bisection(ClientTest):
     async def test_an_unencodable_message_is_rejected_without_affecting_others(self) -> None:
         publisher = self.client.publisher("q")
         good = await publisher.publish("good")
-        text: Any = "text"
-        for bad in (Message(b"", priority=-1), Message(text), Message(b"", attributes={"a": "\ud800"})):
+        number: Any = 7
+        for bad in (Message(b"", priority=-1), Message(number), Message(b"", attributes={"a": "\ud800"})):
             with self.assertRaises(InvalidArgument):
                 await (await publisher.publish(bad))
             with self.assertRaises(InvalidArgument):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
-from bbq_client import DeadlineExceeded, FailedPrecondition, proto
+from bbq_client import DeadlineExceeded, FailedPrecondition, ReceiptError, proto
 from bbq_client.subscription import BUSY_MAX
 from fake_server import TIMEOUT, ClientTest, Code, StatusError, next_delivery
 
@@ -70,12 +71,26 @@ class Settling(ClientTest):
             await self.until(lambda: len(self.server.settled) == 3)
         self.assertEqual((self.server.settled, len(calls)), ([("ack", "a"), ("ack", "b"), ("ack", "c")], 1))
 
-    async def test_nothing_is_yielded_until_the_ack_of_a_redelivery_completes(self) -> None:
-        self.server.deliver("a", "b", attempt=2)
-        async with self.client.subscribe("q") as subscription:
-            (await next_delivery(subscription)).ack_later()
-            await anext(subscription)
-            self.assertEqual(self.server.settled, [("ack", "a")])
+    async def test_a_snooze_is_a_nack_that_says_so(self) -> None:
+        self.server.deliver("a")
+        await (await next_delivery(self.client.subscribe("q"))).snooze(7)
+        (nack,) = self.server.nacks
+        self.assertEqual((nack.snooze, nack.delay.seconds), (True, 7))
+
+    async def test_any_delay_and_reason_can_be_sent(self) -> None:
+        subscription, month = self.client.subscribe("q"), 30 * 86_400
+        for delay, sent in ((-1, 0), (86_400, 86_400), (10**400, month), (math.inf, month), (math.nan, None)):
+            self.server.deliver("a")
+            await (await next_delivery(subscription)).nack(delay=delay, reason="\ud83d" + "🔥" * 500)
+            nack = self.server.nacks[-1]
+            self.assertEqual(nack.delay.seconds if nack.HasField("delay") else None, sent)
+            self.assertEqual(nack.reason, "?" + "🔥" * 255)
+
+    async def test_the_ack_of_a_dead_letter_raises(self) -> None:
+        self.server.refused["a"] = proto.ReceiptFailureReason.DEAD_LETTERED
+        self.server.deliver("a")
+        with self.assertRaisesRegex(ReceiptError, "DEAD_LETTERED"):
+            await (await next_delivery(self.client.subscribe("q"))).ack()
 
     async def test_acks_are_sent_while_a_busy_loop_never_suspends(self) -> None:
         self.server.deliver(*map(chr, range(0x100, 0x164)))
@@ -140,29 +155,37 @@ class LeaseExtension(ClientTest):
         async with self.client.subscribe("q") as subscription:
             first = await next_delivery(subscription)
             # "a" has been yielded and "b" is still buffered. Both are extended.
-            await self.until(lambda: self.server.settled.count(("extend", "b")) >= 3)
+            await self.until(lambda: self.server.extensions("b") >= 2)
             await first.ack()
-            before = self.server.settled.count(("extend", "a"))
-            await self.until(lambda: self.server.settled.count(("extend", "b")) >= 6)
-            self.assertEqual(self.server.settled.count(("extend", "a")), before)
+            await self.until(lambda: list(self.server.extends[-1].receipts) == ["b"])
             self.assertEqual((await next_delivery(subscription)).receipt, "b")
+        self.assertEqual(list(self.server.extends[0].receipts), ["a", "b"])
+        self.assertEqual({request.lease_duration.seconds for request in self.server.extends}, {1})
 
-    async def test_an_expired_delivery_is_not_yielded(self) -> None:
-        self.server.deliver("a", lease=1e-6)
-        self.server.deliver("b")
-        async with self.client.subscribe("q", auto_extend=False, concurrency=1) as subscription:
-            self.assertEqual((await next_delivery(subscription)).receipt, "b")
+    async def test_a_lease_that_the_application_extended_is_not_shortened(self) -> None:
+        self.server.deliver("a", "b", lease=1)
+        await (await next_delivery(self.client.subscribe("q"))).extend(600)
+        await self.until(lambda: list(self.server.extends[-1].receipts) == ["b"])
 
-    async def test_with_concurrency_0_no_delivery_overtakes_an_expired_one(self) -> None:
-        self.server.deliver("a", lease=1e-6)
-        self.server.deliver("b")
-        async with self.client.subscribe("q", auto_extend=False, concurrency=0) as subscription:
-            self.assertEqual((await next_delivery(subscription)).receipt, "a")
+    async def test_a_buffered_lease_that_seems_over_is_extended_before_it_is_yielded(self) -> None:
+        self.server.deliver("a", lease=0)
+        delivery = await next_delivery(self.client.subscribe("q"))
+        self.assertEqual((delivery.receipt, self.server.extensions("a") > 0), ("a", True))
 
-    async def test_a_rejected_extension_lets_no_delivery_overtake_another(self) -> None:
-        self.server.expired = {"a", "b"}
-        self.server.deliver("a", "b", "c", lease=1)
-        async with self.client.subscribe("q", concurrency=0) as subscription:
-            held = await next_delivery(subscription)
-            await self.until(lambda: held.is_lost)
-            self.assertEqual((await next_delivery(subscription)).receipt, "b")
+    async def test_a_lost_buffered_message_is_skipped_and_its_attempt_refunded(self) -> None:
+        self.server.deliver("a", "b", "c", lease=0)
+        self.server.deliver("d")
+        for receipt, why in (("a", "EXPIRED"), ("b", "TIMED_OUT"), ("c", "DEAD_LETTERED")):
+            self.server.lose(receipt, why)
+        async with self.client.subscribe("q", auto_extend=False) as subscription:
+            self.assertEqual((await next_delivery(subscription)).receipt, "d")
+        self.assertEqual(sorted(self.server.settled), [("nack", "a"), ("nack", "b")])
+        self.assertTrue(all(nack.unstarted for nack in self.server.nacks))
+
+    async def test_a_refused_extension_marks_the_delivery_as_lost(self) -> None:
+        self.server.deliver("a")
+        subscription = self.client.subscribe("q")
+        held = await next_delivery(subscription)
+        self.server.refused["a"] = proto.ReceiptFailureReason.TIMED_OUT
+        subscription._leases.extend_by(0)
+        await self.until(lambda: held.is_lost)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
-from bbq_client import PermissionDenied, proto
+from bbq_client import AsyncClient, AsyncSubscription, PermissionDenied, proto
+from bbq_client.subscription import DOUBT_AFTER, FAST_RETRY
 from fake_server import TIMEOUT, ClientTest, Code, StatusError, next_delivery
 
 
@@ -18,23 +20,54 @@ class Reconnects(ClientTest):
         await self.until(lambda: len(self.server.subscribed) == 2)
         self.assertEqual(list(self.server.subscribed[1].receipts), ["a", "b", "c"])
         await self.until(self.server.outgoing.empty)
-        await self.until(lambda: len(subscription._held) == 2)
+        await self.until(lambda: len(subscription._leases.held) == 2)
         self.assertEqual((await next_delivery(subscription)).receipt, "c")
         self.assertFalse(first.is_lost)
         await first.ack()
         await subscription.close()
 
-    async def test_nothing_is_yielded_while_the_stream_is_down(self) -> None:
+    async def test_after_a_silence_a_buffered_message_is_yielded_only_if_its_lease_is_confirmed(self) -> None:
         subscription = self.client.subscribe("q")
-        self.server.deliver("a", "b")
+        self.server.deliver("a", "b", "c")
         await next_delivery(subscription)
-        self.server.outgoing.put_nowait(StatusError(Code.UNAVAILABLE, "DRAINING", retry=0.2))
-        await self.until(lambda: self.server.streams == 0 and not subscription._stream_open.is_set())
-        pending = asyncio.ensure_future(anext(subscription))
-        await asyncio.sleep(0.01)
-        self.assertFalse(pending.done())
-        self.assertEqual((await asyncio.wait_for(pending, TIMEOUT)).receipt, "b")
-        await subscription.close()
+        self.server.refused["b"] = proto.ReceiptFailureReason.SUPERSEDED
+        subscription._leases.heard_at -= DOUBT_AFTER
+        self.assertEqual((await next_delivery(subscription)).receipt, "c")
+
+    async def test_a_stale_delivery_is_yielded_in_order_and_only_if_its_lease_is_confirmed(self) -> None:
+        self.server.refused["b"] = proto.ReceiptFailureReason.SUPERSEDED
+        for auto_extend in (True, False):
+            async with self.client.subscribe("q", auto_extend=auto_extend) as subscription:
+                self.server.deliver("b", "c", age=301)
+                self.server.deliver("d", age=0)
+                receipts = [(await next_delivery(subscription)).receipt for _ in range(2)]
+                self.assertEqual(receipts, ["c", "d"])
+            await self.until(lambda: self.server.streams == 0)
+
+    async def test_without_auto_extend_only_stale_deliveries_are_extended(self) -> None:
+        subscription = self.client.subscribe("q", auto_extend=False)
+        self.server.deliver("a", age=100)
+        self.server.deliver("b", age=3600)
+        self.assertEqual([(await next_delivery(subscription)).receipt for _ in range(2)], ["a", "b"])
+        self.assertEqual([list(request.receipts) for request in self.server.extends], [["b"]])
+
+    async def test_the_first_retries_come_fast(self) -> None:
+        for _ in range(8):
+            self.server.outgoing.put_nowait(StatusError(Code.UNAVAILABLE, "LEADER_CHANGED"))
+        self.server.deliver("a")
+        with (
+            mock.patch.object(self.client._rpc.channel, "sleep") as sleep,
+            mock.patch("bbq_client.subscription.SESSION_WAIT", TIMEOUT),
+            mock.patch("bbq_client.subscription.BACKOFF_RESET_AFTER", TIMEOUT),
+            mock.patch("random.uniform", max),
+        ):
+            await next_delivery(self.client.subscribe("q"))
+        self.assertEqual([call.args[0] for call in sleep.call_args_list], [0, 0.1, 0.2, *[FAST_RETRY] * 5])
+
+    async def test_a_session_that_a_stale_request_took_is_resumed(self) -> None:
+        self.server.outgoing.put_nowait(StatusError(Code.ABORTED, "SESSION_TAKEN"))
+        self.server.deliver("a")
+        self.assertEqual((await next_delivery(self.client.subscribe("q"))).receipt, "a")
 
     async def test_repeated_failures_log_one_warning(self) -> None:
         with self.assertLogs("bbq_client", "WARNING") as logs:
@@ -60,16 +93,58 @@ class Reconnects(ClientTest):
 
 
 class Closing(ClientTest):
-    async def test_a_yielded_message_stays_leased_until_it_is_settled(self) -> None:
-        self.server.deliver("a", "b", lease=1)
+    async def test_closing_sends_pending_acks_and_then_ends_the_session(self) -> None:
+        self.server.deliver("a", "b", "c")
         async with self.client.subscribe("q") as subscription:
-            delivery = await next_delivery(subscription)
+            (await next_delivery(subscription)).ack_later()
+            held = await next_delivery(subscription)
         first, last = self.server.subscribed
-        self.assertEqual((first.session, list(last.receipts), last.closing), (last.session, ["a"], True))
-        await self.until(lambda: self.server.settled.count(("extend", "a")) >= 2)
-        self.assertEqual(self.server.streams, 1)
-        await delivery.ack()
-        await self.until(lambda: self.server.streams == 0)
+        self.assertEqual((first.session, list(last.receipts), last.closing), (last.session, [], True))
+        self.assertEqual((self.server.settled_at_leave, held.is_lost), ([("ack", "a")], True))
+
+    async def test_an_exception_nacks_only_the_unsettled_messages_that_were_yielded(self) -> None:
+        async def in_subscription(client: AsyncClient) -> None:
+            async with client.subscribe("q") as subscription:
+                await fail(subscription)
+
+        async def in_client(client: AsyncClient) -> None:
+            async with client:
+                await fail(client.subscribe("q"))
+
+        async def in_finally(client: AsyncClient) -> None:
+            try:
+                await fail(client.subscribe("q"))
+            finally:
+                await client.close()
+
+        async def fail(subscription: AsyncSubscription) -> None:
+            self.server.deliver("a", "b", "c")
+            await (await next_delivery(subscription)).ack()
+            await next_delivery(subscription)
+            raise ValueError("poison")
+
+        for consume in (in_subscription, in_client, in_finally):
+            self.server.settled.clear()
+            async with AsyncClient.connect(self.profile) as client:
+                with self.assertRaises(ValueError):
+                    await consume(client)
+            self.assertEqual(self.server.settled_at_leave, [("ack", "a"), ("nack", "b")])
+            self.assertEqual(self.server.nacks[-1].reason, "ValueError: poison")
+
+    async def test_a_cancellation_nacks_nothing(self) -> None:
+        self.server.deliver("a")
+        with self.assertRaises(asyncio.CancelledError):
+            async with self.client.subscribe("q") as subscription:
+                await next_delivery(subscription)
+                raise asyncio.CancelledError
+        self.assertEqual(self.server.settled_at_leave, [])
+
+    async def test_closing_does_not_wait_for_an_unreachable_server(self) -> None:
+        subscription = self.client.subscribe("q")
+        await self.listening.stop(None)
+        await self.until(lambda: subscription._is_unreachable)
+        with mock.patch("bbq_client.subscription.CLOSE_TIMEOUT", 2 * TIMEOUT):
+            await asyncio.wait_for(subscription.close(), TIMEOUT)
 
     async def test_nothing_is_yielded_once_closing_has_started(self) -> None:
         proceed = asyncio.Event()
@@ -96,6 +171,7 @@ class Closing(ClientTest):
         self.server.deliver("a")
         await next_delivery(subscription)
         await self.client.close()
+        self.assertEqual(self.server.settled_at_leave, [])
         await self.until(lambda: self.server.streams == 0)
 
 

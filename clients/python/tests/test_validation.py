@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from bbq_client import Client, InvalidArgument, Message, proto
-from bbq_client.settings import RetryBackoff, Settings, to_wire
+from bbq_client.settings import RetryBackoff, Settings, differing, to_wire
 from fake_server import ClientTest, next_delivery
 
 INVALID_MESSAGES: list[tuple[Any, str]] = [
@@ -15,9 +15,9 @@ INVALID_MESSAGES: list[tuple[Any, str]] = [
     (7, "got int.*json.dumps"),
     ({"order_id": 7}, "got dict.*json.dumps"),
     ([1, 2], "got list"),
-    (Message(None), "body must be bytes, got None"),  # type: ignore[arg-type]
-    (Message(7), "body must be bytes, got int"),  # type: ignore[arg-type]
-    (Message("text"), r"body must be bytes, got str.*encode\(\)"),  # type: ignore[arg-type]
+    (Message(None), "body must be str or bytes, got None"),  # type: ignore[arg-type]
+    (Message(7), "body must be str or bytes, got int"),  # type: ignore[arg-type]
+    (Message("\ud800"), "surrogates not allowed"),
     (Message(b"", attributes={"n": 1}), r"attributes\['n'\] must be str, got int"),  # type: ignore[dict-item]
     (Message(b"", attributes=["ab"]), "attributes must be a dict, got list"),  # type: ignore[arg-type]
     (Message(b"", priority=True), "priority must be int, got bool"),
@@ -65,6 +65,11 @@ class Validation(ClientTest):
             [message.body for message in self.server.published[0].messages], [b"a", b"bc", b"", b""]
         )
 
+    async def test_a_message_with_a_str_body_is_sent_as_utf_8(self) -> None:
+        await self.client.publish("q", Message("ж", ordering_key="k"))
+        (message,) = self.server.published[0].messages
+        self.assertEqual((message.body, message.ordering_key), ("ж".encode(), "k"))
+
     async def test_a_misspelled_option_or_field_is_rejected(self) -> None:
         with self.assertRaisesRegex(TypeError, "unknown option 'leese'.*lease"):
             self.client.subscribe("q", leese=5)  # type: ignore[call-arg]
@@ -85,5 +90,19 @@ def test_an_unknown_setting_value_lists_the_known_ones() -> None:
 
 
 def test_a_duration_means_a_constant_backoff() -> None:
-    wanted: Settings = {"retry_backoff": RetryBackoff(5)}
+    wanted: Settings = {"retry_backoff": RetryBackoff(5, max=5)}
     assert to_wire({"retry_backoff": 5}) == to_wire(wanted)
+
+
+def test_no_limit_on_attempts_differs_from_the_default() -> None:
+    for given, is_set in ((Settings(max_attempts=0), True), (Settings(), False)):
+        sent = proto.QueueSettings.FromString(to_wire(given).SerializeToString())
+        assert sent.HasField("max_attempts") == is_set
+
+
+def test_a_queue_with_the_servers_defaults_filled_in_is_equal() -> None:
+    actual = to_wire({"max_attempts": 25, "retry_backoff": RetryBackoff(5, 2, 3600)})
+    equal: Settings = {"retry_backoff": RetryBackoff(5), "delay": 0, "discard_dead_letters": False}
+    other: Settings = {"retry_backoff": 0, "max_attempts": 0, "processing_timeout": 5}
+    assert list(differing(equal, to_wire(equal), actual).paths) == []
+    assert list(differing(other, to_wire(other), actual).paths) == list(other)

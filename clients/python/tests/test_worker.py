@@ -6,9 +6,11 @@ import asyncio
 import os
 import signal
 import threading
+from contextlib import suppress
 from typing import Any
+from unittest import mock
 
-from bbq_client import AsyncDelivery, Delivery, NotFound, Permanent, RetryAfter
+from bbq_client import AsyncDelivery, Delivery, NotFound, Permanent, RetryAfter, Snooze
 from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
 
@@ -28,6 +30,8 @@ class Workers(ClientTest):
                     raise Permanent("no such picture")
                 case b"later":
                     raise RetryAfter(7)
+                case b"zzz":
+                    raise Snooze(5)
                 case b"error":
                     raise ValueError("ж" * 1000)
                 case b"both":
@@ -37,22 +41,25 @@ class Workers(ClientTest):
 
         with self.assertLogs("bbq_client", "WARNING") as logs:
             working = self.work(handler)
-            self.server.deliver("permanent", "later", "error", "both", "self", "fine")
-            await self.until(lambda: len(self.server.settled) == 6)
+            self.server.deliver("permanent", "later", "error", "both", "self", "fine", "zzz")
+            await self.until(lambda: len(self.server.settled) == 7)
             await self.stop(working)
         self.assertIn(("ack", "fine"), self.server.settled)
         self.assertIn(("transact", "both"), self.server.settled)
-        self.assertEqual(len(self.server.settled), 6, "each is settled once")
+        self.assertEqual(len(self.server.settled), 7, "each is settled once")
         nacks = {nack.receipts[0]: nack for nack in self.server.nacks}
         self.assertEqual(
             (nacks["permanent"].dead_letter, nacks["permanent"].reason), (True, "no such picture")
         )
         self.assertEqual((nacks["later"].dead_letter, nacks["later"].delay.seconds), (False, 7))
+        self.assertEqual((nacks["zzz"].snooze, nacks["zzz"].delay.seconds), (True, 5))
         self.assertEqual(nacks["self"].delay.seconds, 60)
         self.assertFalse(nacks["error"].HasField("delay"), "the queue's backoff")
         self.assertTrue(1000 < len(nacks["error"].reason.encode()) <= 1024)
         self.assertTrue(nacks["error"].reason.endswith("ж"))
         self.assertEqual(len([line for line in logs.output if "failed at attempt 1" in line]), 3)
+        (failure,) = (line for line in logs.output if "ValueError" in line)
+        self.assertRegex(failure, "(?s)Traceback.*in handler")
 
     async def test_a_worker_prefetches_a_quarter_more_than_its_concurrency(self) -> None:
         working = self.work(lambda job: None, concurrency=8)
@@ -82,46 +89,116 @@ class Workers(ClientTest):
         self.assertEqual((done, self.server.settled), ([b"a", b"b"], [("ack", "a"), ("ack", "b")]))
         await self.stop(working)
 
-    async def test_a_handler_that_lost_its_lease_is_cancelled_and_not_acked(self) -> None:
+    async def test_a_cancelled_handler_is_settled_only_by_its_own_call(self) -> None:
         ended: list[str] = []
         started = asyncio.Event()
 
         async def handler(job: AsyncDelivery) -> None:
-            if job.body in (b"a", b"b"):
+            if job.body != b"last":
                 started.set()
                 try:
                     await asyncio.Event().wait()
                 except asyncio.CancelledError:
                     ended.append(job.body.decode())
-                    if job.body == b"a":
+                    if job.body == b"raises":
                         raise
-            # The handler of "b" swallows the cancellation and returns normally.
+                    if job.body == b"acks":
+                        await job.ack()
 
         working = self.work(handler, concurrency=1)
-        for body in ("a", "b"):
+        for body in ("raises", "returns", "acks"):
             started.clear()
             self.server.deliver(body)
             await started.wait()
             self.server.lose(body)
-        self.server.deliver("c")
-        await self.until(lambda: bool(self.server.settled))
-        self.assertEqual((ended, self.server.settled), (["a", "b"], [("ack", "c")]))
+        self.server.deliver("last")
+        await self.until(lambda: ("ack", "last") in self.server.settled)
         await self.stop(working)
+        self.assertEqual(ended, ["raises", "returns", "acks"])
+        self.assertEqual(self.server.settled, [("ack", "acks"), ("ack", "last")])
 
-    async def test_a_redelivery_replaces_the_earlier_delivery(self) -> None:
-        started: list[str] = []
+    async def test_a_handler_that_ignores_its_cancellation_gives_up_its_slot(self) -> None:
+        started: list[bytes] = []
+        proceed = threading.Event()
+        self.addCleanup(proceed.set)
+
+        def blocking(job: Delivery) -> None:
+            started.append(job.body)
+            if job.body == b"hangs":
+                proceed.wait()
+
+        async def asynchronous(job: AsyncDelivery) -> None:
+            started.append(job.body)
+            while job.body == b"hangs" and not proceed.is_set():
+                with suppress(asyncio.CancelledError):
+                    await self.until(proceed.is_set)
+
+        for handler in (blocking, asynchronous):
+            started.clear()
+            self.server.settled.clear()
+            with self.assertLogs("bbq_client", "WARNING") as logs:
+                working = self.work(handler, concurrency=1, grace=0)
+                self.server.deliver("hangs")
+                await self.until(lambda: bool(started))
+                self.server.lose("hangs", "TIMED_OUT")
+                self.server.deliver("next")
+                await self.until(lambda: self.server.settled == [("ack", "next")])
+            self.assertIn("a handler that ignores this keeps running", logs.output[0])
+            with mock.patch("bbq_client.worker.CLEANUP_TIMEOUT", 0):
+                await self.stop(working)
+            await self.until(lambda: self.server.streams == 0)
+
+    async def test_concurrency_stays_the_same_after_cancelled_handlers_have_ended(self) -> None:
+        started: list[bytes] = []
 
         async def handler(job: AsyncDelivery) -> None:
-            started.append(job.receipt)
-            if job.receipt == "a1":
+            started.append(job.body)
+            await asyncio.Event().wait()
+
+        working = self.work(handler, concurrency=1, grace=0)
+        self.server.deliver("a")
+        await self.until(lambda: bool(started))
+        self.server.lose("a")
+        self.server.deliver("b", "c")
+        await self.until(lambda: b"b" in started)
+        await self.stop(working)
+        self.assertEqual(started, [b"a", b"b"])
+
+    async def test_a_handler_is_cancelled_when_no_extension_succeeds_for_a_lease(self) -> None:
+        cancelled = asyncio.Event()
+
+        async def handler(job: AsyncDelivery) -> None:
+            self.server.on_extend = asyncio.Event().wait
+            try:
                 await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+
+        with self.assertLogs("bbq_client", "WARNING") as logs:
+            working = self.work(handler)
+            self.server.deliver("a", lease=1)
+            await asyncio.wait_for(cancelled.wait(), TIMEOUT)
+        await self.stop(working)
+        self.assertIn("q: message 97 is cancelled at attempt 1: its lease could not be", logs.output[0])
+        self.assertEqual(self.server.settled, [])
+
+    async def test_a_cancelled_thread_keeps_extending_and_is_not_acked_when_it_returns(self) -> None:
+        jobs: list[Delivery] = []
+        proceed = threading.Event()
+
+        def handler(job: Delivery) -> None:
+            self.server.on_extend = asyncio.Event().wait
+            jobs.append(job)
+            proceed.wait(TIMEOUT)
 
         working = self.work(handler)
-        self.server.deliver("a1")
-        await self.until(lambda: started == ["a1"])
-        self.server.deliver("a2", attempt=2)
-        await self.until(lambda: self.server.settled == [("ack", "a2")])
+        self.server.deliver("a", lease=1)
+        await self.until(lambda: bool(jobs) and jobs[0].is_lost)
+        before = self.server.extensions("a")
+        await self.until(lambda: self.server.extensions("a") > before + 1)
+        proceed.set()
         await self.stop(working)
+        self.assertEqual(self.server.settled, [])
 
     async def test_sigterm_requeues_buffered_messages_and_lets_handlers_finish(self) -> None:
         proceed, started = asyncio.Event(), asyncio.Event()
@@ -141,7 +218,7 @@ class Workers(ClientTest):
         self.assertFalse(working.done())
         proceed.set()
         await asyncio.wait_for(working, TIMEOUT)
-        self.assertEqual(self.server.settled, [("ack", "a")])
+        self.assertEqual(self.server.settled_at_leave, [("ack", "a")])
         await self.until(lambda: self.server.streams == 0)
         self.assertIs(signal.getsignal(signal.SIGTERM), before)
 
@@ -152,15 +229,14 @@ class Workers(ClientTest):
             started.set()
             try:
                 await asyncio.Event().wait()
-            finally:
+            except asyncio.CancelledError:
                 cancelled.append(job.body)
 
         working = self.work(handler, grace=0.01)
         self.server.deliver("a")
         await started.wait()
         await self.stop(working)
-        self.assertEqual((cancelled, self.server.settled), ([b"a"], [("nack", "a")]))
-        self.assertTrue(self.server.nacks[0].unstarted, "a restart uses up no attempt")
+        self.assertEqual((cancelled, self.server.settled_at_leave), ([b"a"], []))
 
     async def test_a_worker_raises_if_the_queue_does_not_exist(self) -> None:
         self.server.outgoing.put_nowait(StatusError(Code.NOT_FOUND, "QUEUE_NOT_FOUND"))

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection::Channel;
 use crate::producer::Producer;
+use crate::reader::LEAVE_TIMEOUT;
 use crate::retry::{Backoff, RetryPolicy};
 use crate::rpc::Rpc;
 use crate::settle::SettlerRegistry;
@@ -46,6 +48,10 @@ pub struct Client {
     pub(crate) producer: Producer,
     /// Tracks the messages that publishers have accepted and the server has not yet confirmed.
     pub(crate) unconfirmed: TaskTracker,
+    /// Tracks the tasks of the subscriptions, each until its session has ended.
+    pub(crate) sessions: TaskTracker,
+    /// Cancelled by `close`, to end those sessions.
+    pub(crate) closing: CancellationToken,
 }
 
 impl Client {
@@ -103,6 +109,8 @@ impl Client {
             settlers: SettlerRegistry::default(),
             producer: Producer::new(),
             unconfirmed: TaskTracker::new(),
+            sessions: TaskTracker::new(),
+            closing: CancellationToken::new(),
         })
     }
 
@@ -138,8 +146,8 @@ impl Client {
     /// Closes the client and all its clones.
     ///
     /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements (acks and nacks),
-    /// and then up to 1 s to notify the server. A process that exits without calling this may lose those
-    /// publishes and settlements, and its leases may last until the server's idle timeout.
+    /// and then up to 2 s for its subscriptions to return their messages, which counts no attempt. A process
+    /// that exits without closing may lose those publishes and settlements, and counts as a crash.
     ///
     /// Afterwards every call and subscription fails with [`Error::Closed`], including those in progress. Each
     /// message's [`Confirmation`](crate::Confirmation) reports whether it was published.
@@ -155,6 +163,8 @@ impl Client {
             tokio::time::timeout(publish_timeout, wait_until_empty(&self.unconfirmed)),
             tokio::time::timeout(settle_timeout, wait_until_empty(&self.settlers.pending)),
         );
+        self.closing.cancel();
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, wait_until_empty(&self.sessions)).await;
         self.rpc.channel.close().await;
     }
 }

@@ -10,26 +10,23 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use crate::leases::LeaseTracker;
+use crate::leases::LeaseGuard;
 use crate::producer::random_id;
 use crate::proto::publish_request::Target;
 use crate::settle::{AckHandle, Disposition, Settlement, Settler};
-use crate::spans::MessageTrace;
 use crate::{Client, Error, Message, Nack, proto, spans};
 
 /// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
 ///
 /// A [`Subscription`](crate::Subscription) extends the lease for as long as the `Delivery` exists, unless
 /// `auto_extend` is off. Dropping an unsettled delivery does not requeue it: the message is redelivered when
-/// the lease expires or the subscription ends. To requeue it right away, [`nack`](Delivery::nack) it.
+/// the lease expires or the subscription ends. To report a failure, [`nack`](Delivery::nack) it.
 ///
 /// A delivery from an at-most-once queue is already settled, so acking it does nothing.
 #[derive(Debug)]
 pub struct Delivery {
     source: Arc<SourceQueue>,
     handle: Arc<AckHandle>,
-    sequence: u64,
-    attempt: u32,
     last_attempt: bool,
     published_at: Option<SystemTime>,
     lease_expires_at: Option<SystemTime>,
@@ -38,23 +35,15 @@ pub struct Delivery {
 
 /// The queue that deliveries came from, with the client and the [`Settler`] that settle them.
 pub(crate) struct SourceQueue {
-    client: Client,
-    queue: String,
-    settler: Settler,
+    pub(crate) client: Client,
+    pub(crate) queue: String,
+    pub(crate) settler: Settler,
 }
 
 impl SourceQueue {
     pub(crate) fn new(client: Client, queue: &str) -> Self {
         let settler = client.settlers.settler_for(&client.rpc, queue);
         Self { client, queue: queue.to_owned(), settler }
-    }
-
-    pub(crate) fn settler(&self) -> &Settler {
-        &self.settler
-    }
-
-    pub(crate) fn queue(&self) -> &str {
-        &self.queue
     }
 }
 
@@ -65,31 +54,17 @@ impl std::fmt::Debug for SourceQueue {
 }
 
 impl Delivery {
-    /// Wraps a delivery that just arrived, and registers its lease, if any, with `leases`.
     pub(crate) fn new(
         source: Arc<SourceQueue>,
         delivery: proto::Delivery,
-        leases: Option<&LeaseTracker>,
+        lease: Option<LeaseGuard>,
     ) -> Self {
         let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
-        let receipt: Arc<str> = delivery.receipt.into();
-        let lease = leases.filter(|_| !receipt.is_empty()).map(|leases| {
-            let remaining = delivery.lease_remaining.and_then(|duration| Duration::try_from(duration).ok());
-            leases.track(Arc::clone(&receipt), remaining)
-        });
-        let message: Message = delivery.message.unwrap_or_default().into();
-        let is_redelivery_or_last_attempt = delivery.attempt > 1 || delivery.last_attempt;
-        let trace = MessageTrace::new(delivery.sequence, &message.attributes);
-        Self {
-            source,
-            handle: Arc::new(AckHandle::new(receipt, trace, lease, is_redelivery_or_last_attempt)),
-            sequence: delivery.sequence,
-            attempt: delivery.attempt,
-            last_attempt: delivery.last_attempt,
-            published_at: delivery.published_at.and_then(to_system_time),
-            lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
-            message,
-        }
+        let published_at = delivery.published_at.and_then(to_system_time);
+        let lease_expires_at = delivery.lease_expires_at.and_then(to_system_time);
+        let last_attempt = delivery.last_attempt;
+        let (handle, message) = AckHandle::new(delivery, lease);
+        Self { source, handle, last_attempt, published_at, lease_expires_at, message }
     }
 
     /// The message as it was published.
@@ -126,25 +101,25 @@ impl Delivery {
     /// The message's sequence number in its queue.
     #[must_use]
     pub fn sequence(&self) -> u64 {
-        self.sequence
+        self.handle.sequence
     }
 
-    /// The attempt number, starting at 1. Deliveries that were requeued with [`Nack::unstarted`] do not
-    /// count.
+    /// The attempt number, starting at 1. A snooze, a shutdown and a delivery that was never started do not
+    /// count, so a number can repeat.
     #[must_use]
     pub fn attempt(&self) -> u32 {
-        self.attempt
+        self.handle.attempt
     }
 
-    /// Whether this is the last attempt. If it fails, the message is dead-lettered, or dropped if the queue
-    /// has no dead-letter queue.
+    /// Whether this is the last attempt. If it fails, the message is dead-lettered.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
         self.last_attempt
     }
 
-    /// A token that is cancelled when the lease is lost or the worker cancels the handler. Pass it to tasks
-    /// that you spawn. The handler itself does not need it, because its future is dropped.
+    /// A token that is cancelled when work on the message should stop: the server has reported the lease as
+    /// lost, no extension has succeeded for a lease's length, or the subscription has ended. A worker drops
+    /// its handler's future then, so only blocking code and spawned tasks need to watch it.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
         self.handle.lost.clone()
@@ -169,7 +144,7 @@ impl Delivery {
         self.settle(Disposition::Ack)
     }
 
-    /// Like [`ack`](Self::ack), but does not report the result. If the ack fails, the message is redelivered.
+    /// Like [`ack`](Self::ack), but only logs a failure.
     pub fn ack_later(self) {
         self.settle_later(Disposition::Ack);
     }
@@ -185,7 +160,12 @@ impl Delivery {
         self.settle(Disposition::Nack(options))
     }
 
-    /// Like [`nack_with`](Self::nack_with), but does not report the result.
+    /// Requeues the message after `delay`, without counting the attempt.
+    pub fn snooze(self, delay: Duration) -> Settlement {
+        self.nack_with(Nack::snooze(delay))
+    }
+
+    /// Like [`nack_with`](Self::nack_with), but only logs a failure.
     pub fn nack_later(self, options: Nack) {
         self.settle_later(Disposition::Nack(options));
     }
@@ -222,7 +202,7 @@ impl Delivery {
     ) -> Result<(), Error> {
         let ack = proto::AckRequest {
             queue: self.source.queue.clone(),
-            receipts: vec![self.handle.receipt.to_string()],
+            receipts: vec![self.handle.receipt.clone()],
         };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
@@ -238,6 +218,7 @@ impl Delivery {
         let ack_span =
             (!acks.is_empty()).then(|| spans::start_settle("ack", &self.source.queue, &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
+        self.handle.start_settling();
         let result = send_span.instrument(self.source.client.transact(request)).await;
         send_span.end(&result);
         if let Some(ack_span) = ack_span {
@@ -261,10 +242,9 @@ impl Delivery {
         }
         let receipt = [&self.handle.receipt];
         let failed = self.source.client.extend(&self.source.queue, &receipt, Some(lease)).await?;
-        match failed.into_iter().next() {
-            None => Ok(()),
-            Some(failed) => Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason }),
-        }
+        let Some(failed) = failed.into_iter().next() else { return Ok(()) };
+        self.handle.lost.cancel();
+        Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason })
     }
 
     /// Consumes the delivery and returns its message. Like dropping the delivery, this does not settle it.

@@ -63,9 +63,19 @@ settings! {
     durability(durability: Durability) = durability.into();
     /// The default lease duration: 1 s to 12 h, 30 s by default.
     lease_duration(lease: Duration) = Some(proto_duration(lease));
-    /// A message is dead-lettered or dropped after this many attempts; 0, the default, for no limit.
-    max_attempts(attempts: u32) = attempts;
-    /// The queue, in the same namespace, that receives dead-lettered messages; empty, the default, for none.
+    /// A message is dead-lettered after this many attempts; 0 for no limit. The default is 25, and no limit
+    /// in FIFO and BY_KEY queues.
+    max_attempts(attempts: u32) = Some(attempts);
+    /// An attempt fails after this time, however often its lease is extended: 1 s to 30 days; zero, the
+    /// default, for no limit.
+    processing_timeout(timeout: Duration) = Some(proto_duration(timeout));
+    /// The time from the publish until a message becomes ready, at most 30 days; zero by default.
+    delay(delay: Duration) = Some(proto_duration(delay));
+    /// Whether dead letters are deleted instead of kept; false by default.
+    discard_dead_letters(discard: bool) = discard;
+    /// Whether a message whose time to live has passed becomes a dead letter; by default it is deleted.
+    dead_letter_expired(keep: bool) = keep;
+    /// The queue, in the same namespace, that receives dead letters; empty, the default, for `NAME.dead`.
     dead_letter_queue(queue: impl Into<String>) = queue.into();
     /// How long a message may wait to be delivered; zero, the default, for no limit.
     time_to_live(time: Duration) = Some(proto_duration(time));
@@ -87,7 +97,7 @@ settings! {
 
 impl EnsureQueue {
     /// Exponential backoff between attempts: the first delay, its growth factor (1 to 1,000), and the longest
-    /// delay.
+    /// delay. The default is 1 s, doubling up to 1 h. An `initial` of zero disables the backoff.
     pub fn retry_backoff(mut self, initial: Duration, multiplier: f64, max: Duration) -> Self {
         let backoff = proto::RetryBackoff {
             initial: Some(proto_duration(initial)),

@@ -47,8 +47,12 @@ pub enum ReceiptFailure {
     Superseded,
     /// The lease expired, and the message is waiting for redelivery.
     Expired,
-    /// The message has been settled, dead-lettered, purged or dropped.
+    /// The message has been acked, purged or dropped.
     Gone,
+    /// The message has become a dead letter, for example because the lease of its last attempt ended.
+    DeadLettered,
+    /// The queue's `processing_timeout` has ended the lease.
+    TimedOut,
     /// The receipt is malformed or belongs to another queue.
     Invalid,
 }
@@ -335,7 +339,9 @@ impl std::fmt::Display for ReceiptFailure {
         f.write_str(match self {
             Self::Superseded => "the message was redelivered with a newer receipt",
             Self::Expired => "its lease expired, and the message is waiting for redelivery",
-            Self::Gone => "the message has been settled, dead-lettered, purged or dropped",
+            Self::Gone => "the message has been acked, purged or dropped",
+            Self::DeadLettered => "the message has become a dead letter",
+            Self::TimedOut => "the queue's processing_timeout has ended its lease",
             Self::Invalid => "it is not a receipt of this queue",
         })
     }
@@ -348,6 +354,8 @@ impl From<crate::proto::ReceiptFailureReason> for ReceiptFailure {
             Reason::Superseded => Self::Superseded,
             Reason::Expired => Self::Expired,
             Reason::Gone => Self::Gone,
+            Reason::DeadLettered => Self::DeadLettered,
+            Reason::TimedOut => Self::TimedOut,
             Reason::Invalid | Reason::Unspecified => Self::Invalid,
         }
     }

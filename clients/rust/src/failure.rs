@@ -1,7 +1,7 @@
 //! Errors that a worker's handler returns, and the nack (negative acknowledgement) that each one leads to.
 //!
-//! [`Permanent`] and [`RetryAfter`] are recognised anywhere in an error's source chain, so they can be
-//! wrapped, for example by `anyhow`. Any other error requeues the message with the queue's backoff.
+//! [`Permanent`], [`RetryAfter`] and [`Snooze`] are recognised anywhere in an error's source chain, so they
+//! can be wrapped, for example by `anyhow`. Any other error requeues the message with the queue's backoff.
 
 use std::{borrow::Cow, error::Error as StdError, fmt, time::Duration};
 
@@ -21,13 +21,16 @@ pub type HandlerError = Box<dyn StdError + Send + Sync>;
 ///     Ok(())
 /// }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
 pub struct Permanent {
     reason: String,
+    #[source]
     action: Action,
 }
 
-/// A handler error that requeues the message after the given delay, instead of the queue's backoff.
+/// A handler error that requeues the message after the given delay, instead of the queue's backoff. The
+/// attempt counts.
 ///
 /// ```
 /// use std::time::Duration;
@@ -38,18 +41,36 @@ pub struct Permanent {
 ///     Err(RetryAfter::new(Duration::from_secs(60), "the line is busy"))
 /// }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
 pub struct RetryAfter {
     reason: String,
+    #[source]
     action: Action,
 }
 
+/// Returned by a handler that cannot process its message yet, for example because of a rate limit. The
+/// message comes back after the given delay. This is no failure, so the attempt does not count.
+///
+/// ```
+/// async fn call_api(job: bbq_client::Delivery) -> Result<(), bbq_client::Snooze> {
+///     Err(bbq_client::Snooze::new(std::time::Duration::from_secs(1)))
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("snoozed")]
+pub struct Snooze(#[source] Action);
+
 /// What to do with the message. It is the `source` of the errors above, because some wrappers, such as
 /// `io::Error`, hide the wrapped error and expose only its source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Action {
+    #[error("do not retry")]
     DeadLetter,
+    #[error("retry after {0:?}")]
     RetryAfter(Duration),
+    #[error("deliver again after {0:?}")]
+    Snooze(Duration),
 }
 
 impl Permanent {
@@ -68,40 +89,13 @@ impl RetryAfter {
     }
 }
 
-impl fmt::Display for Permanent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.reason)
+impl Snooze {
+    /// Delivers the message again after `delay`.
+    #[must_use]
+    pub fn new(delay: Duration) -> Self {
+        Self(Action::Snooze(delay))
     }
 }
-
-impl fmt::Display for RetryAfter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.reason)
-    }
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::DeadLetter => f.write_str("do not retry"),
-            Self::RetryAfter(delay) => write!(f, "retry after {delay:?}"),
-        }
-    }
-}
-
-impl StdError for Permanent {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&self.action)
-    }
-}
-
-impl StdError for RetryAfter {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&self.action)
-    }
-}
-
-impl StdError for Action {}
 
 /// The nack for a message whose handler failed with `error`.
 pub(crate) fn nack_for_error(error: &(dyn StdError + 'static)) -> Nack {
@@ -109,6 +103,7 @@ pub(crate) fn nack_for_error(error: &(dyn StdError + 'static)) -> Nack {
     match causes(error).find_map(<dyn StdError>::downcast_ref::<Action>) {
         Some(Action::DeadLetter) => nack.dead_letter = true,
         Some(Action::RetryAfter(delay)) => nack.delay = Some(*delay),
+        Some(Action::Snooze(delay)) => return Nack::snooze(*delay),
         None => {}
     }
     nack

@@ -1,196 +1,292 @@
-//! Tracks the leases of one subscription, and extends each lease when half of its duration has passed.
+//! The messages that one subscription holds: its prefetch buffer and its leases, which it extends.
 //!
-//! Only the monotonic clock is used, because the server's wall clock may differ from ours.
+//! Leases are timed by the monotonic clock, because the server's wall clock may differ from ours. The wall
+//! clock only decides whether a delivery is stale, in which case its lease seems over from the start.
 //!
 //! Invariants:
-//! - A lease is tracked from delivery until its message is settled (acked or nacked) or dropped, or until the
-//!   Subscribe stream reports the lease as lost.
-//! - Only the server declares a lease lost. A failed Extend call is retried.
+//! - A lease is tracked from delivery until its message is settled (acked or nacked), dropped or lost.
+//! - A buffered message is handed out only while its lease is believed to last. If the lease seems over, it
+//!   waits for the server's verdict, because skipping it would let later messages of its key overtake it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, SystemTime};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::delivery::SourceQueue;
 use crate::receipts::RECEIPTS_MAX;
-use crate::rpc::Rpc;
+use crate::settle::{AckHandle, Disposition, Settler};
+use crate::{Delivery, Error, FailedReceipt, Nack, ReceiptFailure, proto};
 
-/// The shortest lease that the server grants.
+/// The shortest and the longest lease that the server grants.
 const LEASE_MIN: Duration = Duration::from_secs(1);
+const LEASE_MAX: Duration = Duration::from_secs(12 * 3600);
+/// The server's default for `max_in_flight`.
+const IN_FLIGHT_DEFAULT: usize = 100;
 
-/// The leases of one subscription.
-#[derive(Clone)]
+/// The buffer and the leases of one subscription.
 pub(crate) struct LeaseTracker {
-    table: Arc<Mutex<LeaseTable>>,
-    /// Wakes the extension task when a new lease must be extended earlier than the planned wake-up.
-    rescheduled: Arc<Notify>,
-    /// Notified when the last lease is removed.
-    emptied: Arc<Notify>,
+    pub(crate) source: Arc<SourceQueue>,
+    auto_extend: bool,
+    /// The length of a full buffer. Only an at-most-once queue exceeds it; otherwise the server stops first.
+    capacity: usize,
+    table: Mutex<LeaseTable>,
+    /// Wakes `run_extensions` when a lease is due before `next_check`.
+    rescheduled: Notify,
+    /// Wakes `wait_for_room`.
+    has_room: Notify,
 }
 
 #[derive(Default)]
 struct LeaseTable {
-    /// The duration requested in extensions: the configured duration, or the longest seen in a delivery.
+    /// The duration requested in extensions: that of the latest delivery.
     lease_duration: Duration,
-    /// When the extension task wakes next. It then scans all leases. Keeping them sorted by time would be
-    /// wasted work, because most messages are settled before the task wakes.
+    /// When `run_extensions` scans the leases next. Keeping them sorted by time would be wasted work, because
+    /// most messages are settled before then.
     next_check: Option<Instant>,
     by_id: BTreeMap<u64, Lease>,
     last_id: u64,
+    /// The prefetched messages, each with the id of its lease. At-most-once messages have no lease.
+    buffer: VecDeque<(u64, proto::Delivery)>,
+    /// Whether new deliveries are ignored.
+    is_stopped: bool,
+    /// `Some` once the subscription has ended. It holds the error until the application has taken it.
+    end: Option<Option<Error>>,
+    /// The task that waits for the next delivery.
+    waker: Option<Waker>,
 }
 
 struct Lease {
-    receipt: Arc<str>,
-    /// When to extend it next; `None` after the server has rejected an extension.
-    extend_at: Option<Instant>,
-    /// When it expires unless it is extended.
+    receipt: String,
+    sequence: u64,
+    attempt: u32,
+    holder: Holder,
+    extend_at: Instant,
+    /// One lease duration after the last successful renewal was sent.
     expires_at: Instant,
     lost: CancellationToken,
+}
+
+/// Who has a leased message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holder {
+    Buffer,
+    /// Code that reads a plain subscription. It may go on after the lease seems over.
+    Application,
+    /// A worker's handler, which is dropped when the lease seems over.
+    Handler,
+    /// An ack or nack is on its way. If it overtakes an extension, that one's failure is no loss.
+    Settlement,
 }
 
 /// Keeps a lease tracked until dropped.
 pub(crate) struct LeaseGuard {
     id: u64,
-    leases: LeaseTracker,
-    /// The lease's deadline at the time of delivery. Until that time, `is_expired` does not need to lock the
-    /// table.
-    expires_at: Instant,
-    /// Signalled (by cancelling it) when the server reports the lease as lost.
+    leases: Arc<LeaseTracker>,
+    /// Cancelled when the lease is lost or seems over.
     pub(crate) lost: CancellationToken,
 }
 
 impl LeaseTracker {
-    /// `lease_duration` is the lease duration that the subscription requested, if any.
-    pub(crate) fn new(lease_duration: Option<Duration>) -> Self {
-        let table =
-            LeaseTable { lease_duration: lease_duration.unwrap_or(LEASE_MIN), ..LeaseTable::default() };
-        Self { table: Arc::new(Mutex::new(table)), rescheduled: Arc::default(), emptied: Arc::default() }
-    }
-
-    /// Tracks a lease with `remaining` time left. `None` assumes the table's `lease_duration`.
-    pub(crate) fn track(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
-        let mut table = self.table();
-        let remaining = remaining.unwrap_or(table.lease_duration);
-        table.lease_duration = table.lease_duration.max(remaining);
-        table.last_id += 1;
-        let (id, lost) = (table.last_id, CancellationToken::new());
-        let now = Instant::now();
-        let (due, expires_at) = (now + remaining / 2, now + remaining);
-        table.by_id.insert(id, Lease { receipt, extend_at: Some(due), expires_at, lost: lost.clone() });
-        if table.next_check.is_none_or(|next| due < next) {
-            table.next_check = Some(due);
-            self.rescheduled.notify_one();
+    pub(crate) fn new(source: SourceQueue, request: &proto::SubscribeRequest, auto_extend: bool) -> Self {
+        let capacity = usize::try_from(request.max_in_flight).ok().filter(|messages| *messages > 0);
+        let lease_duration = to_duration(request.lease_duration).unwrap_or(LEASE_MAX);
+        Self {
+            source: Arc::new(source),
+            auto_extend,
+            capacity: capacity.unwrap_or(IN_FLIGHT_DEFAULT),
+            table: Mutex::new(LeaseTable { lease_duration, ..LeaseTable::default() }),
+            rescheduled: Notify::new(),
+            has_room: Notify::new(),
         }
-        LeaseGuard { id, leases: self.clone(), expires_at, lost }
     }
 
-    /// Whether no lease was ever tracked, because the queue is at-most-once or nothing was delivered.
-    pub(crate) fn never_held_a_lease(&self) -> bool {
-        self.table().last_id == 0
+    /// Buffers deliveries that just arrived, and tracks their leases.
+    pub(crate) fn push(&self, deliveries: Vec<proto::Delivery>) {
+        let (mut table, now) = (self.table(), Instant::now());
+        if table.is_stopped {
+            return;
+        }
+        for delivery in deliveries {
+            table.last_id += 1;
+            let id = table.last_id;
+            if !delivery.receipt.is_empty() {
+                let duration = to_duration(delivery.lease_duration).unwrap_or(table.lease_duration);
+                table.lease_duration = duration.max(LEASE_MIN);
+                let remaining = to_duration(delivery.lease_remaining).unwrap_or(duration);
+                let is_stale = is_stale(&delivery, remaining);
+                let lease = Lease {
+                    receipt: delivery.receipt.clone(),
+                    sequence: delivery.sequence,
+                    attempt: delivery.attempt,
+                    holder: Holder::Buffer,
+                    extend_at: if is_stale { now } else { now + remaining / 3 },
+                    expires_at: if is_stale { now } else { now + duration },
+                    lost: CancellationToken::new(),
+                };
+                if table.next_check.is_none_or(|next| lease.extend_at < next) {
+                    table.next_check = Some(lease.extend_at);
+                    self.rescheduled.notify_one();
+                }
+                table.by_id.insert(id, lease);
+            }
+            table.buffer.push_back((id, delivery));
+        }
+        table.wake();
     }
 
-    /// The receipts of the tracked leases, oldest first, up to the limit of a Subscribe request.
+    /// Waits while the buffer is overfull.
+    pub(crate) async fn wait_for_room(&self) {
+        while self.table().buffer.len() > self.capacity {
+            self.has_room.notified().await;
+        }
+    }
+
+    /// Hands the next buffered message to `holder`, or else the error that ended the subscription.
+    pub(crate) fn poll_next(
+        self: &Arc<Self>,
+        cx: &Context<'_>,
+        holder: Holder,
+    ) -> Poll<Option<Result<Delivery, Error>>> {
+        let table = &mut *self.table();
+        let next_lease = table.buffer.front().and_then(|(id, _)| table.by_id.get(id));
+        let seems_over =
+            next_lease.is_some_and(|lease| self.auto_extend && lease.expires_at <= Instant::now());
+        if !seems_over && let Some((id, delivery)) = table.buffer.pop_front() {
+            if table.buffer.len() == self.capacity {
+                self.has_room.notify_one();
+            }
+            let guard = table.by_id.get_mut(&id).map(|lease| {
+                lease.holder = holder;
+                LeaseGuard { id, leases: Arc::clone(self), lost: lease.lost.clone() }
+            });
+            return Poll::Ready(Some(Ok(Delivery::new(Arc::clone(&self.source), delivery, guard))));
+        }
+        table.waker = Some(cx.waker().clone());
+        table.end.as_mut().map_or(Poll::Pending, |error| Poll::Ready(error.take().map(Err)))
+    }
+
+    /// Gives up the buffered leases, and ignores later deliveries. At-most-once messages stay in the buffer.
+    pub(crate) fn stop(&self) {
+        let mut table = self.table();
+        table.is_stopped = true;
+        table.remove_where(|lease| lease.holder == Holder::Buffer);
+    }
+
+    /// Makes `error` the subscription's last item, unless it has one.
+    pub(crate) fn end(&self, error: Error) {
+        self.lose_all();
+        let mut table = self.table();
+        table.end.get_or_insert(Some(error));
+        table.wake();
+    }
+
+    /// The receipts of the tracked leases, oldest first, up to the limit of a request.
     pub(crate) fn receipts(&self) -> Vec<String> {
-        self.table().by_id.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
+        self.table().receipts()
     }
 
-    /// Records that the server has reset every lease's deadline, as it does when a new stream resumes them.
-    pub(crate) fn record_renewal(&self) {
+    /// Records that a resume, sent at `sent_at`, has renewed all leases.
+    pub(crate) fn record_resume(&self, sent_at: Instant) {
         let mut table = self.table();
-        let (now, lease_duration) = (Instant::now(), table.lease_duration);
-        for id in table.ids() {
-            table.record_extension(id, now, lease_duration);
-        }
+        let until = sent_at + table.lease_duration;
+        table.renew(u64::MAX, until);
+    }
+
+    /// Makes every lease due for an extension.
+    pub(crate) fn extend_now(&self) {
+        let now = Instant::now();
+        self.table().by_id.values_mut().for_each(|lease| lease.extend_at = now);
+        self.rescheduled.notify_one();
     }
 
     /// Removes the leases that the server has reported as lost.
-    pub(crate) fn mark_lost(&self, receipts: &HashSet<&str>) {
-        if receipts.is_empty() {
+    pub(crate) fn lose(&self, lost: &[FailedReceipt]) {
+        if lost.is_empty() {
             return;
         }
-        let mut table = self.table();
-        // Cancel the newest first. The consumer runs concurrently, and could otherwise skip one lost message
-        // and then receive a later one whose lease is lost too, but not yet marked.
-        for id in table.ids().into_iter().rev() {
-            if table.by_id.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
-                table.mark_lost(id);
+        let reasons: HashMap<_, _> = lost.iter().map(|lost| (&lost.receipt, lost.reason)).collect();
+        self.table().remove_where(|lease| {
+            let reason = reasons.get(&lease.receipt);
+            let was_counted = matches!(reason, Some(ReceiptFailure::Expired | ReceiptFailure::TimedOut));
+            if was_counted && lease.holder == Holder::Buffer {
+                // Refunds the attempt.
+                self.nack(lease, Nack::unstarted());
+            }
+            reason.is_some()
+        });
+    }
+
+    pub(crate) fn lose_all(&self) {
+        self.table().remove_where(|_| true);
+    }
+
+    /// Nacks the messages that the application holds, so that one which makes it panic uses up its attempts.
+    pub(crate) fn nack_after_panic(&self, ids: impl std::ops::RangeBounds<u64>) {
+        for (_, lease) in self.table().by_id.range_mut(ids) {
+            if lease.holder == Holder::Application {
+                lease.holder = Holder::Settlement;
+                self.nack(lease, Nack { reason: "the consumer panicked".to_owned(), ..Nack::new() });
             }
         }
-        self.notify_if_empty(&table);
     }
 
-    /// Marks every lease as lost, because the subscription has ended.
-    pub(crate) fn mark_all_lost(&self) {
-        let mut table = self.table();
-        for id in table.ids().into_iter().rev() {
-            table.mark_lost(id);
+    fn nack(&self, lease: &Lease, nack: Nack) {
+        let &Lease { sequence, attempt, .. } = lease;
+        let delivery =
+            proto::Delivery { receipt: lease.receipt.clone(), sequence, attempt, ..Default::default() };
+        let (handle, _) = AckHandle::new(delivery, None);
+        self.source.settler.settle_later(Disposition::Nack(nack), handle);
+    }
+
+    /// Extends all leases whenever one has run for a third of its duration, and cancels those that nothing
+    /// has renewed for a whole one. A call that hangs holds up neither. Never returns.
+    pub(crate) async fn run_extensions(&self) {
+        if !self.auto_extend {
+            return std::future::pending().await;
         }
-        self.notify_if_empty(&table);
-    }
-
-    /// Waits until no lease is tracked. Supports only one waiter.
-    pub(crate) async fn wait_until_empty(&self) {
-        while !self.table().by_id.is_empty() {
-            self.emptied.notified().await;
-        }
-    }
-
-    /// Extends leases as they become due. Never returns.
-    pub(crate) async fn run_extensions(self, rpc: Rpc, queue: String) {
+        let mut calls = FuturesUnordered::new();
         loop {
-            let next_check = self.table().schedule_next_check();
-            match next_check {
-                None => self.rescheduled.notified().await,
-                Some(due) => tokio::select! {
-                    () = tokio::time::sleep_until(due) => self.extend_due_leases(&rpc, &queue).await,
-                    () = self.rescheduled.notified() => {}
-                },
+            let next_check = {
+                let (mut table, now) = (self.table(), Instant::now());
+                let has_dropped_a_handler = table.expire(now);
+                if has_dropped_a_handler {
+                    // A retry of these calls would restore a lease that nobody works on.
+                    calls.clear();
+                }
+                if table.by_id.values().any(|lease| has_dropped_a_handler || lease.extend_at <= now) {
+                    let duration = table.lease_duration;
+                    table.by_id.values_mut().for_each(|lease| lease.extend_at = now + duration / 3);
+                    calls.push(self.extend(table.receipts(), table.last_id, duration));
+                }
+                let times = table.by_id.values().flat_map(|lease| [lease.extend_at, lease.expires_at]);
+                table.next_check = times.filter(|time| *time > now).min();
+                table.next_check.unwrap_or(now + LEASE_MAX)
+            };
+            tokio::select! {
+                Some(()) = calls.next() => {}
+                () = tokio::time::sleep_until(next_check) => {}
+                () = self.rescheduled.notified() => {}
             }
         }
     }
 
-    /// Extends, in one call, the leases that are due within an eighth of the lease duration.
-    async fn extend_due_leases(&self, rpc: &Rpc, queue: &str) {
-        let started = Instant::now();
-        let (lease_duration, due): (Duration, Vec<(u64, Arc<str>)>) = {
-            let table = self.table();
-            (table.lease_duration, table.leases_due_by(started + table.lease_duration / 8))
-        };
-        if due.is_empty() {
-            return;
-        }
-        let receipts: Vec<&str> = due.iter().map(|(_, receipt)| receipt.as_ref()).collect();
-        // The leases expire in half the lease duration, so a response after that would be useless.
-        let result =
-            rpc.with_deadline(lease_duration / 2).extend(queue, &receipts, Some(lease_duration)).await;
-        let mut table = self.table();
-        match result {
+    /// Extends the leases up to `last_id`, which have these `receipts`.
+    async fn extend(&self, receipts: Vec<String>, last_id: u64, duration: Duration) {
+        let (queue, sent_at) = (&self.source.queue, Instant::now());
+        match self.source.client.rpc.with_deadline(duration).extend(queue, &receipts, Some(duration)).await {
             Ok(failed) => {
-                let failed: HashSet<&str> = failed.iter().map(|failed| failed.receipt.as_str()).collect();
-                for (id, receipt) in due {
-                    if failed.contains(receipt.as_ref()) {
-                        table.record_rejection(id);
-                    } else {
-                        // The server counts from a slightly later moment, so this deadline is conservative.
-                        table.record_extension(id, started, lease_duration);
-                    }
-                }
+                self.lose(&failed);
+                // The server counts from a slightly later moment, so this deadline is conservative.
+                self.table().renew(last_id, sent_at + duration);
             }
-            Err(error) => {
-                tracing::warn!(queue, %error, count = due.len(), "cannot extend leases; retrying");
-                for (id, _) in due {
-                    table.postpone_extension(id, Instant::now() + lease_duration / 8);
-                }
-            }
-        }
-    }
-
-    fn notify_if_empty(&self, table: &LeaseTable) {
-        if table.by_id.is_empty() {
-            self.emptied.notify_one();
+            Err(error) => tracing::warn!(queue, %error, count = receipts.len(), "cannot extend leases"),
         }
     }
 
@@ -200,157 +296,88 @@ impl LeaseTracker {
 }
 
 impl LeaseTable {
-    fn schedule_next_check(&mut self) -> Option<Instant> {
-        self.next_check = self.by_id.values().filter_map(|lease| lease.extend_at).min();
-        self.next_check
+    fn receipts(&self) -> Vec<String> {
+        self.by_id.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.clone()).collect()
     }
 
-    /// The leases due by `time`, the most urgent first.
-    fn leases_due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
-        let mut due: Vec<_> =
-            self.by_id.iter().filter(|(_, lease)| lease.extend_at.is_some_and(|due| due <= time)).collect();
-        due.sort_by_key(|(_, lease)| lease.extend_at);
-        due.into_iter().take(RECEIPTS_MAX).map(|(id, lease)| (*id, Arc::clone(&lease.receipt))).collect()
-    }
-
-    fn ids(&self) -> Vec<u64> {
-        self.by_id.keys().copied().collect()
-    }
-
-    fn remove(&mut self, id: u64) -> Option<Lease> {
-        self.by_id.remove(&id)
-    }
-
-    fn mark_lost(&mut self, id: u64) {
-        if let Some(lease) = self.remove(id) {
-            lease.lost.cancel();
+    fn renew(&mut self, last_id: u64, until: Instant) {
+        for (_, lease) in self.by_id.range_mut(..=last_id) {
+            lease.expires_at = lease.expires_at.max(until);
         }
+        self.wake();
     }
 
-    /// Records a rejected extension. The lease stays in the table until the stream reports it lost, together
-    /// with the later messages of its ordering key.
-    fn record_rejection(&mut self, id: u64) {
-        if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.extend_at = None;
-            lease.lost.cancel();
-        }
+    /// Cancels the work on leases that seem over. Returns whether a handler was among it. The other leases
+    /// stay tracked, because a late extension still counts.
+    fn expire(&mut self, now: Instant) -> bool {
+        let count = self.by_id.len();
+        self.remove_where(|lease| {
+            if lease.expires_at <= now && lease.holder == Holder::Application {
+                lease.lost.cancel();
+            }
+            lease.expires_at <= now && lease.holder == Holder::Handler
+        });
+        self.by_id.len() < count
     }
 
-    /// Records that the lease now lasts for `lease_duration` from `start`.
-    fn record_extension(&mut self, id: u64, start: Instant, lease_duration: Duration) {
-        if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.expires_at = start + lease_duration;
-        }
-        self.postpone_extension(id, start + lease_duration / 2);
+    /// Removes lost leases: cancels the work on them, or takes them out of the buffer.
+    fn remove_where(&mut self, is_lost: impl Fn(&Lease) -> bool) {
+        self.by_id.retain(|_, lease| {
+            let is_lost = is_lost(lease);
+            if is_lost && lease.holder != Holder::Settlement {
+                lease.lost.cancel();
+            }
+            !is_lost
+        });
+        self.buffer.retain(|(id, delivery)| delivery.receipt.is_empty() || self.by_id.contains_key(id));
+        self.wake();
     }
 
-    fn postpone_extension(&mut self, id: u64, until: Instant) {
-        if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.extend_at = lease.extend_at.and(Some(until));
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
         }
     }
 }
 
 impl LeaseGuard {
-    /// Whether the lease is lost or has expired.
-    pub(crate) fn is_expired(&self) -> bool {
-        let now = Instant::now();
-        let has_expired =
-            |table: &LeaseTable| table.by_id.get(&self.id).is_none_or(|lease| lease.expires_at <= now);
-        self.lost.is_cancelled() || (self.expires_at <= now && has_expired(&self.leases.table()))
+    /// Records that the message is being acked or nacked.
+    pub(crate) fn start_settling(&self) {
+        if let Some(lease) = self.leases.table().by_id.get_mut(&self.id) {
+            lease.holder = Holder::Settlement;
+        }
     }
 
-    /// Whether the stream has reported the lease as lost, or the subscription has ended.
-    pub(crate) fn is_reported_lost(&self) -> bool {
-        self.lost.is_cancelled() && !self.leases.table().by_id.contains_key(&self.id)
+    /// The settler for repeating a settlement, unless the lease is over or the subscription is stopping.
+    pub(crate) fn settler_for_retry(&self) -> Option<Settler> {
+        let table = self.leases.table();
+        let lasts = table.by_id.get(&self.id).is_some_and(|lease| lease.expires_at > Instant::now());
+        (lasts && !table.is_stopped).then(|| self.leases.source.settler.clone())
     }
 
     /// Stops tracking the lease.
     pub(crate) fn release(&self) {
-        let mut table = self.leases.table();
-        if table.remove(self.id).is_some() {
-            self.leases.notify_if_empty(&table);
-        }
+        self.leases.table().by_id.remove(&self.id);
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.leases.nack_after_panic(self.id..=self.id);
+        }
         self.release();
     }
 }
 
-impl std::fmt::Debug for LeaseGuard {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("LeaseGuard").field(&self.id).finish()
-    }
+/// Whether less than half of `remaining` is left by our wall clock. The delivery may then have waited in a
+/// socket buffer while the process was frozen, and another consumer may have its message.
+#[expect(clippy::disallowed_methods, reason = "only the wall clock compares with the server's")]
+fn is_stale(delivery: &proto::Delivery, remaining: Duration) -> bool {
+    let expires_at = delivery.lease_expires_at.and_then(|time| SystemTime::try_from(time).ok());
+    expires_at.is_some_and(|time| time < SystemTime::now() + remaining / 2)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn due_receipts(leases: &LeaseTracker) -> Vec<String> {
-        let table = leases.table();
-        table
-            .leases_due_by(Instant::now() + Duration::from_secs(600))
-            .iter()
-            .map(|(_, receipt)| receipt.to_string())
-            .collect()
-    }
-
-    #[test]
-    fn a_lease_is_due_at_half_its_time_and_removed_with_its_guard() {
-        let leases = LeaseTracker::new(None);
-        let start = Instant::now();
-        let long = leases.track("long".into(), Some(Duration::from_secs(60)));
-        let short = leases.track("short".into(), Some(Duration::from_secs(10)));
-        assert_eq!(due_receipts(&leases), ["short", "long"]);
-        assert_eq!(leases.receipts(), ["long", "short"]);
-        let expected_range = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
-        assert!(expected_range.contains(&leases.table().next_check.unwrap()));
-        drop(short);
-        assert_eq!(due_receipts(&leases), ["long"]);
-        drop(long);
-        assert!(leases.table().by_id.is_empty());
-    }
-
-    #[test]
-    fn a_lost_lease_is_cancelled_and_a_late_extension_does_not_restore_it() {
-        let leases = LeaseTracker::new(None);
-        let a = leases.track("a".into(), Some(Duration::from_secs(10)));
-        let b = leases.track("b".into(), Some(Duration::from_secs(10)));
-        leases.table().postpone_extension(a.id, Instant::now() + Duration::from_secs(60));
-        assert_eq!(due_receipts(&leases), ["b", "a"]);
-        leases.mark_lost(&["a"].into());
-        assert!(a.is_expired() && a.lost.is_cancelled());
-        leases.table().record_extension(a.id, Instant::now(), Duration::from_secs(60));
-        assert_eq!(due_receipts(&leases), ["b"]);
-        assert!(!b.is_expired());
-        b.release();
-        assert!(due_receipts(&leases).is_empty() && !b.lost.is_cancelled(), "a settled lease is not lost");
-    }
-
-    #[test]
-    fn a_lease_that_was_not_extended_in_time_is_expired() {
-        let leases = LeaseTracker::new(None);
-        let late = leases.track("late".into(), Some(Duration::ZERO));
-        assert!(late.is_expired());
-        leases.record_renewal();
-        assert!(!late.is_expired(), "the server kept it");
-    }
-
-    #[test]
-    fn extensions_use_the_requested_or_the_longest_seen_duration() {
-        let leases = LeaseTracker::new(None);
-        let _old = leases.track("old".into(), Some(Duration::from_millis(10)));
-        assert_eq!(leases.table().lease_duration, LEASE_MIN);
-        let _new = leases.track("new".into(), Some(Duration::from_secs(5)));
-        let _old = leases.track("old".into(), Some(Duration::from_secs(3)));
-        assert_eq!(leases.table().lease_duration, Duration::from_secs(5));
-        assert_eq!(
-            LeaseTracker::new(Some(Duration::from_secs(9))).table().lease_duration,
-            Duration::from_secs(9)
-        );
-    }
+fn to_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
+    Some(Duration::try_from(duration?).ok()?.min(LEASE_MAX))
 }

@@ -6,7 +6,7 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), bbq_client::Error> {
 //!     let client = Client::from_env().await?;
-//!     client.ensure_queue("greetings").max_attempts(5).await?;
+//!     client.ensure_queue("greetings").await?;
 //!     client.publish("greetings", "hello").await?;
 //!     client.work("greetings", greet).concurrency(8).await
 //! }
@@ -61,7 +61,7 @@ pub use connection::Protocol;
 pub use delivery::Delivery;
 pub use ensure::EnsureQueue;
 pub use error::{CallError, Error, ReceiptFailure};
-pub use failure::{HandlerError, Permanent, RetryAfter};
+pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use message::Message;
 pub use profile::{PROFILE_PATH, PROFILE_VARIABLE, Pem, Profile, Transport};
 pub use proto::{DeliveryMode, Durability, Ordering, Overflow};

@@ -1,217 +1,184 @@
-//! The task behind a subscription: reads the Subscribe stream, and reopens it after a retryable error.
+//! The task behind a subscription: reads the Subscribe stream, resumes its session after a break, and leaves.
 //!
-//! A receipt identifies one leased delivery. The request that reopens the stream lists the receipts that the
-//! client still holds, so that the server keeps those leases.
+//! The session owns the leases. The request that reopens the stream lists the receipts that the client still
+//! holds; the server keeps those leases, and requeues the session's other messages without counting an
+//! attempt.
 //!
 //! Invariants:
-//! - Dropping the subscription cancels the call immediately.
-//! - Closing the subscription keeps the leases of messages that the application has received. The other
-//!   messages are requeued without counting an attempt.
+//! - An open stream is dropped only after its successor has opened, because a reset looks like a crash.
+//! - The session leaves only after the pending settlements have completed.
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::mpsc, time::Instant};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use crate::{Client, Delivery, Error, delivery::SourceQueue, leases::LeaseTracker, proto, retry::Backoff};
+use crate::retry::{Backoff, RetryPolicy};
+use crate::{Error, FailedReceipt, leases::LeaseTracker, proto};
 
-/// How long a stream must last before the reconnect backoff is reset.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
-
-type SubscribeStream = tonic::Streaming<proto::SubscribeResponse>;
-pub(crate) type OpenResult = Result<SubscribeStream, Error>;
-
-/// What the reader sends to the subscription.
-pub(crate) enum ReaderEvent {
-    Delivery(Delivery),
-    End(Error),
-}
+/// How long leaving may take, after the settlements.
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the server waits for a session after a reset, by default (`broker.session_reconnect_ms`).
+const RECONNECT_WINDOW: Duration = Duration::from_secs(3);
+/// The longest delay between attempts within `RECONNECT_WINDOW`.
+const QUICK_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long a stream must last for its end to count as a new break, which is retried at once.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Reads and reopens the stream of one subscription.
 pub(crate) struct Reader {
-    pub(crate) client: Client,
-    pub(crate) request: proto::SubscribeRequest,
-    pub(crate) source: Arc<SourceQueue>,
-    pub(crate) leases: LeaseTracker,
-    pub(crate) auto_extend: bool,
-    pub(crate) events: mpsc::Sender<ReaderEvent>,
-    /// Signalled (by cancelling it) when the subscription stops accepting messages.
-    pub(crate) closing: CancellationToken,
-    /// Lets `Subscription::close` return. It is signalled (by cancelling it) after the first attempt to
-    /// requeue the messages that the application never received, or when the reader exits.
-    pub(crate) close_may_return: CancellationToken,
-}
-
-/// Why reading a stream stopped.
-enum StopReason {
-    Lost(Error),
-    /// The subscription is closing. The stream is still open.
-    Closing(SubscribeStream),
+    request: proto::SubscribeRequest,
+    leases: Arc<LeaseTracker>,
+    /// Cancelled when the subscription wants no new messages, but keeps those in progress.
+    draining: CancellationToken,
+    stream: Option<tonic::Streaming<proto::SubscribeResponse>>,
+    /// When `stream` was requested.
+    requested_at: Instant,
+    /// Whether the last attempt to open a stream got no connection.
+    is_unreachable: bool,
 }
 
 impl Reader {
+    pub(crate) fn new(
+        request: proto::SubscribeRequest,
+        leases: Arc<LeaseTracker>,
+        draining: CancellationToken,
+    ) -> Self {
+        Self { request, leases, draining, stream: None, requested_at: Instant::now(), is_unreachable: false }
+    }
+
     /// Opens a stream that resumes the leases of the previous one.
-    pub(crate) async fn open(&self) -> OpenResult {
-        let receipts = self.leases.receipts();
-        self.subscribe(proto::SubscribeRequest { receipts, ..self.request.clone() }).await
-    }
-
-    /// Opens a stream that resumes the application's leases, but receives no new messages.
-    async fn open_lease_only_stream(&self) -> OpenResult {
-        let receipts = self.leases.receipts();
-        self.subscribe(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
-    }
-
-    async fn subscribe(&self, request: proto::SubscribeRequest) -> OpenResult {
-        let is_resuming = !request.receipts.is_empty();
-        let mut stub = self.client.rpc.queue_service();
-        let stream = self.client.rpc.open_stream(stub.subscribe(request)).await?;
-        if is_resuming {
-            self.leases.record_renewal();
-        }
-        Ok(stream)
-    }
-
-    /// Runs until the subscription is closed and holds no lease, or until an error that is not retryable.
-    /// If the caller has already tried to open the stream, it passes the result as `first_open_result`.
-    pub(crate) async fn run(self, first_open_result: Option<OpenResult>) {
-        let _on_exit = self.close_may_return.clone().drop_guard();
-        let _extender = self.auto_extend.then(|| {
-            let extension_loop =
-                self.leases.clone().run_extensions(self.client.rpc.clone(), self.request.queue.clone());
-            AbortOnDropHandle::new(tokio::spawn(extension_loop))
-        });
-        let result = self.read_and_reopen(first_open_result).await;
-        self.leases.mark_all_lost();
-        if let Err(error) = result {
-            let _ = self.events.send(ReaderEvent::End(error)).await;
-        }
-    }
-
-    async fn read_and_reopen(&self, mut first_open_result: Option<OpenResult>) -> Result<(), Error> {
-        let mut backoff = Backoff::new();
-        loop {
-            let opened_at = Instant::now();
-            let open_result = match first_open_result.take() {
-                Some(open_result) => open_result,
-                None => tokio::select! {
-                    biased;
-                    () = self.closing.cancelled() => return self.close_gracefully(None).await,
-                    open_result = self.open() => open_result,
-                },
-            };
-            let error = match open_result {
-                Ok(stream) => match self.read(stream).await {
-                    StopReason::Lost(error) => error,
-                    StopReason::Closing(stream) => return self.close_gracefully(Some(stream)).await,
-                },
-                Err(error) => error,
-            };
-            if opened_at.elapsed() >= BACKOFF_RESET_AFTER {
-                backoff.reset();
-            }
-            self.back_off(&mut backoff, error).await?;
-        }
-    }
-
-    /// Sleeps before the stream is reopened, or returns `error` if it is not retryable.
-    async fn back_off(&self, backoff: &mut Backoff, error: Error) -> Result<(), Error> {
-        if !should_reopen(&error) {
-            return Err(error);
-        }
-        let delay = backoff.delay(&error);
-        tracing::warn!(queue = self.request.queue, %error, ?delay, "Subscribe failed; resubscribing");
-        self.client.rpc.sleep(delay).await;
+    pub(crate) async fn open(&mut self) -> Result<(), Error> {
+        let request = proto::SubscribeRequest { receipts: self.leases.receipts(), ..self.request.clone() };
+        let rpc = &self.leases.source.client.rpc;
+        self.requested_at = Instant::now();
+        let result = rpc.open_stream(rpc.queue_service().subscribe(request)).await;
+        self.is_unreachable = matches!(result, Err(Error::Connect { .. }));
+        self.stream = Some(result?);
+        // The stream may stay silent, whereas the response to Extend says which leases still hold.
+        self.leases.extend_now();
         Ok(())
     }
 
-    /// Forwards deliveries until the stream ends or the subscription closes.
-    async fn read(&self, mut stream: SubscribeStream) -> StopReason {
+    /// Runs until `leave` is cancelled or an error is not retryable, and then ends the session.
+    pub(crate) async fn run(mut self, leave: CancellationToken) {
+        let leases = Arc::clone(&self.leases);
+        let settler = &leases.source.settler;
+        let error = tokio::select! {
+            biased;
+            () = async { leave.cancelled().await; leases.stop(); settler.flush().await } => Error::closed(),
+            () = leases.run_extensions() => Error::closed(),
+            error = self.read_and_reopen() => error,
+        };
+        leases.lose_all();
+        settler.flush().await;
+        if let Err(error) = self.leave().await {
+            tracing::debug!(queue = self.request.queue, %error, "cannot end the session");
+        }
+        leases.end(error);
+    }
+
+    /// Returns the first error that is not retryable.
+    async fn read_and_reopen(&mut self) -> Error {
+        let (mut backoff, mut broken_at) = (Backoff::new(), None);
+        let (draining, mut must_open) = (self.draining.clone(), self.stream.is_none());
         loop {
-            let response = tokio::select! {
+            let error = tokio::select! {
                 biased;
-                () = self.closing.cancelled() => return StopReason::Closing(stream),
-                response = stream.message() => response,
-            };
-            let response = match response {
-                Ok(Some(response)) => response,
-                Ok(None) => return StopReason::Lost(Error::unavailable("the server ended the subscription")),
-                Err(status) => return StopReason::Lost(status.into()),
-            };
-            self.leases.mark_lost(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
-            // Track all leases before forwarding any, because the send below can block.
-            let deliveries: Vec<Delivery> =
-                response.deliveries.into_iter().map(|delivery| self.track_delivery(delivery)).collect();
-            for delivery in deliveries {
-                if self.events.send(ReaderEvent::Delivery(delivery)).await.is_err() {
-                    self.closing.cancelled().await;
-                    return StopReason::Closing(stream);
+                // Nacking the prefetched messages would not do: the server would deliver them again.
+                () = draining.cancelled(), if !self.request.closing => {
+                    self.request.closing = true;
+                    continue;
                 }
+                error = async {
+                    if std::mem::replace(&mut must_open, true)
+                        && let Err(error) = self.open().await
+                    {
+                        return error;
+                    }
+                    let opened_at = Instant::now();
+                    let error = self.read().await;
+                    self.stream = None;
+                    if opened_at.elapsed() >= STABLE_AFTER {
+                        (backoff, broken_at) = (Backoff::new(), None);
+                    }
+                    error
+                } => error,
+            };
+            if self.request.closing && self.leases.receipts().is_empty() {
+                // There is nothing left to resume.
+                return std::future::pending().await;
             }
+            if !should_reopen(&error) {
+                return error;
+            }
+            if self.request.session.is_empty() {
+                self.leases.lose_all();
+            }
+            let limit = match broken_at.as_ref().map(Instant::elapsed) {
+                None => Duration::ZERO,
+                Some(elapsed) if elapsed < RECONNECT_WINDOW => QUICK_RETRY_DELAY,
+                Some(_) => Duration::MAX,
+            };
+            broken_at.get_or_insert_with(Instant::now);
+            let delay =
+                backoff.delay(&error).min(limit.saturating_add(error.retry_after().unwrap_or_default()));
+            tracing::warn!(queue = self.request.queue, %error, ?delay, "Subscribe failed; resubscribing");
+            self.leases.source.client.rpc.sleep(delay).await;
         }
     }
 
-    fn track_delivery(&self, delivery: proto::Delivery) -> Delivery {
-        Delivery::new(Arc::clone(&self.source), delivery, Some(&self.leases))
+    /// Buffers deliveries until the stream ends, and returns why it did.
+    async fn read(&mut self) -> Error {
+        let mut resumed_at = Some(self.requested_at);
+        while let Some(stream) = &mut self.stream {
+            let response = match stream.message().await {
+                Ok(Some(response)) => response,
+                Ok(None) => break,
+                Err(status) => return status.into(),
+            };
+            self.leases.lose(&response.lost.into_iter().map(FailedReceipt::from).collect::<Vec<_>>());
+            // Headers do not prove that the server has accepted the request, but a response does.
+            if let Some(sent_at) = resumed_at.take() {
+                self.leases.record_resume(sent_at);
+            }
+            self.leases.push(response.deliveries);
+            self.leases.wait_for_room().await;
+        }
+        Error::unavailable("the server ended the subscription")
     }
 
-    /// Closes gracefully. Before the `previous` stream ends, a stream opened with `closing: true` takes over
-    /// the application's leases. The server then requeues the other messages without counting an attempt, and
-    /// delivers nothing new. Nacking those messages instead would not work, because the server would
-    /// redeliver them to the same stream immediately.
-    async fn close_gracefully(&self, previous: Option<SubscribeStream>) -> Result<(), Error> {
-        // If no lease was ever held, there is nothing to take over. Opening a stream anyway would be harmful
-        // in an at-most-once queue, where any message sent to that stream would be lost.
-        if self.leases.never_held_a_lease() {
+    /// Ends the session, which makes all its messages ready without counting an attempt.
+    async fn leave(&mut self) -> Result<(), Error> {
+        if self.request.session.is_empty() || self.is_unreachable {
             return Ok(());
         }
-        // Keep the previous stream open. The server ends it once the lease-only stream has taken over.
-        let _previous =
-            previous.map(|stream| AbortOnDropHandle::new(tokio::spawn(discard_responses(stream))));
-        let mut backoff = Backoff::new();
-        loop {
-            let error = match self.open_lease_only_stream().await {
-                Ok(stream) => tokio::select! {
-                    biased;
-                    () = self.leases.wait_until_empty() => return Ok(()),
-                    error = self.read_lost_leases(stream) => error,
-                },
-                Err(error) => error,
-            };
-            // `Subscription::close` waits only for the first attempt.
-            self.close_may_return.cancel();
-            tokio::select! {
-                biased;
-                () = self.leases.wait_until_empty() => return Ok(()),
-                result = self.back_off(&mut backoff, error) => result?,
+        let request = proto::SubscribeRequest { closing: true, ..self.request.clone() };
+        let rpc = self.leases.source.client.rpc.with_deadline(LEAVE_TIMEOUT);
+        let call = |request: tonic::Request<proto::SubscribeRequest>| {
+            let mut stub = rpc.queue_service();
+            async move {
+                let mut stream = stub.subscribe(request).await?.into_inner();
+                while stream.message().await?.is_some() {}
+                Ok(tonic::Response::new(()))
             }
-        }
-    }
-
-    /// Processes the lost leases that a lease-only stream reports, until the stream ends.
-    async fn read_lost_leases(&self, mut stream: SubscribeStream) -> Error {
-        self.close_may_return.cancel();
-        loop {
-            match stream.message().await {
-                Ok(Some(response)) => {
-                    self.leases.mark_lost(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
-                }
-                Ok(None) => return Error::unavailable("the server ended the subscription"),
-                Err(status) => return status.into(),
-            }
-        }
+        };
+        rpc.call_with_retries(RetryPolicy::Idempotent, request, call).await
     }
 }
 
-async fn discard_responses(mut stream: SubscribeStream) {
-    while let Ok(Some(_)) = stream.message().await {}
+/// Ends the subscription even if the runtime drops the task.
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.leases.end(Error::closed());
+    }
 }
 
-/// Whether the stream should be reopened after `error`.
+/// Whether the stream should be reopened after `error`. A proxy that resets the stream causes `Cancelled` or
+/// `Internal`, and an abandoned request that arrives late takes over the session, which causes `Aborted`.
 pub(crate) fn should_reopen(error: &Error) -> bool {
     match error {
-        Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_) => true,
         Error::ResourceExhausted(details) => details.retry_after.is_some(),
-        _ => false,
+        error => error.is_retryable() || matches!(error, Error::Cancelled(_) | Error::Internal(_)),
     }
 }

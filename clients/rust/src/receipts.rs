@@ -13,6 +13,8 @@ use crate::{Error, ReceiptFailure, proto};
 pub(crate) const RECEIPTS_MAX: usize = 10_000;
 /// The maximum length of a nack's reason, in bytes.
 const REASON_BYTES_MAX: usize = 1024;
+/// The longest delay of a nack.
+const DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A receipt that the server rejected in an ack, nack or extension.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,15 +28,17 @@ pub struct FailedReceipt {
 /// Options for a nack. The default requeues the message with the queue's retry backoff.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nack {
-    /// The delay before the next attempt; `None` for the queue's retry backoff.
+    /// The delay before the next delivery, cut to 30 days; `None` for the queue's retry backoff.
     pub delay: Option<Duration>,
     /// Dead-letter the message now instead of retrying it.
     pub dead_letter: bool,
-    /// Why the message failed. It is truncated to 1 KiB, and stored with a dead-lettered message.
+    /// Why the message failed. It is cut to 1 KiB, and kept as the message's last failure.
     pub reason: String,
     /// Work on the message never started: it is ready again immediately, and the attempt does not count.
-    /// Cannot be combined with the other options.
     pub unstarted: bool,
+    /// The message did not fail, but cannot be processed yet: it comes back after `delay`, and the attempt
+    /// does not count. At most one of `dead_letter`, `unstarted` and `snooze` may be set.
+    pub snooze: bool,
 }
 
 impl Nack {
@@ -48,6 +52,12 @@ impl Nack {
     #[must_use]
     pub fn after(delay: Duration) -> Self {
         Self { delay: Some(delay), ..Self::default() }
+    }
+
+    /// Requeues after `delay`, without counting the attempt.
+    #[must_use]
+    pub fn snooze(delay: Duration) -> Self {
+        Self { snooze: true, ..Self::after(delay) }
     }
 
     /// Dead-letters the message with `reason`.
@@ -89,10 +99,11 @@ impl Rpc {
             let request = proto::NackRequest {
                 queue: queue.to_owned(),
                 receipts: to_owned_strings(receipts),
-                delay: options.delay.map(proto_duration),
+                delay: options.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
                 dead_letter: options.dead_letter,
                 reason: options.reason[..options.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
                 unstarted: options.unstarted,
+                snooze: options.snooze,
             };
             let response = call!(self, queue_service, nack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));

@@ -63,21 +63,18 @@ const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     bound: Duration,
-    initial: Duration,
-    max: Duration,
 }
 
 impl Backoff {
     /// The upper bound starts at 100 ms and doubles up to 2 s.
     pub(crate) fn new() -> Self {
-        let initial = Duration::from_millis(100);
-        Self { bound: initial, initial, max: Duration::from_secs(2) }
+        Self { bound: Duration::from_millis(100) }
     }
 
     /// The next delay, added to the server's `retry_after` if there is one.
     pub(crate) fn delay(&mut self, error: &Error) -> Duration {
         let jittered = self.bound.mul_f64(rand::random_range(0.0..=1.0));
-        self.bound = (self.bound * 2).min(self.max);
+        self.bound = (self.bound * 2).min(Duration::from_secs(2));
         error.retry_after().map_or(jittered, |retry_after| retry_after.saturating_add(jittered))
     }
 
@@ -88,11 +85,6 @@ impl Backoff {
         let spare_time =
             remaining.checked_sub(retry_after).filter(|spare_time| *spare_time > ATTEMPT_TIME_MIN)?;
         Some(self.delay(error).min(retry_after + spare_time / 2))
-    }
-
-    /// Starts over after a success.
-    pub(crate) fn reset(&mut self) {
-        self.bound = self.initial;
     }
 }
 
@@ -116,8 +108,6 @@ mod tests {
                 assert!(delay <= Duration::from_millis(*bound));
                 *longest = (*longest).max(delay);
             }
-            backoff.reset();
-            assert!(backoff.delay(&error) <= Duration::from_millis(100));
         }
         // Full jitter covers the whole range. The chance that none of 200 samples is in the upper half is
         // 2^-200.

@@ -4,64 +4,79 @@
 //! Invariants:
 //! - A flush completes only after all settlements queued before it.
 //! - The client keeps extending a lease until the response to its settlement arrives.
+//! - A settlement that cannot reach the server is repeated while its subscription's lease lasts, because
+//!   giving up would run the job twice.
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::task::AtomicWaker;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::subscriber::NoSubscriber;
 
 use crate::leases::LeaseGuard;
 use crate::receipts::RECEIPTS_MAX;
 use crate::rpc::Rpc;
 use crate::spans::{MessageTrace, Span};
-use crate::{Error, FailedReceipt, Nack, spans};
+use crate::{Error, FailedReceipt, Message, Nack, proto, spans};
+
+/// The least time that a batch gets, however long it has waited for the one before it.
+const BATCH_DEADLINE_MIN: Duration = Duration::from_secs(2);
+/// The pause before a settlement is repeated, in case its deadline is very short.
+const REPEAT_DELAY: Duration = Duration::from_millis(100);
 
 /// The receipt, lease and trace that are needed to settle one delivery. The handle is shared, so a worker can
 /// settle after the handler has consumed the `Delivery`, and a pending settlement keeps the lease extended.
-#[derive(Debug)]
 pub(crate) struct AckHandle {
-    pub(crate) receipt: Arc<str>,
+    pub(crate) receipt: String,
+    pub(crate) sequence: u64,
+    pub(crate) attempt: u32,
     pub(crate) trace: MessageTrace,
     lease: Option<LeaseGuard>,
     settled: AtomicBool,
-    /// Whether settling this message must close the [`DeliveryGate`].
-    pub(crate) is_redelivery_or_last_attempt: bool,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
 }
 
 impl AckHandle {
-    pub(crate) fn new(
-        receipt: Arc<str>,
-        trace: MessageTrace,
-        lease: Option<LeaseGuard>,
-        is_redelivery_or_last_attempt: bool,
-    ) -> Self {
+    /// Splits a delivery into its handle and its message.
+    pub(crate) fn new(delivery: proto::Delivery, lease: Option<LeaseGuard>) -> (Arc<Self>, Message) {
+        let proto::Delivery { receipt, sequence, attempt, message, .. } = delivery;
+        let message: Message = message.unwrap_or_default().into();
+        let trace = MessageTrace::new(sequence, &message.attributes);
         let lost = lease.as_ref().map_or_else(CancellationToken::new, |lease| lease.lost.clone());
-        Self { receipt, trace, lease, settled: AtomicBool::new(false), is_redelivery_or_last_attempt, lost }
+        let settled = AtomicBool::new(false);
+        (Arc::new(Self { receipt, sequence, attempt, trace, lease, settled, lost }), message)
+    }
+
+    /// Logs a warning about the message, or prints it to stderr if no `tracing` subscriber is installed.
+    #[expect(clippy::print_stderr, reason = "a failure must not get lost")]
+    pub(crate) fn warn(&self, queue: &str, message: &str) {
+        let Self { sequence, attempt, .. } = *self;
+        if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
+            eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {message}");
+        } else {
+            tracing::warn!(queue, sequence, attempt, "{message}");
+        }
+    }
+
+    /// Records that a settlement is on its way. From then on, losing the lease cancels nothing.
+    pub(crate) fn start_settling(&self) {
+        if let Some(lease) = &self.lease {
+            lease.start_settling();
+        }
     }
 
     pub(crate) fn mark_settled(&self) {
         self.settled.store(true, Ordering::Release);
-    }
-
-    /// Whether the lease is lost or has expired.
-    pub(crate) fn is_expired(&self) -> bool {
-        self.lease.as_ref().is_some_and(LeaseGuard::is_expired)
-    }
-
-    /// Whether the Subscribe stream has reported the lease as lost.
-    pub(crate) fn is_reported_lost(&self) -> bool {
-        self.lease.as_ref().is_some_and(LeaseGuard::is_reported_lost)
     }
 
     /// Whether the application has settled the message.
@@ -74,6 +89,12 @@ impl AckHandle {
         if let Some(lease) = &self.lease {
             lease.release();
         }
+    }
+}
+
+impl std::fmt::Debug for AckHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AckHandle").field("receipt", &self.receipt).finish_non_exhaustive()
     }
 }
 
@@ -90,16 +111,13 @@ pub(crate) struct SettlerRegistry {
 
 /// A handle to one queue's batching task, which runs as long as any handle exists.
 ///
-/// The channel is unbounded, but each delivery passes through it at most once, and each subscription's
+/// The channel is unbounded, but each delivery is in it at most once, and each subscription's
 /// `max_in_flight` bounds the number of deliveries.
 #[derive(Clone)]
 pub(crate) struct Settler {
     queue: Arc<str>,
     commands: mpsc::UnboundedSender<Command>,
     pending: TaskTracker,
-    /// Holds back deliveries while the settlement of a redelivery or a last attempt is pending. Each
-    /// subscription has its own gate, although subscriptions to one queue share the batching task.
-    pub(crate) gate: Arc<DeliveryGate>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,9 +144,9 @@ struct QueuedSettlement {
     /// Keeps the lease extended until the response arrives.
     handle: Arc<AckHandle>,
     span: Span,
+    queued_at: Instant,
     /// Registers the settlement as pending. `Client::close` waits until this token is dropped.
     _pending: TaskTrackerToken,
-    _gate_guard: Option<GateGuard>,
     result_sender: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
@@ -136,7 +154,7 @@ struct QueuedSettlement {
 ///
 /// Awaiting is cancel safe. It fails with [`Error::Receipt`] if the server rejected the receipt, or with the
 /// errors of any call. If the settlement did not take effect, the message is redelivered when its lease
-/// expires.
+/// expires. A failure that nobody awaits is logged.
 #[must_use = "await it to learn whether the message was settled, or use `ack_later` or `nack_later`"]
 #[derive(Debug)]
 pub struct Settlement {
@@ -146,12 +164,7 @@ pub struct Settlement {
 impl SettlerRegistry {
     /// A handle to the task for `queue`, which is spawned if it is not running.
     pub(crate) fn settler_for(&self, rpc: &Rpc, queue: &str) -> Settler {
-        let settler = |commands| Settler {
-            queue: queue.into(),
-            commands,
-            pending: self.pending.clone(),
-            gate: Arc::default(),
-        };
+        let settler = |commands| Settler { queue: queue.into(), commands, pending: self.pending.clone() };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (queue.to_owned(), rpc.deadline);
         if let Some(commands) = tasks.get(&key).and_then(mpsc::WeakUnboundedSender::upgrade) {
@@ -196,14 +209,9 @@ impl Settler {
         result_sender: Option<oneshot::Sender<Result<(), Error>>>,
     ) {
         let span = spans::start_settle(disposition.name(), &self.queue, &handle.trace);
-        let gate_guard = handle.is_redelivery_or_last_attempt.then(|| self.gate.close());
-        let entry = QueuedSettlement {
-            handle,
-            span,
-            _pending: self.pending.token(),
-            _gate_guard: gate_guard,
-            result_sender,
-        };
+        handle.start_settling();
+        let (queued_at, _pending) = (Instant::now(), self.pending.token());
+        let entry = QueuedSettlement { handle, span, queued_at, _pending, result_sender };
         // Fails only if the runtime is shutting down, which the `Settlement` then reports.
         let _ = self.commands.send(Command::Settle { disposition, entry });
     }
@@ -251,78 +259,54 @@ async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedRe
 
 /// Sends one batch, and reports each receipt's result to its `Settlement`.
 async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<QueuedSettlement>) {
-    let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_ref()).collect();
+    // Otherwise, in an outage, a settlement would wait for its own deadline and that of the batch before it.
+    let waited = entries.last().map(|entry| entry.queued_at.elapsed()).unwrap_or_default();
+    let deadline = rpc.deadline.saturating_sub(waited).max(BATCH_DEADLINE_MIN).min(rpc.deadline);
+    let rpc = rpc.with_deadline(deadline);
+    let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_str()).collect();
     let call = async {
-        match disposition {
+        match &disposition {
             Disposition::Ack => rpc.ack(queue, &receipts).await,
-            Disposition::Nack(options) => rpc.nack(queue, &receipts, &options).await,
+            Disposition::Nack(options) => rpc.nack(queue, &receipts, options).await,
         }
     };
     // The call belongs to the trace of its first receipt.
     let Some(first) = entries.first() else { return };
     let result = first.span.instrument(call).await;
-    if let Err(error) = &result {
-        tracing::warn!(queue, %error, count = receipts.len(), "cannot ack or nack messages");
-    }
     let failed: HashMap<String, _> = result
         .as_ref()
         .map(|failed| {
             failed.iter().map(|FailedReceipt { receipt, reason }| (receipt.clone(), *reason)).collect()
         })
         .unwrap_or_default();
+    let is_outage =
+        matches!(result, Err(Error::Unavailable(_) | Error::DeadlineExceeded(_) | Error::Connect { .. }));
     for entry in entries {
-        entry.handle.release();
+        match entry.handle.lease.as_ref().filter(|_| is_outage).and_then(LeaseGuard::settler_for_retry) {
+            Some(settler) => settler.settle_later(disposition.clone(), Arc::clone(&entry.handle)),
+            None => entry.handle.release(),
+        }
         let result = match &result {
             Err(error) => Err(error.clone()),
-            Ok(_) => match failed.get(entry.handle.receipt.as_ref()) {
+            Ok(_) => match failed.get(&entry.handle.receipt) {
                 None => Ok(()),
                 Some(reason) => {
-                    Err(Error::Receipt { receipt: entry.handle.receipt.to_string(), reason: *reason })
+                    Err(Error::Receipt { receipt: entry.handle.receipt.clone(), reason: *reason })
                 }
             },
         };
         entry.span.end(&result);
-        if let Some(result_sender) = entry.result_sender {
-            let _ = result_sender.send(result);
+        let unreported = match entry.result_sender {
+            Some(result_sender) => result_sender.send(result).err(),
+            None => Some(result),
+        };
+        // An unstarted message may well have gone to another consumer already.
+        let is_unstarted = matches!(disposition, Disposition::Nack(Nack { unstarted: true, .. }));
+        if let (Some(Err(error)), false) = (unreported, is_unstarted) {
+            entry.handle.warn(queue, &format!("the {} failed: {error}", disposition.name()));
         }
     }
-}
-
-/// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is
-/// pending.
-///
-/// Suppose that the process handles message A, and then crashes on message B before it has sent the ack for
-/// A. Message A then uses up an attempt although it succeeded. Both messages are redelivered together, so
-/// without the gate this would repeat until A is dead-lettered.
-#[derive(Default)]
-pub(crate) struct DeliveryGate {
-    guard_count: AtomicUsize,
-    waker: AtomicWaker,
-}
-
-/// Keeps the gate closed until dropped.
-pub(crate) struct GateGuard(Arc<DeliveryGate>);
-
-impl DeliveryGate {
-    pub(crate) fn close(self: &Arc<Self>) -> GateGuard {
-        self.guard_count.fetch_add(1, Ordering::SeqCst);
-        GateGuard(Arc::clone(self))
-    }
-
-    /// Ready while no guard exists.
-    pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let is_open = || self.guard_count.load(Ordering::SeqCst) == 0;
-        if is_open() {
-            return Poll::Ready(());
-        }
-        self.waker.register(cx.waker());
-        if is_open() { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
-
-impl Drop for GateGuard {
-    fn drop(&mut self) {
-        self.0.guard_count.fetch_sub(1, Ordering::SeqCst);
-        self.0.waker.wake();
+    if is_outage {
+        rpc.sleep(REPEAT_DELAY).await;
     }
 }

@@ -1,44 +1,34 @@
 //! [`Subscription`]: the application's side of a Subscribe stream. The task in the `reader` module runs the
-//! stream itself.
-//!
-//! Invariants:
-//! - A message is never returned after the server has reported its lease as lost.
-//! - Skipping such a message never lets a later message with the same ordering key overtake it.
+//! stream itself, and the `leases` module buffers its messages.
 
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use futures_util::Stream;
-use tokio::sync::mpsc;
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     Client, Delivery, Error,
     delivery::SourceQueue,
-    leases::LeaseTracker,
+    leases::{Holder, LeaseTracker},
     message::proto_duration,
     producer::random_id,
     proto,
-    reader::{OpenResult, Reader, ReaderEvent, should_reopen},
+    reader::{Reader, should_reopen},
     spans,
 };
-
-/// The server's default when `max_in_flight` is 0.
-const IN_FLIGHT_DEFAULT: u32 = 100;
-/// The server's upper limit for `max_in_flight`.
-const IN_FLIGHT_MAX: u32 = 10_000;
 
 /// The options of a subscription; created by [`Client::subscribe`].
 #[derive(Clone)]
 #[must_use = "the subscription does not begin until `start` is called"]
 pub struct SubscribeBuilder {
     client: Client,
-    request: proto::SubscribeRequest,
-    lease_duration: Option<Duration>,
+    pub(crate) request: proto::SubscribeRequest,
     auto_extend: bool,
 }
 
@@ -48,20 +38,15 @@ pub struct SubscribeBuilder {
 /// not retryable is its last item: a missing queue, a missing permission, [`Error::Closed`] or
 /// [`Error::Certificate`].
 ///
-/// Dropping it cancels the call, and the server requeues every unsettled message. Use [`Subscription::close`]
-/// to keep the deliveries that you have already received.
+/// Dropping it is like [`Subscription::close`] in the background, which needs the runtime to keep running. If
+/// a panic drops it, the deliveries that it has handed out are nacked, so that their attempts count.
 pub struct Subscription {
-    deliveries: mpsc::Receiver<ReaderEvent>,
-    /// Whether several messages with the same ordering key may be prefetched. That is the case unless
-    /// `concurrency` is set.
-    prefetches_within_key: bool,
-    source: Arc<SourceQueue>,
-    reader: AbortOnDropHandle<()>,
-    /// Signalled (by cancelling it) to tell the reader to close.
-    closing: CancellationToken,
-    /// Lets [`Subscription::close`] return. The reader signals it (by cancelling it) after its first attempt
-    /// to requeue the messages that the application never received, or when the reader exits.
-    close_may_return: CancellationToken,
+    leases: Arc<LeaseTracker>,
+    reader: JoinHandle<()>,
+    /// Cancelled to make the reader accept no new messages.
+    draining: CancellationToken,
+    /// Cancelled to make the reader end the session.
+    leave: CancellationToken,
 }
 
 impl Client {
@@ -73,7 +58,7 @@ impl Client {
             session: random_id(),
             ..Default::default()
         };
-        SubscribeBuilder { client: self.clone(), request, lease_duration: None, auto_extend: true }
+        SubscribeBuilder { client: self.clone(), request, auto_extend: true }
     }
 }
 
@@ -91,9 +76,9 @@ impl SubscribeBuilder {
         self
     }
 
-    /// How many messages you process at once. If this process dies, at most this many messages lose an
-    /// attempt; by default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`,
-    /// where a message that crashes the consumer would otherwise use up the attempts of other messages.
+    /// How many messages you process at once. If set, an ordered queue sends the next message of a key only
+    /// after the previous one is settled, and a queue with a `processing_timeout` sends at most this many. By
+    /// default you must process ordered messages sequentially yourself.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.request.concurrency = messages;
         self
@@ -101,7 +86,6 @@ impl SubscribeBuilder {
 
     /// The duration of each lease: 1 s to 12 h. The default is the queue's.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
-        self.lease_duration = Some(lease);
         self.request.lease_duration = Some(proto_duration(lease));
         self
     }
@@ -112,9 +96,18 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Whether a lease is extended, at half its duration, while its [`Delivery`] exists; true by default.
+    /// Whether a lease is extended, three times per duration, while its [`Delivery`] exists; true by default.
+    /// If it is off, a delivery that arrives late is handed out without confirming its lease.
     pub fn auto_extend(mut self, extend: bool) -> Self {
         self.auto_extend = extend;
+        self
+    }
+
+    /// Makes the stream own the leases, as with a generated client: whenever it ends, even by a lost
+    /// connection or by `close`, its messages are ready at once and the attempt counts. Meant for tests and
+    /// benchmarks.
+    pub fn without_session(mut self) -> Self {
+        self.request.session.clear();
         self
     }
 
@@ -128,43 +121,30 @@ impl SubscribeBuilder {
     /// first item instead. UNAVAILABLE from a reachable server is not an error: the subscription keeps
     /// retrying.
     pub async fn start(self) -> Result<Subscription, Error> {
-        let (spawn_subscription, reader) = self.prepare();
+        let (spawn_subscription, mut reader) = self.prepare();
         match reader.open().await {
             Err(error @ Error::Connect { .. }) => Err(error),
             Err(error) if !should_reopen(&error) => Err(error),
-            open_result => Ok(spawn_subscription(reader, Some(open_result))),
+            _ => Ok(spawn_subscription(reader)),
         }
     }
 
     /// Opens the stream in the background, retrying connection errors indefinitely.
     pub(crate) fn start_in_background(self) -> Subscription {
         let (spawn_subscription, reader) = self.prepare();
-        spawn_subscription(reader, None)
+        spawn_subscription(reader)
     }
 
     /// Returns a function that starts the subscription, and the stream's reader to pass to it.
-    fn prepare(self) -> (impl FnOnce(Reader, Option<OpenResult>) -> Subscription, Reader) {
-        let max_in_flight = match self.request.max_in_flight {
-            0 => IN_FLIGHT_DEFAULT,
-            messages => messages.min(IN_FLIGHT_MAX),
-        };
-        let (events, deliveries) = mpsc::channel(usize::try_from(max_in_flight).unwrap_or(1));
-        let source = Arc::new(SourceQueue::new(self.client.clone(), &self.request.queue));
-        let (closing, close_may_return) = (CancellationToken::new(), CancellationToken::new());
-        let prefetches_within_key = self.request.concurrency == 0;
-        let reader = Reader {
-            client: self.client,
-            request: self.request,
-            source: Arc::clone(&source),
-            leases: LeaseTracker::new(self.lease_duration),
-            auto_extend: self.auto_extend,
-            events,
-            closing: closing.clone(),
-            close_may_return: close_may_return.clone(),
-        };
-        let spawn_subscription = move |reader: Reader, open_result| {
-            let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(open_result)));
-            Subscription { deliveries, prefetches_within_key, source, reader, closing, close_may_return }
+    fn prepare(self) -> (impl FnOnce(Reader) -> Subscription, Reader) {
+        let Self { client, request, auto_extend } = self;
+        let source = SourceQueue::new(client.clone(), &request.queue);
+        let leases = Arc::new(LeaseTracker::new(source, &request, auto_extend));
+        let (draining, leave) = (CancellationToken::new(), client.closing.child_token());
+        let reader = Reader::new(request, Arc::clone(&leases), draining.clone());
+        let spawn_subscription = move |reader: Reader| {
+            let reader = client.sessions.spawn(reader.run(leave.clone()));
+            Subscription { leases, reader, draining, leave }
         };
         (spawn_subscription, reader)
     }
@@ -180,77 +160,47 @@ impl Subscription {
 
     /// Like `next`, without the `receive` span. A worker creates a `process` span instead.
     pub(crate) async fn next_untraced(&mut self) -> Option<Result<Delivery, Error>> {
-        std::future::poll_fn(|cx| self.poll_delivery(cx)).await
+        std::future::poll_fn(|cx| self.leases.poll_next(cx, Holder::Handler)).await
     }
 
-    /// Stops receiving, and waits until prefetched messages are requeued and pending settlements have
-    /// completed. Deliveries that you have received stay leased until you settle or drop them, or close the
-    /// client.
+    /// Ends the subscription. It waits for the pending acks and nacks, and then up to 2 s for the server to
+    /// requeue every unsettled message, which counts no attempt. Settle your deliveries first.
     ///
-    /// Not cancel safe: dropping the future is like dropping the subscription.
+    /// Cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
-        self.stop();
-        let Self { source, reader, close_may_return, .. } = self;
-        source.settler().flush().await;
-        close_may_return.cancelled().await;
-        // The reader ends by itself when the last delivery is settled or dropped.
-        reader.detach();
+        self.leave.cancel();
+        // Fails only if the runtime is shutting down.
+        let _ = (&mut self.reader).await;
     }
 
     /// Stops receiving, and makes the server requeue the prefetched messages. Messages from an at-most-once
     /// queue cannot be requeued, so they are returned to the caller.
-    pub(crate) fn stop(&mut self) -> Vec<Delivery> {
-        self.deliveries.close();
-        let mut at_most_once = Vec::new();
-        while let Ok(item) = self.deliveries.try_recv() {
-            match item {
-                ReaderEvent::Delivery(delivery) if delivery.receipt().is_empty() => {
-                    at_most_once.push(delivery);
-                }
-                ReaderEvent::Delivery(_) | ReaderEvent::End(_) => {}
-            }
+    pub(crate) fn drain(&mut self) -> Vec<Delivery> {
+        // In this order, because the reader asks the server to keep every lease that is still tracked.
+        self.leases.stop();
+        self.draining.cancel();
+        let (mut at_most_once, cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+        while let Poll::Ready(Some(Ok(delivery))) = self.leases.poll_next(&cx, Holder::Handler) {
+            at_most_once.push(delivery);
         }
-        // Signal the reader only after the prefetched deliveries have been dropped. The reader asks the
-        // server to keep every lease that is still tracked, and the prefetched leases must not be kept.
-        self.closing.cancel();
         at_most_once
     }
 
-    /// After `stop`, waits until every delivery is settled and the stream has ended.
-    pub(crate) async fn join(self) {
-        self.source.settler().flush().await;
-        // Fails only if the runtime is shutting down.
-        let _ = self.reader.await;
-    }
-
-    fn poll_traced(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
-        let next = self.poll_delivery(cx);
+    fn poll_traced(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+        let next = self.leases.poll_next(cx, Holder::Application);
         if let Poll::Ready(Some(Ok(delivery))) = &next {
             spans::record_receive(delivery.queue(), &delivery.handle().trace);
         }
         next
     }
+}
 
-    /// Whether to skip a prefetched delivery because its lease has ended.
-    ///
-    /// If later messages with the same ordering key may also be prefetched, the delivery is skipped only once
-    /// the server has reported its lease as lost, because that report includes the later messages. Skipping
-    /// it as soon as the lease expires locally would let those messages overtake it.
-    fn should_skip(&self, delivery: &Delivery) -> bool {
-        let handle = delivery.handle();
-        if self.prefetches_within_key { handle.is_reported_lost() } else { handle.is_expired() }
-    }
-
-    fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
-        ready!(self.source.settler().gate.poll_open(cx));
-        loop {
-            return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
-                None => None,
-                Some(ReaderEvent::End(error)) => Some(Err(error)),
-                Some(ReaderEvent::Delivery(delivery)) if self.should_skip(&delivery) => continue,
-                Some(ReaderEvent::Delivery(delivery)) => Some(Ok(delivery)),
-            });
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.leases.nack_after_panic(..);
         }
+        self.leave.cancel();
     }
 }
 
@@ -264,6 +214,6 @@ impl Stream for Subscription {
 
 impl std::fmt::Debug for Subscription {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Subscription").field("source", &self.source).finish_non_exhaustive()
+        f.debug_struct("Subscription").field("source", &self.leases.source).finish_non_exhaustive()
     }
 }

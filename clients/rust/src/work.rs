@@ -1,8 +1,8 @@
 //! Workers: run a handler for each message, with bounded concurrency and graceful shutdown.
 //!
 //! Invariants:
-//! - The worker acks a message only after its handler has returned `Ok`.
-//! - At shutdown, messages whose handler never started are requeued without counting an attempt.
+//! - The worker acks a message only after its handler has returned `Ok` without having been cancelled.
+//! - At shutdown, every unfinished message is requeued without counting an attempt.
 //! - A lost connection or a server restart never ends a worker.
 
 use std::any::Any;
@@ -17,16 +17,15 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tracing::subscriber::NoSubscriber;
 
 use crate::failure::HandlerError;
 use crate::settle::Disposition;
-use crate::{Client, Delivery, Error, Nack, failure, spans};
+use crate::{Client, Delivery, Error, SubscribeBuilder, failure, spans};
 
 /// The default time for handlers to finish at shutdown. Together with `SETTLE_TIMEOUT`, it stays within
 /// Kubernetes' default termination grace period of 30 s.
 const DEFAULT_GRACE: Duration = Duration::from_secs(25);
-/// How long the last acks and nacks may take after the handlers have ended.
+/// How long the last acks and nacks, and ending the session, may take after the handlers have ended.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The default number of concurrent handlers.
 const DEFAULT_CONCURRENCY: u32 = 8;
@@ -37,13 +36,8 @@ type Handler = Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerErro
 /// shutdown, or to the error that ended its [`Subscription`](crate::Subscription).
 #[must_use = "the worker does not run until it is awaited"]
 pub struct Work {
-    client: Client,
-    queue: String,
+    subscribe: SubscribeBuilder,
     handler: Handler,
-    concurrency: u32,
-    max_in_flight: Option<u32>,
-    lease_duration: Option<Duration>,
-    consumer_name: Option<String>,
     grace: Duration,
     until: Option<BoxFuture<'static, ()>>,
 }
@@ -68,16 +62,18 @@ impl Client {
     /// | returns `Ok` | is acked |
     /// | returns an error, or panics | is retried after the queue's backoff; the error is logged |
     /// | returns [`RetryAfter`](crate::RetryAfter) | is retried after that delay |
+    /// | returns [`Snooze`](crate::Snooze) | comes back after that delay; the attempt does not count |
     /// | returns [`Permanent`](crate::Permanent) | is dead-lettered |
     /// | settles the delivery itself | stays settled that way; an error is only logged |
     ///
-    /// Each handler runs in its own task. Its future is dropped if the lease is lost, for example because it
-    /// expired or the queue was deleted. Tasks that it spawns can watch [`Delivery::lost`].
+    /// Each handler runs in its own task. Its future is dropped if the server reports the lease as lost, or
+    /// if no extension has succeeded for a lease's length. Blocking code and spawned tasks can watch
+    /// [`Delivery::lost`]. Once that is cancelled, the handler's result settles nothing, even if it is `Ok`.
     ///
     /// The worker survives lost connections and server restarts. On SIGTERM or Ctrl-C, or when
     /// [`until`](Work::until) resolves, it stops receiving, requeues prefetched messages, and lets running
     /// handlers finish. After 25 s or a second signal, it cancels the remaining handlers and requeues their
-    /// messages. Dropping the worker cancels them immediately.
+    /// messages. None of this counts an attempt. Dropping the worker cancels the handlers immediately.
     pub fn work<F, T, E>(&self, queue: impl Into<String>, handler: F) -> Work
     where
         F: Fn(Delivery) -> T + Send + 'static,
@@ -85,15 +81,10 @@ impl Client {
         E: Into<HandlerError>,
     {
         Work {
-            client: self.clone(),
-            queue: queue.into(),
+            subscribe: self.subscribe(queue).concurrency(DEFAULT_CONCURRENCY),
             handler: Box::new(move |delivery| {
                 handler(delivery).map(|result| result.map_err(Into::into)).boxed()
             }),
-            concurrency: DEFAULT_CONCURRENCY,
-            max_in_flight: None,
-            lease_duration: None,
-            consumer_name: None,
             grace: DEFAULT_GRACE,
             until: None,
         }
@@ -103,27 +94,27 @@ impl Client {
 impl Work {
     /// The maximum number of handlers that run at once; 8 by default. 0 is treated as 1.
     pub fn concurrency(mut self, messages: u32) -> Self {
-        self.concurrency = messages.max(1);
+        self.subscribe = self.subscribe.concurrency(messages.max(1));
         self
     }
 
     /// The maximum number of unsettled messages, running and prefetched together. The default is 1.25 times
     /// the concurrency.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
-        self.max_in_flight = Some(messages);
+        self.subscribe = self.subscribe.max_in_flight(messages);
         self
     }
 
     /// The duration of each lease, 1 s to 12 h; the queue's by default. It is extended while the handler
     /// runs.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
-        self.lease_duration = Some(lease);
+        self.subscribe = self.subscribe.lease_duration(lease);
         self
     }
 
     /// Sets the consumer name that `bbq leases` shows; at most 128 bytes.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
-        self.consumer_name = Some(name.into());
+        self.subscribe = self.subscribe.consumer_name(name);
         self
     }
 
@@ -140,19 +131,13 @@ impl Work {
     }
 
     async fn run(self) -> Result<(), Error> {
-        let Self { client, queue, handler, concurrency, grace, .. } = self;
-        let mut stop_requests = self.until.map_or_else(stop_on_signals, stop_once);
-        let mut builder = client
-            .subscribe(queue)
-            .concurrency(concurrency)
-            .max_in_flight(self.max_in_flight.unwrap_or(concurrency + concurrency / 4));
-        if let Some(lease) = self.lease_duration {
-            builder = builder.lease_duration(lease);
+        let Self { mut subscribe, handler, grace, until } = self;
+        let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
+        let concurrency = subscribe.request.concurrency;
+        if subscribe.request.max_in_flight == 0 {
+            subscribe = subscribe.max_in_flight(concurrency.saturating_add(concurrency / 4));
         }
-        if let Some(name) = self.consumer_name {
-            builder = builder.consumer_name(name);
-        }
-        let mut subscription = builder.start_in_background();
+        let mut subscription = subscribe.start_in_background();
         let shutdown = CancellationToken::new();
         // Dropping the set aborts the handlers.
         let mut running = JoinSet::new();
@@ -170,7 +155,7 @@ impl Work {
             }
         }
         // Prefetched at-most-once messages cannot be requeued, so handle them now.
-        for delivery in subscription.stop() {
+        for delivery in subscription.drain() {
             running.spawn(run_handler(&handler, delivery, &shutdown));
         }
         let all_finished = async { while running.join_next().await.is_some() {} };
@@ -181,7 +166,7 @@ impl Work {
         }
         while running.join_next().await.is_some() {}
         // The server redelivers any message still unsettled once it notices that this consumer is gone.
-        let _ = tokio::time::timeout(SETTLE_TIMEOUT, subscription.join()).await;
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, subscription.close()).await;
         Ok(())
     }
 }
@@ -197,7 +182,7 @@ impl IntoFuture for Work {
 
 impl std::fmt::Debug for Work {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { queue, concurrency, .. } = self;
+        let crate::proto::SubscribeRequest { queue, concurrency, .. } = &self.subscribe.request;
         f.debug_struct("Work").field("queue", queue).field("concurrency", concurrency).finish_non_exhaustive()
     }
 }
@@ -209,63 +194,55 @@ fn run_handler(
     shutdown: &CancellationToken,
 ) -> impl Future<Output = ()> + Send + 'static + use<> {
     let (handle, source) = (Arc::clone(delivery.handle()), Arc::clone(delivery.source()));
-    let (sequence, attempt, last_attempt) =
-        (delivery.sequence(), delivery.attempt(), delivery.last_attempt());
+    let last_attempt = delivery.last_attempt();
     let shutdown = shutdown.clone();
-    let span = spans::start_process(source.queue(), &handle.trace);
+    let span = spans::start_process(&source.queue, &handle.trace);
     // The handler may panic before it even returns a future.
     let handler_future = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
     async move {
         // If this future is dropped, notify the tasks that the handler has spawned.
         let cancel_on_drop = handle.lost.clone().drop_guard();
         let handler_future = async { AssertUnwindSafe(handler_future?).catch_unwind().await };
-        let handler_result = tokio::select! {
+        // The handler is polled first, so that one which has finished just before the deadline is acked.
+        let outcome = tokio::select! {
             biased;
-            () = handle.lost.cancelled() => None,
-            () = shutdown.cancelled() => Some(Ok(Err("the worker shut down before it finished".into()))),
-            handler_result = span.instrument(handler_future) => Some(handler_result),
-        };
-        let queue = source.queue();
-        let outcome = match handler_result {
-            None => {
-                span.fail("lease_lost", &"the lease was lost");
-                return log_warning(
-                    queue,
-                    sequence,
-                    attempt,
-                    "the lease was lost, so the handler was cancelled",
-                );
+            result = span.instrument(handler_future) => {
+                Some(result.unwrap_or_else(|panic| Err(describe_panic(&*panic).into())))
             }
-            Some(outcome) => outcome.unwrap_or_else(|panic| Err(describe_panic(&*panic).into())),
+            () = handle.lost.cancelled() => None,
+            () = shutdown.cancelled() => None,
         };
         let disposition = match outcome {
-            Ok(()) => Disposition::Ack,
-            Err(error) => {
+            Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
+            Some(Err(error)) if !handle.lost.is_cancelled() && !shutdown.is_cancelled() => {
                 let nack = failure::nack_for_error(error.as_ref());
-                span.fail("handler", &nack.reason);
-                let was_stopped = shutdown.is_cancelled() && !nack.dead_letter;
-                let is_last = nack.dead_letter || (last_attempt && !was_stopped);
-                let consequence = match (handle.is_settled(), is_last) {
-                    (true, _) => "but it had already settled the message",
-                    (false, true) => "so the message will not be retried",
-                    (false, false) => "so the message will be redelivered",
+                if !nack.snooze {
+                    span.fail("handler", &nack.reason);
+                    let consequence = match (handle.is_settled(), nack.dead_letter || last_attempt) {
+                        (true, _) => "but it had already settled the message",
+                        (false, true) => "so the message will not be retried",
+                        (false, false) => "so the message will be redelivered",
+                    };
+                    handle
+                        .warn(&source.queue, &format!("the handler failed, {consequence}: {}", nack.reason));
+                }
+                Disposition::Nack(nack)
+            }
+            // A cancelled handler may have returned unfinished, so its result settles nothing.
+            _ => {
+                let (kind, cause) = if shutdown.is_cancelled() {
+                    ("handler", "the worker shut down before it finished")
+                } else {
+                    ("lease_lost", "the lease was lost")
                 };
-                log_warning(
-                    queue,
-                    sequence,
-                    attempt,
-                    &format!("the handler failed, {consequence}: {}", nack.reason),
-                );
-                // The shutdown is not the message's fault, so the attempt does not count.
-                Disposition::Nack(if was_stopped { Nack::unstarted() } else { nack })
+                span.fail(kind, &cause);
+                return handle.warn(&source.queue, &format!("{cause}, so the handler was cancelled"));
             }
         };
-        if !shutdown.is_cancelled() {
-            cancel_on_drop.disarm();
-        }
+        cancel_on_drop.disarm();
         span.finish();
         if !handle.is_settled() {
-            span.enter(|| source.settler().settle_later(disposition, handle));
+            span.enter(|| source.settler.settle_later(disposition, handle));
         }
     }
 }
@@ -274,16 +251,6 @@ fn describe_panic(panic: &(dyn Any + Send)) -> String {
     let message =
         panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
     format!("the handler panicked: {}", message.unwrap_or("no message"))
-}
-
-/// Logs a warning, or prints it to stderr if no `tracing` subscriber is installed.
-#[expect(clippy::print_stderr, reason = "a failure must not get lost")]
-fn log_warning(queue: &str, sequence: u64, attempt: u32, message: &str) {
-    if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
-        eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {message}");
-    } else {
-        tracing::warn!(queue, sequence, attempt, "{message}");
-    }
 }
 
 /// Yields an item for each request to stop the worker.

@@ -17,7 +17,8 @@ export interface Task {
   subscriptions: number;
 }
 
-const responses = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+/** The lines that the test host writes. */
+export const responses = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
 /** Writes one line to the test host. */
 export function writeLine(line: object): void {

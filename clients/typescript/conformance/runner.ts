@@ -4,7 +4,7 @@ import { parseArgs } from "node:util";
 
 import { Client, findProfile } from "../src/index.js";
 import { writeLine } from "./harness.js";
-import { SCENARIOS, work } from "./scenarios.js";
+import { SCENARIOS, WORKERS } from "./scenarios.js";
 
 const option = { type: "string" as const, default: "" };
 const { values } = parseArgs({
@@ -12,13 +12,13 @@ const { values } = parseArgs({
 });
 try {
   if (values.transport !== "h2") throw new Error(`this client does not speak ${values.transport}`);
-  const scenario = values.scenario === "work" ? work : SCENARIOS[values.scenario];
+  const scenario = WORKERS[values.scenario] ?? SCENARIOS[values.scenario];
   if (scenario === undefined) throw new Error(`there is no scenario ${values.scenario}`);
   const client = Client.connectLazily({ ...findProfile(), transport: "http2" });
   const { queue, messages, subscriptions } = values;
   await scenario({ client, queue, messages: Number(messages), subscriptions: Number(subscriptions) });
   await client.close();
-  if (scenario !== work) writeLine({ result: "passed" });
+  if (!(values.scenario in WORKERS)) writeLine({ result: "passed" });
   process.stdin.destroy();
 } catch (error) {
   console.error(error);

@@ -13,9 +13,11 @@ import {
   Permanent,
   ReceiptError,
   type ReceiptFailure,
+  RetryAfter,
+  Snooze,
 } from "../src/index.js";
 import { Permission } from "../src/proto.js";
-import { askHost, fails, take, type Task, until, untilCounts, within } from "./harness.js";
+import { askHost, fails, responses, take, type Task, until, untilCounts, within } from "./harness.js";
 
 const TEN_MINUTES = 600_000;
 const utf8 = (text: string) => new TextEncoder().encode(text);
@@ -65,13 +67,13 @@ async function cancel({ client, queue }: Task): Promise<void> {
   const rest = await take(second, 7);
   assert.deepEqual(
     rest.map(({ sequence, attempt }) => [sequence, attempt]),
-    [4, 5, 6, 7, 8, 9, 10].map((n) => [BigInt(n), 2]),
+    [4, 5, 6, 7, 8, 9, 10].map((n) => [BigInt(n), 1]),
   );
   await Promise.all(rest.slice(0, 6).map((delivery) => delivery.ack()));
   await other.close();
   const third = client.subscribe(queue, options);
   const [last] = await take(third, 1);
-  assert.deepEqual([last!.sequence, last!.attempt], [10n, 3]);
+  assert.deepEqual([last!.sequence, last!.attempt], [10n, 1]);
   await last!.ack();
   await untilCounts(client, queue, 0, 0);
   await third.close();
@@ -130,7 +132,8 @@ async function leaseExpiry({ client, queue }: Task): Promise<void> {
   const [third] = await client.receive(queue, { waitMs: 10_000 });
   await client.ensureQueue(queue, { paused: true });
   await untilCounts(client, queue, 1, 0);
-  await fails(third!.extend(1_000), "RECEIPT", "EXPIRED");
+  await third!.extend(TEN_MINUTES);
+  await untilCounts(client, queue, 0, 1);
   await third!.ack();
   await untilCounts(client, queue, 0, 0);
 }
@@ -414,7 +417,7 @@ async function idle({ client, queue, subscriptions: count }: Task): Promise<void
 }
 
 /** Works until SIGTERM. Each message's body selects the handler's behaviour. */
-export async function work({ client, queue }: Task): Promise<void> {
+async function work({ client, queue }: Task): Promise<void> {
   await client.work(queue, async (job) => {
     const [number = "", kind] = job.text().split(" ").reverse();
     if (kind === "fail" && job.attempt === 1) throw new Error("the first attempt fails");
@@ -424,6 +427,40 @@ export async function work({ client, queue }: Task): Promise<void> {
     await job.ackAndPublish(`${queue}-results`, number);
   });
 }
+
+/** A worker whose handlers the test host steers through standard input. */
+async function scripted({ client, queue, subscriptions: concurrency }: Task): Promise<void> {
+  const waiting = new Map<string, (command: string[]) => void>();
+  void (async () => {
+    for await (const line of responses) {
+      const [sequence = "", ...command] = line.split(" ");
+      waiting.get(sequence)?.(command);
+    }
+    process.exit(0);
+  })();
+  const handle = async ({ sequence, attempt, signal }: Delivery) => {
+    const [verb, ...rest] = await new Promise<string[]>((resolve) => {
+      const onAbort = () => {
+        console.log(`cancelled ${sequence}`);
+        resolve(["ok"]);
+      };
+      signal.addEventListener("abort", onAbort);
+      waiting.set(String(sequence), (command) => {
+        signal.removeEventListener("abort", onAbort);
+        resolve(command);
+      });
+      console.log(`start ${sequence} ${attempt}`);
+    });
+    if (verb === "fail") throw new Error(rest.join(" "));
+    if (verb === "permanent") throw new Permanent("it will never work");
+    if (verb === "retry-after") throw new RetryAfter(Number(rest[0]));
+    if (verb === "snooze") throw new Snooze(Number(rest[0]));
+  };
+  await client.work(queue, handle, { concurrency });
+}
+
+/** The scenarios that run until SIGTERM and write no result. */
+export const WORKERS: Record<string, (task: Task) => Promise<void>> = { work, scripted };
 
 /** The scenarios by name. */
 export const SCENARIOS: Record<string, (task: Task) => Promise<void>> = {

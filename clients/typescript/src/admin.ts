@@ -2,7 +2,7 @@
 //
 // Its unary calls get the same deadlines, retries and errors as all other calls of the client.
 
-import { create, type DescField, equals, type MessageInitShape } from "@bufbuild/protobuf";
+import { create, type DescField, type JsonObject, type MessageInitShape, toJson } from "@bufbuild/protobuf";
 import { type CallOptions, type Client, createClient, makeAnyClient } from "@connectrpc/connect";
 
 import type { Connection } from "./connection.js";
@@ -17,6 +17,7 @@ import {
   QueueSettingsSchema,
 } from "./gen/bbq/v1/queue_pb.js";
 import { duration } from "./time.js";
+import { isRecord } from "./validation.js";
 
 /** All calls of AdminService, as generated. */
 export type AdminClient = Client<typeof AdminService>;
@@ -43,8 +44,6 @@ async function* withoutHeartbeats(
   for await (const response of responses) if (response.at !== undefined) yield response;
 }
 
-/** The longest allowed delay between attempts, and the default of `maxMs`. */
-const BACKOFF_MAX_MS = 12 * 3_600_000;
 /** How often `ensureQueue` starts over if the queue is deleted concurrently. */
 const ENSURE_ATTEMPTS = 5;
 
@@ -60,11 +59,11 @@ export interface QueueSettings {
   durability?: "synced" | "buffered" | null;
   /** The lease duration: 1 s to 12 h. Default: 30 s. */
   leaseDurationMs?: number | null;
-  /** A message is dead-lettered or dropped after this many attempts. Default: no limit. */
+  /** A message is dead-lettered after this many attempts; 0 is no limit. Default: 25 if unordered, else 0. */
   maxAttempts?: number | null;
-  /** The delay before a retry, multiplied by `multiplier` (default 1) up to `maxMs`. Default: none. */
+  /** The delay before a retry. Default: 1 s, doubling up to 1 h. An `initialMs` of 0 means none. */
   retryBackoff?: { initialMs: number; multiplier?: number; maxMs?: number } | null;
-  /** The queue that receives dead letters. Default: none. */
+  /** The queue that receives dead letters. Default: `NAME.dead`. */
   deadLetterQueue?: string | null;
   /** How long a message may wait for delivery. Default: no limit. */
   timeToLiveMs?: number | null;
@@ -82,6 +81,14 @@ export interface QueueSettings {
   paused?: boolean | null;
   /** Free text, at most 256 bytes. */
   description?: string | null;
+  /** The longest time from a delivery to its settlement, however it is extended. Default: no limit. */
+  processingTimeoutMs?: number | null;
+  /** The time from a publish until its message becomes ready. Default: none. */
+  delayMs?: number | null;
+  /** Whether dead letters are deleted instead of kept. */
+  discardDeadLetters?: boolean | null;
+  /** Whether a message whose time to live has passed becomes a dead letter instead of being deleted. */
+  deadLetterExpired?: boolean | null;
 }
 
 const ORDERING = { unordered: Ordering.UNORDERED, fifo: Ordering.FIFO, "by-key": Ordering.BY_KEY };
@@ -98,8 +105,8 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   durability: (value) => ({ durability: oneOf(DURABILITY, value) }),
   leaseDurationMs: (value) => ({ leaseDuration: duration(value) }),
   maxAttempts: (value) => ({ maxAttempts: value }),
-  retryBackoff: ({ initialMs, multiplier = 1, maxMs = BACKOFF_MAX_MS }) => ({
-    retryBackoff: { initial: duration(initialMs), multiplier, max: duration(maxMs) },
+  retryBackoff: ({ initialMs, multiplier = 0, maxMs }) => ({
+    retryBackoff: { initial: duration(initialMs), multiplier, ...(maxMs ? { max: duration(maxMs) } : {}) },
   }),
   deadLetterQueue: (value) => ({ deadLetterQueue: value }),
   timeToLiveMs: (value) => ({ timeToLive: duration(value) }),
@@ -110,6 +117,10 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   singleActiveConsumer: (value) => ({ singleActiveConsumer: value }),
   paused: (value) => ({ paused: value }),
   description: (value) => ({ description: value }),
+  processingTimeoutMs: (value) => ({ processingTimeout: duration(value) }),
+  delayMs: (value) => ({ delay: duration(value) }),
+  discardDeadLetters: (value) => ({ discardDeadLetters: value }),
+  deadLetterExpired: (value) => ({ deadLetterExpired: value }),
 };
 
 /** Creates the queue, or updates those of the given settings that differ. */
@@ -124,9 +135,8 @@ export async function ensureQueue(admin: AdminClient, name: string, settings: Qu
     }
     try {
       const current = (await admin.getQueue({ name })).queue?.settings ?? create(QueueSettingsSchema);
-      const paths = given.filter(
-        (field) => !equals(QueueSettingsSchema, onlyField(field, wire), onlyField(field, current)),
-      );
+      const [wanted, actual] = [wire, current].map((one) => toJson(QueueSettingsSchema, one) as JsonObject);
+      const paths = given.filter(({ jsonName }) => !matches(wanted![jsonName], actual![jsonName]));
       const updateMask = { paths: paths.map((field) => field.name) };
       if (paths.length > 0) await admin.updateQueue({ name, settings: wire, updateMask });
       return;
@@ -156,9 +166,10 @@ function wireSettings(settings: QueueSettings): { wire: WireSettings; given: Des
   return { wire: create(QueueSettingsSchema, wire), given };
 }
 
-/** A copy of `settings` with only one field, for comparing that field. */
-function onlyField(field: DescField, settings: WireSettings): WireSettings {
-  return create(QueueSettingsSchema, { [field.localName]: settings[field.localName as keyof WireSettings] });
+/** Compares a setting as JSON. A zero duration equals none. Omitted parts of a backoff are not compared. */
+function matches(wanted: unknown = "0s", actual: unknown = "0s"): boolean {
+  if (!isRecord(wanted) || !isRecord(actual)) return wanted === actual;
+  return Object.keys(wanted).every((part) => matches(wanted[part], actual[part]));
 }
 
 function oneOf<Value>(values: Record<string, Value>, name: string): Value {

@@ -149,8 +149,8 @@ export class Client implements AsyncDisposable {
    * running handlers finish and resolves.
    *
    * A message is acked when its handler returns and its promise resolves. If the handler throws, the message
-   * is retried after the queue's backoff; see also `Permanent` and `RetryAfter`. `job.signal` aborts when
-   * the lease is lost.
+   * is retried after the queue's backoff; see also `Permanent`, `RetryAfter` and `Snooze`. `job.signal`
+   * aborts when the lease is lost or the grace period ends; the handler's outcome then settles nothing.
    */
   work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<void> {
     return work((subscribeOptions) => this.subscribe(queue, subscribeOptions), queue, handler, options);
@@ -227,22 +227,18 @@ export class Client implements AsyncDisposable {
   /**
    * Shuts down this client and all clients that share its connection.
    *
-   * Waits up to 10 s for publishers and 5 s for settlements, then cancels all calls. The server requeues the
-   * messages that are still leased to subscriptions. Later calls fail with CANCELLED. Throws, after closing,
-   * if a message that was pending in a publisher failed.
+   * Closes subscriptions, waits up to 10 s for publishers and 5 s for settlements, then cancels all calls.
+   * Later calls fail with CANCELLED. Throws, after closing, if a message pending in a publisher failed.
    */
   async close(): Promise<void> {
     const { publishers, settlers, subscriptions } = this.shared;
     const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
-    const settled = Promise.all([
-      ...[...subscriptions].map((subscription) => subscription.close()),
-      ...[...settlers].map((settler) => settler.flush()),
-    ]);
+    const settled = Promise.all([...settlers].map((settler) => settler.flush()));
     await Promise.all([
       waitUpTo(published, PUBLISHER_FLUSH_TIMEOUT_MS),
       waitUpTo(settled, SETTLEMENT_FLUSH_TIMEOUT_MS),
+      ...[...subscriptions].map((subscription) => subscription.close()),
     ]);
-    for (const subscription of subscriptions) subscription.end();
     this.stub.connection.close();
     // Closing the connection has failed all messages that were still pending.
     const failed = (await published).find((error) => error !== undefined);

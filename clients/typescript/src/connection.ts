@@ -200,7 +200,7 @@ export class Connection {
     }
   }
 
-  /** Cancels all calls and closes. The server requeues the messages that subscriptions held. */
+  /** Cancels all calls and closes. */
   close(): void {
     this.#closing.abort(closedDuringCall());
     for (const end of this.#waits) end();

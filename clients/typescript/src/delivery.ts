@@ -3,14 +3,26 @@
 // Invariant: a delivery is settled once. Later acks and nacks report the outcome of the first.
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
+import { inspect } from "node:util";
 
 import { type BbqError, ReceiptError } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
+import { clampLease, type Leases } from "./leases.js";
 import { type Publishable, type Target, wireMessages } from "./message.js";
 import type { Settler } from "./settler.js";
 import { checkNack, type Nack } from "./stub.js";
 import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
+
+/** The promise of an ack or nack. It knows whether anybody will see its failure. */
+class Settlement extends Promise<void> {
+  isAwaited = false;
+
+  override then<A, B>(resolved?: ((value: void) => A) | null, rejected?: ((error: any) => B) | null): any {
+    this.isAwaited = true;
+    return super.then(resolved, rejected);
+  }
+}
 
 /**
  * A message that is leased to this consumer until it is settled or the lease expires.
@@ -28,7 +40,7 @@ export class Delivery {
   readonly receipt: string;
   /** The message's sequence number in its queue. */
   readonly sequence: bigint;
-  /** The attempt number, from 1. Deliveries on which work never started do not count. */
+  /** The attempt number, from 1. A snooze, a shutdown and an unstarted delivery do not count. */
   readonly attempt: number;
   /** Whether this is the last attempt that the queue's `maxAttempts` allows. */
   readonly lastAttempt: boolean;
@@ -39,17 +51,16 @@ export class Delivery {
   #settlement: Promise<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
-  #lost = false;
+  /** @internal Whether a subscription has yielded it. */
+  isStarted = false;
+  /** @internal Called when `signal` aborts. */
+  onCancel: ((reason: BbqError) => void) | undefined;
 
-  /**
-   * @internal `release` is called when the lease no longer needs extending. `pause` holds back further
-   * deliveries until a settlement completes.
-   */
+  /** @internal */
   constructor(
     wire: WireDelivery,
     private readonly settler: Settler,
-    private readonly release?: (receipt: string) => void,
-    private readonly pause?: (settlement: Promise<void>) => void,
+    private readonly leases?: Leases<Delivery>,
   ) {
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
@@ -76,7 +87,7 @@ export class Delivery {
 
   /**
    * Aborts when work on the message should stop: the lease was lost, or the worker's grace period has ended.
-   * Pass it to long operations: `fetch(url, { signal: job.signal })`.
+   * Pass it to long operations: `fetch(url, { signal: job.signal })`. After an abort, returning does not ack.
    */
   get signal(): AbortSignal {
     if (this.#aborter === undefined) {
@@ -87,8 +98,8 @@ export class Delivery {
   }
 
   /**
-   * Removes the message from the queue. The ack is sent whether or not the promise is awaited. It rejects
-   * with a `ReceiptError` if another consumer has received the message since.
+   * Removes the message from the queue. Rejects with a `ReceiptError` if the message was redelivered or
+   * dead-lettered. If the promise is not awaited, the ack is still sent, and a failure is logged.
    *
    * Only the first settlement counts: a later one has the same outcome. After a failure other than a
    * rejected receipt, the delivery can be settled again.
@@ -101,6 +112,11 @@ export class Delivery {
   nack(options: Nack = {}): Promise<void> {
     checkNack(options);
     return this.#settle("nack", (span) => this.settler.settle(this.receipt, options, span));
+  }
+
+  /** Requeues the message after `delayMs`, without counting the attempt. See `ack`. */
+  snooze(delayMs: number): Promise<void> {
+    return this.nack({ snooze: true, delayMs });
   }
 
   /** Dead-letters the message immediately, without further attempts. See `ack`. */
@@ -117,14 +133,17 @@ export class Delivery {
     const publishes = [{ to, messages: batch }];
     if (this.receipt === "") return this.settler.stub.transact({ publishes }).then(() => {});
     const acks = [{ queue: this.queue, receipts: [this.receipt] }];
-    return this.#settle("ack", () => this.settler.stub.transact({ acks, publishes }).then(() => {}));
+    const commit = () => this.settler.stub.transact({ acks, publishes }).then(() => {});
+    return this.#settle("ack", () => this.settler.track(commit()));
   }
 
-  /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it has ended. */
+  /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
+    const sentAt = performance.now();
     const [failure] = await this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs);
     if (failure !== undefined) throw new ReceiptError(failure);
+    this.leases?.renew(this.receipt, sentAt, clampLease(leaseDurationMs));
   }
 
   /** Whether an ack or nack is pending or complete. */
@@ -142,45 +161,57 @@ export class Delivery {
     return this.#cancelled;
   }
 
-  /** @internal Whether this consumer no longer holds the lease. */
-  get lost(): boolean {
-    return this.#lost;
-  }
-
   /** @internal Aborts `signal`. */
   cancel(reason: BbqError): void {
     if (this.#cancelled !== undefined) return;
     this.#cancelled = reason;
+    this.onCancel?.(reason);
     this.#aborter?.abort(reason);
   }
 
-  /** @internal Marks the lease as lost and aborts `signal`. */
+  /** @internal Aborts `signal`, unless a settlement ends the lease itself and reports its own failure. */
   lose(reason: BbqError): void {
-    this.#lost = true;
-    this.cancel(reason);
+    if (!this.settled) this.cancel(reason);
   }
 
   /** @internal Stops extending the lease. */
   abandon(): void {
-    this.release?.(this.receipt);
+    this.leases?.held.delete(this.receipt);
   }
 
   #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {
     if (this.receipt === "") return Promise.resolve();
     if (this.#settlement !== undefined) return this.#settlement;
     const span = settle(operation, this);
-    const settlement = span.endWith(begin(span));
-    this.#settlement = settlement;
-    if (this.attempt > 1 || this.lastAttempt) this.pause?.(settlement);
+    const outcome = span.endWith(begin(span));
+    const settlement = new Settlement((resolve, reject) => outcome.then(resolve, reject));
     // The lease is extended until the settlement succeeds or the receipt turns out to be stale.
-    settlement.then(
+    outcome.then(
       () => this.abandon(),
       (error: BbqError) => {
-        const isStale = error instanceof ReceiptError || error.reason === "STALE_RECEIPT";
-        if (isStale) this.abandon();
+        if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.abandon();
         else this.#settlement = undefined;
+        if (!settlement.isAwaited) logFailure(error, this);
+        settlement.catch(() => {});
       },
     );
-    return settlement;
+    return (this.#settlement = settlement);
+  }
+}
+
+/** Writes one line to standard error. */
+export function logFailure(error: unknown, { queue, sequence, attempt, cancelled }: Delivery): void {
+  let text = describe(error).replace(/\s+/g, " ");
+  if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps running";
+  console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${text}`);
+}
+
+/** Any thrown value as text. */
+export function describe(thrown: unknown): string {
+  try {
+    if (thrown instanceof Error || typeof thrown === "string") return String(thrown);
+    return inspect(thrown, { breakLength: Infinity });
+  } catch {
+    return "an unprintable value was thrown";
   }
 }

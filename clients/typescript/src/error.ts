@@ -28,24 +28,11 @@ export type ErrorCode =
   | "PROFILE"
   | "RECEIPT";
 
-const NAMES: Record<Code, ErrorCode> = {
-  [Code.Canceled]: "CANCELLED",
-  [Code.Unknown]: "UNKNOWN",
-  [Code.InvalidArgument]: "INVALID_ARGUMENT",
-  [Code.DeadlineExceeded]: "DEADLINE_EXCEEDED",
-  [Code.NotFound]: "NOT_FOUND",
-  [Code.AlreadyExists]: "ALREADY_EXISTS",
-  [Code.PermissionDenied]: "PERMISSION_DENIED",
-  [Code.ResourceExhausted]: "RESOURCE_EXHAUSTED",
-  [Code.FailedPrecondition]: "FAILED_PRECONDITION",
-  [Code.Aborted]: "ABORTED",
-  [Code.OutOfRange]: "OUT_OF_RANGE",
-  [Code.Unimplemented]: "UNIMPLEMENTED",
-  [Code.Internal]: "INTERNAL",
-  [Code.Unavailable]: "UNAVAILABLE",
-  [Code.DataLoss]: "DATA_LOSS",
-  [Code.Unauthenticated]: "UNAUTHENTICATED",
-};
+/** Connect spells its codes in PascalCase, and `Canceled` with one L. */
+function codeName(code: Code): ErrorCode {
+  const name = Code[code].replace(/\B(?=[A-Z])/g, "_").toUpperCase();
+  return code === Code.Canceled ? "CANCELLED" : (name as ErrorCode);
+}
 
 /** The codes that imply that the server did not process the call. */
 const UNPROCESSED_CODES = new Set<ErrorCode>([
@@ -124,8 +111,7 @@ export class BbqError extends Error {
    */
   withOutcome(done: "stored" | "changed", uncertain: boolean): BbqError {
     // The server replays the outcome of a processed attempt, so a rejection covers all attempts. The
-    // exception
-    // is an error that arises before the check for duplicates.
+    // exception is an error that arises before the check for duplicates.
     const coversAllAttempts =
       !this.transient &&
       !["UNAUTHENTICATED", "PERMISSION_DENIED"].includes(this.code) &&
@@ -147,7 +133,7 @@ export class BbqError extends Error {
     if (error instanceof BbqError) return error;
     if (!(error instanceof ConnectError))
       return new BbqError("INTERNAL", rootMessage(error), { cause: error });
-    const code = NAMES[error.code];
+    const code = codeName(error.code);
     const message = error.rawMessage || code;
     if (error.metadata.has("grpc-status")) {
       const reason = error.findDetails(ErrorInfoSchema)[0]?.reason;
@@ -183,10 +169,12 @@ export class BbqError extends Error {
  *
  * - `SUPERSEDED`: the message has been delivered again since.
  * - `EXPIRED`: the lease has ended, and the message is waiting for its next delivery.
- * - `GONE`: the message was acked, dead-lettered, purged or dropped.
+ * - `GONE`: the message was acked, purged or dropped.
  * - `INVALID`: it is not a receipt of this queue.
+ * - `DEAD_LETTERED`: the message has become a dead letter.
+ * - `TIMED_OUT`: the queue's processing timeout has ended the lease.
  */
-export type ReceiptFailureReason = "SUPERSEDED" | "EXPIRED" | "GONE" | "INVALID";
+export type ReceiptFailureReason = keyof typeof RECEIPT_FAILURES;
 
 /** A receipt that the server rejected. */
 export interface ReceiptFailure {
@@ -194,11 +182,13 @@ export interface ReceiptFailure {
   reason: ReceiptFailureReason;
 }
 
-const RECEIPT_FAILURES: Record<ReceiptFailureReason, string> = {
+const RECEIPT_FAILURES = {
   SUPERSEDED: "another consumer got the message",
   EXPIRED: "its lease has expired",
   GONE: "the message is no longer in the queue",
   INVALID: "it is not a receipt of this queue",
+  DEAD_LETTERED: "the message has become a dead letter",
+  TIMED_OUT: "the queue's processing timeout has passed",
 };
 
 /** The server rejected a receipt. `reason` is a `ReceiptFailureReason`. */
@@ -218,12 +208,10 @@ export class ReceiptError extends BbqError {
   }
 }
 
-/** The consumer has lost the lease of a message. */
-export function leaseLost({ reason }: ReceiptFailure): BbqError {
-  return new BbqError("ABORTED", `the lease was lost: ${RECEIPT_FAILURES[reason] ?? "unknown reason"}`, {
-    reason,
-    permanent: true,
-  });
+/** The consumer has lost the lease of a message: for the server's `reason`, or else by the local clock. */
+export function leaseLost(reason?: ReceiptFailureReason): BbqError {
+  const detail = reason === undefined ? "it could not be extended in time" : RECEIPT_FAILURES[reason];
+  return new BbqError("ABORTED", `the lease was lost: ${detail}`, { reason, permanent: true });
 }
 
 /** A connection attempt failed. The message includes a remedy where one is known. */

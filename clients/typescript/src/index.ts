@@ -17,4 +17,4 @@ export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE 
 export type { Publisher, PublisherOptions } from "./publisher.js";
 export type { Nack, Transaction } from "./stub.js";
 export type { SubscribeOptions, Subscription } from "./subscription.js";
-export { type Handler, Permanent, RetryAfter, type WorkOptions } from "./worker.js";
+export { type Handler, Permanent, RetryAfter, Snooze, type WorkOptions } from "./worker.js";

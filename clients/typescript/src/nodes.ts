@@ -4,6 +4,7 @@
 //
 // Invariant: a node stays in use until its connection is lost, it stops responding, or it has no leader.
 
+import { Code, ConnectError } from "@connectrpc/connect";
 import { type createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
 import type { Http2Session, SecureClientSessionOptions } from "node:http2";
 import { connect as connectSocket, isIP, type Socket } from "node:net";
@@ -13,10 +14,11 @@ import { BbqError, connectError } from "./error.js";
 import { type Certificates, certificateSource, type Profile } from "./profile.js";
 import { waitUpTo } from "./time.js";
 
-/** The keepalive for a single server. */
-const KEEPALIVE = { pingIntervalMs: 3_000, pingTimeoutMs: 7_000, pingIdleConnection: true };
-/** Shorter in a cluster, where the client can fail over. */
-const CLUSTER_KEEPALIVE = { pingIntervalMs: 450, pingTimeoutMs: 1_000, pingIdleConnection: true };
+/** The keepalive counts silent ticks, not time, so a blocked event loop does not blame the server. */
+const TICK_MS = 250;
+/** The silent ticks before a ping, and before the connection is dropped. Fewer in a cluster, to fail over. */
+const KEEPALIVE = { ping: 12, drop: 40 };
+const CLUSTER_KEEPALIVE = { ping: 1, drop: 5 };
 /** How long a node may take to connect before the next one is tried in parallel. */
 const HEAD_START_MS = 300;
 /** Flow-control windows, in bytes. */
@@ -66,9 +68,8 @@ export class Nodes implements SessionManager {
     this.#profile = profile;
     this.#certificates = certificateSource(profile);
     const [first, ...others] = endpoints(profile, this.#certificates);
-    const ping = others.length > 0 ? CLUSTER_KEEPALIVE : KEEPALIVE;
-    this.#current = this.#next = nodeAt(first, ping);
-    this.#all = [this.#current, ...others.map((endpoint) => nodeAt(endpoint, ping))];
+    this.#current = this.#next = nodeAt(first);
+    this.#all = [this.#current, ...others.map(nodeAt)];
     this.#configuredCount = this.#all.length;
     this.authority = this.#current.sessions.authority;
   }
@@ -96,13 +97,29 @@ export class Nodes implements SessionManager {
     if (session !== undefined && !this.#prepared.has(session)) {
       this.#prepared.add(session);
       node.session = session;
-      prepare(session);
+      this.#prepare(session);
     }
     return stream;
   }
 
-  notifyResponseByteRead(stream: Parameters<SessionManager["notifyResponseByteRead"]>[0]): void {
-    for (const { sessions } of [...this.#all, ...this.#replaced]) sessions.notifyResponseByteRead(stream);
+  /** Serves only Connect's keepalive, which is off. */
+  notifyResponseByteRead(): void {}
+
+  /** Enlarges the window, so that a slow stream cannot block the others, and starts the keepalive. */
+  #prepare(session: Http2Session): void {
+    session.setLocalWindowSize(CONNECTION_WINDOW);
+    // connect-node drops its listener when it replaces a session, so an error would end the process.
+    session.on("error", () => {});
+    let [bytesRead, silentTicks] = [0, 0];
+    const timer = setInterval(() => {
+      if (session.destroyed) return clearInterval(timer);
+      silentTicks = session.socket.bytesRead === bytesRead ? silentTicks + 1 : 0;
+      bytesRead = session.socket.bytesRead;
+      // After a GOAWAY a session cannot ping, and depends on the server's pings.
+      const { ping, drop } = this.#all.length > 1 && !session.closed ? CLUSTER_KEEPALIVE : KEEPALIVE;
+      if (silentTicks >= drop) session.destroy(new ConnectError("the server is silent", Code.Unavailable));
+      else if (silentTicks === ping) session.ping(() => {});
+    }, TICK_MS).unref();
   }
 
   /** Closes all connections and aborts their calls. */
@@ -144,11 +161,6 @@ export class Nodes implements SessionManager {
       const isKnown = ({ sessions }: Node) => sessions.authority === discovered?.sessions.authority;
       if (discovered !== undefined && !all.some(isKnown)) all.push(this.#all.find(isKnown) ?? discovered);
     }
-    if (this.#all.length === 1 && all.length > 1) {
-      // Failover is possible now, so reconnect with the shorter keepalive of a cluster.
-      const replacement = this.#nodeAt(this.#profile.url);
-      if (replacement !== undefined) this.#current = this.#next = all[0] = replacement;
-    }
     const removed = this.#all.filter((node) => !all.includes(node));
     for (const { session } of removed) session?.close();
     this.#replaced = [...this.#replaced, ...removed].filter(({ session }) => session?.destroyed === false);
@@ -158,7 +170,7 @@ export class Nodes implements SessionManager {
   /** A cluster node; undefined if the URL is invalid. */
   #nodeAt(url: string): Node | undefined {
     try {
-      return nodeAt(endpoints({ ...this.#profile, url }, this.#certificates)[0], CLUSTER_KEEPALIVE);
+      return nodeAt(endpoints({ ...this.#profile, url }, this.#certificates)[0]);
     } catch {
       return undefined;
     }
@@ -171,24 +183,13 @@ export class Nodes implements SessionManager {
   }
 }
 
-function nodeAt({ url, baseUrl, options }: Endpoint, ping: typeof KEEPALIVE): Node {
-  return { url, sessions: new Http2SessionManager(baseUrl, ping, options) };
+function nodeAt({ url, baseUrl, options }: Endpoint): Node {
+  return { url, sessions: new Http2SessionManager(baseUrl, {}, options) };
 }
 
 async function connected(node: Node): Promise<Node> {
   if ((await node.sessions.connect()) === "error") throw connectError(node.url, node.sessions.error());
   return node;
-}
-
-/** Enlarges the window, so that a slow stream cannot block the others. Works around two connect-node bugs. */
-function prepare(session: Http2Session): void {
-  session.setLocalWindowSize(CONNECTION_WINDOW);
-  // connect-node drops its listener when a call follows a ping timeout, so an error would end the process.
-  session.on("error", () => {});
-  // connect-node pings a destroyed session if its last stream ends later. Node.js would then throw from a
-  // timer, which ends the process.
-  const ping = session.ping.bind(session) as (...args: unknown[]) => boolean;
-  session.ping = (...args: unknown[]) => !session.destroyed && ping(...args);
 }
 
 /** One validated address of a profile. */

@@ -1,8 +1,6 @@
 // Batches the acks and nacks of one queue: one round of calls runs while the next one fills.
 //
-// Invariants:
-// - `flush` returns only after every earlier settlement has completed.
-// - A failed settlement that nobody awaits is silent. Its message is redelivered when the lease ends.
+// Invariant: `flush` returns only after every earlier settlement has completed.
 
 import { ReceiptError } from "./error.js";
 import type { Nack, QueueStub } from "./stub.js";
@@ -21,16 +19,9 @@ interface Group {
   span: Span | undefined;
 }
 
-/** Settlements with the same key can share a call. */
-function groupKey(nack: Nack | undefined): string {
-  return nack === undefined
-    ? ""
-    : JSON.stringify([nack.delayMs, nack.deadLetter, nack.reason, nack.unstarted]);
-}
-
 export class Settler {
   readonly #pending = new Set<Promise<void>>();
-  #next = new Map<string, Group>();
+  #next = new Map<string | undefined, Group>();
   #running = false;
 
   /** The settler is in `active` while it has pending settlements. */
@@ -43,11 +34,18 @@ export class Settler {
   /** Enqueues a nack, or an ack if `nack` is undefined. */
   settle(receipt: string, nack?: Nack, span?: Span): Promise<void> {
     const settled = new Promise<void>((resolve, reject) => {
-      const key = groupKey(nack);
+      // Settlements with the same key can share a call.
+      const key = nack && JSON.stringify({ ...nack, delayMs: String(nack.delayMs) });
       const group = this.#next.get(key) ?? { nack, entries: [], span };
       group.entries.push({ receipt, resolve, reject });
       this.#next.set(key, group);
     });
+    if (!this.#running) void this.#run();
+    return this.track(settled);
+  }
+
+  /** Makes `flush` wait for a settlement. */
+  track(settled: Promise<void>): Promise<void> {
     this.#pending.add(settled);
     this.active.add(this);
     // This also marks a rejection as handled, for callers that do not await the promise.
@@ -56,7 +54,6 @@ export class Settler {
       if (this.#pending.size === 0) this.active.delete(this);
     };
     settled.then(done, done);
-    if (!this.#running) void this.#run();
     return settled;
   }
 

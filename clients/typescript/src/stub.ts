@@ -34,19 +34,22 @@ const PUBLISH_RETRY_WINDOW_MS = 9 * 60_000;
 const TRANSACTION_RETRY_WINDOW_MS = 55 * 60_000;
 /** The server's limit on the receipts of one request. */
 export const RECEIPTS_MAX = 10_000;
+/** The server's limits on a nack's delay and reason. */
+const DELAY_MAX_MS = 30 * 86_400_000;
+const REASON_BYTES_MAX = 1_024;
 
 /** Options of a nack. */
 export interface Nack {
-  /** The time before the next attempt. Default: the queue's backoff. */
+  /** The time before the next delivery, clamped to 0 to 30 days. Default, also for NaN: the backoff. */
   delayMs?: number;
   /** Dead-letter the message instead of retrying it. */
   deadLetter?: boolean;
-  /** Kept with a dead-lettered message. At most 1 KiB. */
+  /** Kept as the message's last failure, and with a dead letter. Cut to 1 KiB. */
   reason?: string;
-  /**
-   * Work never started: the message is ready at once, and the attempt does not count. Excludes the others.
-   */
+  /** Work never started: the message is ready at once, and the attempt does not count. */
   unstarted?: boolean;
+  /** Nothing failed: the message returns after `delayMs` (default 1 s), and the attempt does not count. */
+  snooze?: boolean;
 }
 
 /** Acks and publishes that commit atomically. */
@@ -64,6 +67,7 @@ const NACK: Shape<Nack> = {
   deadLetter: "a boolean",
   reason: "a string",
   unstarted: "a boolean",
+  snooze: "a boolean",
 };
 const TRANSACTION: Shape<Transaction> = {
   acks: "an array",
@@ -131,9 +135,12 @@ export class QueueStub {
   }
 
   nack(queue: string, receipts: string[], nack: Nack): Promise<ReceiptFailure[]> {
-    const { deadLetter = false, reason = "", unstarted = false, delayMs } = nack;
-    const delay = delayMs === undefined ? {} : { delay: duration(delayMs) };
-    const request = { queue, deadLetter, reason, unstarted, ...delay };
+    const { deadLetter = false, reason = "", unstarted = false, snooze = false, delayMs = NaN } = nack;
+    const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
+    const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
+    // In streaming mode, the decoder holds back a truncated character.
+    const cut = new TextDecoder().decode(Buffer.from(reason).subarray(0, REASON_BYTES_MAX), { stream: true });
+    const request = { queue, deadLetter, reason: cut, unstarted, snooze, ...delay };
     const limits = { deadlineMs: this.deadlineMs };
     return inChunks(receipts, (chunk) =>
       this.connection.unary(method.nack, { ...request, receipts: chunk }, limits),

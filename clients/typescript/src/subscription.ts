@@ -1,14 +1,14 @@
 // Subscriptions: a stream of deliveries that survives reconnects.
 //
 // Invariants:
-// - A delivery that was yielded stays leased across reconnects, until it is settled or reported as lost.
-// - Closing requeues the deliveries that were not yielded, without counting an attempt.
+// - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
+// - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Delivery } from "./delivery.js";
-import { BbqError, leaseLost, invalidArgument } from "./error.js";
+import { BbqError, leaseLost, invalidArgument, type ReceiptFailure } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import { Leases } from "./leases.js";
@@ -21,11 +21,12 @@ import { checkShape, type Shape } from "./validation.js";
 /** The server's default for a `maxInFlight` of 0. */
 const IN_FLIGHT_DEFAULT = 100;
 /** A stream that lasted this long resets the backoff. */
-const BACKOFF_RESET_AFTER_MS = 10_000;
-/** This many consecutive failures are an outage rather than a restart. */
-const OUTAGE_FAILURES = 5;
-/** How long `close` waits for the server. Pending work continues until the client is closed. */
-const CLOSE_TIMEOUT_MS = 5_000;
+const BACKOFF_RESET_AFTER_MS = 1_000;
+/** The server waits this long for a session whose stream broke. Until then, retries come fast. */
+const SESSION_WAIT_MS = 3_000;
+const FAST_RETRY_MS = 250;
+/** How long `close` waits for pending settlements, and then for the server to end the session. */
+const CLOSE_TIMEOUT_MS = 2_000;
 
 /** Options of `Client.subscribe`. */
 export interface SubscribeOptions {
@@ -33,9 +34,7 @@ export interface SubscribeOptions {
   maxInFlight?: number;
   /** The maximum size of the unsettled messages. Default: 16 MiB. One message always fits. */
   maxInFlightBytes?: number;
-  /**
-   * How many messages you work on at once. If the process dies, only that many attempts count. Default: 1.
-   */
+  /** How many messages you work on at once. Default: 1. */
   concurrency?: number;
   /** The lease duration: 1 s to 12 h. Default: the queue's setting. */
   leaseDurationMs?: number;
@@ -43,9 +42,7 @@ export interface SubscribeOptions {
   consumerName?: string;
   /** Whether leases are extended until their messages are settled. Default: true. */
   autoExtend?: boolean;
-  /**
-   * Ends the subscription immediately. The server requeues all unsettled messages, including yielded ones.
-   */
+  /** Closes the subscription when it aborts. */
   signal?: AbortSignal;
 }
 
@@ -72,46 +69,39 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   readonly #options: SubscribeOptions;
   readonly #session = randomBytes(16).toString("hex");
   readonly #leases: Leases<Delivery>;
-  /** Aborts the current stream and stops reopening it. */
-  #stream = new AbortController();
-  #isReading = false;
+  /** The first is the current reader's. The others end when the server hands the session to its stream. */
+  readonly #streams: AbortController[] = [];
+  #isOpen = false;
+  #isUnreachable = false;
   #buffer: Delivery[] = [];
-  /** The number of pending settlements that block further deliveries; see `#pause`. */
-  #pauses = 0;
-  /** "closing" waits for the server to requeue the buffer. "draining" waits for the remaining settlements. */
-  #state: "open" | "closing" | "draining" | "ended" = "open";
+  /** Set once no more leased messages are taken or yielded. */
+  #isClosing = false;
+  #closed: Promise<void> | undefined;
   #error: BbqError | undefined;
   #waiters: (() => void)[] = [];
-  /** @internal Ends the subscription immediately. The server requeues all unsettled messages. */
-  readonly end = (): void => {
-    this.#buffer = [];
-    this.#end();
-  };
+  readonly #onAbort = () => void this.close();
 
   /** @internal Called once per outage of the server. */
   onOutage: (error: BbqError) => void = () => {};
 
-  /** @internal The subscription is in `active` until it has ended. */
+  /** @internal The subscription is in `active` until it is closed. */
   constructor(settler: Settler, active: Set<Subscription>, options: SubscribeOptions) {
     checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
     this.#settler = settler;
     this.#active = active;
     this.#options = options;
-    // A response that arrives after the leases have expired is useless.
     const extend = (receipts: string[], lengthMs: number) =>
-      settler.stub.withDeadline(lengthMs / 2).extend(settler.queue, receipts, lengthMs);
-    const calls = {
-      extend: (options.autoExtend ?? true) ? extend : undefined,
-      lost: (delivery: Delivery, failure: Parameters<typeof leaseLost>[0]) => {
-        delivery.lose(leaseLost(failure));
-        this.#endIfIdle();
-      },
-    };
-    this.#leases = new Leases(calls, options.leaseDurationMs);
+      settler.stub.withDeadline(lengthMs).extend(settler.queue, receipts, lengthMs);
+    this.#leases = new Leases({
+      autoExtend: options.autoExtend ?? true,
+      extend,
+      answered: (lost) => this.#onAnswer(lost),
+      expired: (delivery) => delivery.isStarted && delivery.lose(leaseLost()),
+    });
     active.add(this);
-    options.signal?.addEventListener("abort", this.end, { once: true });
-    if (options.signal?.aborted) this.end();
-    else void this.#read(this.#stream);
+    options.signal?.addEventListener("abort", this.#onAbort);
+    if (options.signal?.aborted) this.#onAbort();
+    else void this.#read();
   }
 
   /** The next delivery, or done once the subscription is closed. Throws the error that ended it. */
@@ -124,37 +114,35 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   /** @internal Like `next`, without the receive span: a worker records its own. */
   async take(): Promise<IteratorResult<Delivery>> {
     for (;;) {
-      const delivery = this.#pauses === 0 ? this.#buffer.shift() : undefined;
-      if (delivery !== undefined) {
+      const [delivery] = this.#buffer;
+      // An at-most-once delivery has no receipt and no lease.
+      if (delivery !== undefined && (delivery.receipt === "" || this.#leases.confirm(delivery.receipt))) {
+        this.#buffer.shift();
+        delivery.isStarted = true;
         this.#notify();
-        // An at-most-once delivery has no receipt and no lease that could expire.
-        if (delivery.receipt === "" || !this.#leases.hasExpired(delivery.receipt))
-          return { done: false, value: delivery };
-        this.#leases.release(delivery.receipt);
-        continue;
+        return { done: false, value: delivery };
       }
       if (this.#error !== undefined) throw this.#error;
-      if (this.#state !== "open") return { done: true, value: undefined };
+      if (this.#isClosing) return { done: true, value: undefined };
       await this.#nextChange();
     }
   }
 
   /** Closes the subscription. `for await` calls this when the loop is left. */
   async return(): Promise<IteratorResult<Delivery>> {
-    await this.close();
+    const closed = this.close();
+    // An exception looks like `break` here. Not waiting lets an uncaught one end the process before the
+    // session has ended. The server then sees a crash, so a poison message uses up its attempts.
+    if ([...this.#leases.held.values()].every(({ item }) => item.settled)) await closed;
     return { done: true, value: undefined };
   }
 
   /**
-   * Stops yielding, requeues the buffered messages, and waits up to 5 s for pending settlements. Messages
-   * that were already yielded stay leased until you settle them or close the client.
+   * Sends the pending acks and nacks, then returns all other messages without counting an attempt, including
+   * those that were yielded. Each of the two steps takes at most 2 s.
    */
-  async close(): Promise<void> {
-    if (this.#state === "open") this.#close();
-    const requeued = async () => {
-      while (this.#state === "closing") await this.#nextChange();
-    };
-    await waitUpTo(Promise.all([requeued(), this.#settler.flush()]), CLOSE_TIMEOUT_MS);
+  close(): Promise<void> {
+    return (this.#closed ??= this.#leave());
   }
 
   [Symbol.asyncIterator](): this {
@@ -172,72 +160,84 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /** @internal Waits until the subscription is closed or has failed. */
   async waitUntilClosed(): Promise<void> {
-    while (this.#state === "open") await this.#nextChange();
+    while (!this.#isClosing) await this.#nextChange();
   }
 
-  #close(): void {
-    this.#state = "closing";
-    const isIdle = this.#leases.size === 0;
-    for (const { receipt } of this.#buffer) this.#leases.release(receipt);
+  /** @internal Returns the buffered messages and takes no new ones, but keeps the leases of those yielded. */
+  drain(): void {
+    if (this.#isClosing) return;
+    this.#stopYielding();
+    void this.#read();
+  }
+
+  #stopYielding(): void {
+    this.#isClosing = true;
+    for (const { receipt } of this.#buffer) this.#leases.held.delete(receipt);
     this.#buffer = this.#buffer.filter((delivery) => delivery.receipt === "");
     this.#notify();
-    if (isIdle) this.#end();
-    else if (this.#isReading) this.#replaceStream();
   }
 
-  /**
-   * Replaces the stream with a closing one, which keeps only the leases that the application holds. The
-   * server requeues all others without counting an attempt. After nacks, it would redeliver them at once.
-   */
-  #replaceStream(): void {
-    const previous = this.#stream;
-    this.#stream = new AbortController();
-    this.#isReading = false;
-    void this.#read(this.#stream, previous).finally(() => previous.abort());
+  /** Ends the session, with a closing stream that lists no receipts. */
+  async #leave(): Promise<void> {
+    this.#stopYielding();
+    this.#options.signal?.removeEventListener("abort", this.#onAbort);
+    // The timer is the turn of the event loop that `return` relies on.
+    const flushed = sleep(0).then(() => this.#settler.flush());
+    await waitUpTo(flushed, CLOSE_TIMEOUT_MS);
+    const reason = this.#error ?? new BbqError("CANCELLED", "the subscription was closed");
+    for (const { item } of this.#leases.held.values()) item.lose(reason);
+    this.#leases.held.clear();
+    if (!this.#isUnreachable) await waitUpTo(this.#read(), CLOSE_TIMEOUT_MS);
+    for (const stream of this.#streams) stream.abort();
+    this.#active.delete(this);
   }
 
-  /** Reads and reopens the stream until `controller` aborts. Aborts `previous` once it has taken over. */
-  async #read(controller: AbortController, previous?: AbortController): Promise<void> {
-    const { connection, deadlineMs } = this.#settler.stub;
-    const backoff = new Backoff();
-    let failed = 0;
-    while (!controller.signal.aborted) {
-      const opened = performance.now();
-      let error = new BbqError("UNAVAILABLE", "the server ended the subscription");
-      try {
-        const wasOpen = this.#state === "open";
-        const request = this.#request();
-        const stream = await connection.open(
-          QueueService.method.subscribe,
-          request,
-          controller.signal,
-          deadlineMs,
-        );
-        this.#leases.renew(request.receipts);
-        previous?.abort();
-        this.#isReading = true;
-        failed = 0;
-        if (!wasOpen) this.#onRequeued();
-        else if (this.#state === "closing") this.#replaceStream();
-        for await (const { deliveries, lost } of stream) {
-          this.#leases.lose(failures(lost));
-          if (controller === this.#stream) await this.#receive(deliveries);
-        }
-      } catch (reason) {
-        error = BbqError.from(reason);
-      }
-      // Another reader has taken over, or the subscription has ended.
-      if (controller !== this.#stream || controller.signal.aborted) return;
-      this.#isReading = false;
+  /** Reads and reopens the stream, until the session has ended or another reader has taken over. */
+  async #read(): Promise<void> {
+    const stream = new AbortController();
+    // An open stream is left for the server to end: a cancel looks like a crash.
+    if (!this.#isOpen) this.#streams[0]?.abort();
+    this.#streams.unshift(stream);
+    this.#isOpen = false;
+    let outage: { since: number; backoff: Backoff; isReported?: boolean } | undefined;
+    while (!stream.signal.aborted) {
+      const openedAt = performance.now();
+      const failure = await this.#readStream(stream.signal).catch(BbqError.from);
+      if (stream !== this.#streams[0] || stream.signal.aborted) return;
+      if (failure === undefined && this.#isClosing && this.#leases.held.size === 0) return;
+      const error = failure ?? new BbqError("UNAVAILABLE", "the server ended the subscription");
+      const now = performance.now();
+      if (outage === undefined || (this.#isOpen && now - openedAt >= BACKOFF_RESET_AFTER_MS))
+        outage = { since: now, backoff: new Backoff(0) };
+      this.#isOpen = false;
+      this.#isUnreachable = error.unprocessed && error.reason === undefined;
       if (!shouldReopen(error)) {
-        this.#error = error;
-        this.#end();
-        return;
+        if (!this.#isClosing) this.#error = error;
+        return void this.close();
       }
-      failed += 1;
-      if (failed === OUTAGE_FAILURES) this.onOutage(error);
-      if (performance.now() - opened >= BACKOFF_RESET_AFTER_MS) backoff.reset();
-      await sleep(backoff.delay(error), undefined, { signal: controller.signal }).catch(() => {});
+      const isAwaited = now < outage.since + SESSION_WAIT_MS;
+      if (!isAwaited && !outage.isReported) this.onOutage(error);
+      outage.isReported = !isAwaited;
+      const delay = outage.backoff.delay(error, isAwaited ? FAST_RETRY_MS : Infinity);
+      await sleep(delay, undefined, { signal: stream.signal }).catch(() => {});
+    }
+  }
+
+  async #readStream(signal: AbortSignal): Promise<undefined> {
+    const { connection, deadlineMs } = this.#settler.stub;
+    const [request, sentAt] = [this.#request(), performance.now()];
+    const responses = await connection.open(QueueService.method.subscribe, request, signal, deadlineMs);
+    [this.#isOpen, this.#isUnreachable] = [true, false];
+    for (const receipt of request.receipts) this.#leases.renew(receipt, sentAt);
+    // The server has renewed them by the queue's current setting, which may be shorter.
+    if (request.receipts.length > 0) this.#leases.extendBy(sentAt);
+    for await (const { deliveries, lost } of responses) {
+      this.#leases.heardAt = performance.now();
+      if (!this.#isClosing) for (const wire of deliveries) this.#receive(wire);
+      this.#onAnswer(failures(lost));
+      // Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead.
+      const limit = this.#options.maxInFlight || IN_FLIGHT_DEFAULT;
+      while (this.#buffer.length > limit && !this.#isClosing) await this.#nextChange();
     }
   }
 
@@ -246,8 +246,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     return {
       queue: this.#settler.queue,
       session: this.#session,
-      receipts: this.#leases.receipts.slice(0, RECEIPTS_MAX),
-      closing: this.#state !== "open",
+      receipts: [...this.#leases.held.keys()].slice(0, RECEIPTS_MAX),
+      closing: this.#isClosing,
       concurrency: options.concurrency ?? 1,
       consumerName: options.consumerName ?? "",
       maxInFlight: options.maxInFlight ?? 0,
@@ -256,61 +256,28 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     };
   }
 
-  /** Buffers a response's deliveries. All their leases are tracked before the first one is yielded. */
-  async #receive(deliveries: WireDelivery[]): Promise<void> {
-    if (this.#state !== "open" || deliveries.length === 0) return;
-    for (const wire of deliveries) {
-      const delivery = new Delivery(wire, this.#settler, this.#release, this.#pause);
-      if (wire.receipt !== "")
-        this.#leases.hold(wire.receipt, delivery, wire.leaseRemaining && durationMs(wire.leaseRemaining));
-      this.#buffer.push(delivery);
+  #receive(wire: WireDelivery): void {
+    const { receipt, leaseDuration: length, leaseRemaining: remaining } = wire;
+    const delivery = new Delivery(wire, this.#settler, this.#leases);
+    const expiry = delivery.leaseExpiresAt;
+    if (receipt !== "")
+      this.#leases.hold(receipt, delivery, durationMs(length), durationMs(remaining), expiry);
+    this.#buffer.push(delivery);
+  }
+
+  /** Drops the deliveries whose leases the server reports as lost, and lets the others be yielded. */
+  #onAnswer(lost: ReceiptFailure[]): void {
+    for (const { receipt, reason } of lost) {
+      const delivery = this.#leases.held.get(receipt)?.item;
+      this.#leases.held.delete(receipt);
+      if (delivery?.isStarted) delivery.lose(leaseLost(reason));
+      else if (delivery !== undefined) {
+        this.#buffer.splice(this.#buffer.indexOf(delivery), 1);
+        // Refunds the attempt, unless another consumer has the message by now.
+        if (reason === "EXPIRED" || reason === "TIMED_OUT")
+          void this.#settler.settle(receipt, { unstarted: true });
+      }
     }
-    this.#notify();
-    // Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead.
-    const limit = this.#options.maxInFlight || IN_FLIGHT_DEFAULT;
-    while (this.#buffer.length > limit && this.#state === "open") await this.#nextChange();
-  }
-
-  readonly #release = (receipt: string): void => {
-    this.#leases.release(receipt);
-    this.#endIfIdle();
-  };
-
-  /**
-   * Yields nothing until the settlement of a redelivery or last attempt completes. If the next message
-   * crashed the process first, the finished message would use up attempts too.
-   */
-  readonly #pause = (settlement: Promise<void>): void => {
-    const resume = () => {
-      this.#pauses -= 1;
-      this.#notify();
-    };
-    this.#pauses += 1;
-    settlement.then(resume, resume);
-  };
-
-  /** The server has accepted the closing stream and requeued the buffered messages. */
-  #onRequeued(): void {
-    if (this.#state !== "closing") return;
-    this.#state = "draining";
-    this.#notify();
-    this.#endIfIdle();
-  }
-
-  #endIfIdle(): void {
-    if (this.#state === "draining" && this.#leases.size === 0) this.#end();
-  }
-
-  #end(): void {
-    this.#state = "ended";
-    this.#active.delete(this);
-    this.#options.signal?.removeEventListener("abort", this.end);
-    this.#stream.abort();
-    this.#buffer = this.#buffer.filter((delivery) => delivery.receipt === "");
-    const reason =
-      this.#error ??
-      new BbqError("CANCELLED", "the subscription was ended, and the server requeued the message");
-    for (const delivery of this.#leases.clear()) delivery.lose(reason);
     this.#notify();
   }
 

@@ -15,8 +15,8 @@ export function duration(ms: number): Duration {
   return create(DurationSchema, { seconds: BigInt(seconds), nanos: Math.round((ms - seconds * 1000) * 1e6) });
 }
 
-export function durationMs(duration: Duration): number {
-  return Number(duration.seconds) * 1000 + duration.nanos / 1e6;
+export function durationMs(duration: Duration | undefined): number {
+  return duration === undefined ? 0 : Number(duration.seconds) * 1000 + duration.nanos / 1e6;
 }
 
 /** Waits up to `ms` for the promise to resolve or reject. Returns whether it did. */
@@ -41,12 +41,13 @@ const ATTEMPT_TIME_MIN_MS = 50;
  * Exponential backoff with full jitter, as docs/protocol.md specifies: the bound doubles from 0.1 s to 2 s.
  */
 export class Backoff {
-  #bound = INITIAL_MS;
+  /** `bound` is that of the first delay. */
+  constructor(private bound = INITIAL_MS) {}
 
   /** The next delay in milliseconds, including the server's `retryAfterMs`. */
-  delay(error: BbqError): number {
-    const jittered = Math.random() * this.#bound;
-    this.#bound = Math.min(this.#bound * 2, MAX_MS);
+  delay(error: BbqError, jitterMaxMs = MAX_MS): number {
+    const jittered = Math.random() * Math.min(this.bound, jitterMaxMs);
+    this.bound = Math.min(this.bound * 2 || INITIAL_MS, MAX_MS);
     return (error.retryAfterMs ?? 0) + jittered;
   }
 
@@ -55,9 +56,5 @@ export class Backoff {
     const retryAfterMs = error.retryAfterMs ?? 0;
     const delay = Math.min(this.delay(error), (leftMs + retryAfterMs) / 2);
     return leftMs - retryAfterMs > ATTEMPT_TIME_MIN_MS ? delay : undefined;
-  }
-
-  reset(): void {
-    this.#bound = INITIAL_MS;
   }
 }

@@ -65,7 +65,6 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> {
       });
       stream.on("trailers", (trailers) => (response.trailers = trailers));
       stream.on("data", (chunk: Buffer) => {
-        this.nodes.notifyResponseByteRead(stream);
         response.length += chunk.length;
         if (response.length <= PREFIX + RESPONSE_MAX) response.chunks.push(chunk);
         else

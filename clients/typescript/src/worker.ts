@@ -2,13 +2,13 @@
 //
 // Invariants:
 // - A message is acked only after its handler, and the work that the handler returned, has finished.
-// - Every started message is settled by its handler's outcome, requeued, or known to be lost.
-// - Every handler failure is reported to `onError`.
+// - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
+// - A cancelled handler does not count towards `concurrency`.
+// - Every handler failure and every cancellation is reported to `onError`.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { inspect } from "node:util";
 
-import type { Delivery } from "./delivery.js";
+import { type Delivery, describe, logFailure } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
 import { checkHandler, finish } from "./handlers.js";
 import type { Nack } from "./stub.js";
@@ -21,18 +21,14 @@ const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
 /** How long cancelled handlers get to return before their messages are requeued anyway. */
 const CLEANUP_TIMEOUT_MS = 1_000;
-/** The minimum wait for the last settlements, even after the grace period. */
-const SETTLE_TIMEOUT_MS = 1_000;
-/** The server's limit on a nack's reason. */
-const REASON_BYTES_MAX = 1_024;
 const IN_FLIGHT_MAX = 10_000;
 
-/** Processes a message. It is acked on return and nacked on a throw, unless the handler has settled it. */
+/** Processes a message. It is acked on return and nacked on a throw, unless it is settled or cancelled. */
 export type Handler = (job: Delivery) => unknown;
 
 /** Options of `Client.work`. */
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
-  /** How many handlers run at once. Default: 8. */
+  /** How many handlers run at once, not counting cancelled ones. Default: 8. */
   concurrency?: number;
   /** The maximum number of unsettled messages, including buffered ones. Default: 1.25 times `concurrency`. */
   maxInFlight?: number;
@@ -63,6 +59,15 @@ export class RetryAfter extends Error {
   }
 }
 
+/** Throw this in a handler to get the message again after `delayMs`. The attempt does not count. */
+export class Snooze extends Error {
+  override readonly name = "Snooze";
+
+  constructor(readonly delayMs: number) {
+    super(`snoozed for ${delayMs} ms`);
+  }
+}
+
 /** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
 export async function work(
   subscribe: (options: SubscribeOptions) => Subscription,
@@ -72,39 +77,35 @@ export async function work(
 ): Promise<void> {
   checkHandler(handler);
   checkShape("the worker options", options, OPTIONS);
-  const { signal, graceMs = GRACE_MS, onError = log, ...rest } = options;
+  const { signal, graceMs = GRACE_MS, onError = logFailure, ...rest } = options;
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1)
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
   const maxInFlight = options.maxInFlight ?? Math.min(concurrency + (concurrency >> 2), IN_FLIGHT_MAX);
-  const stop = new StopRequest(signal);
   const subscription = subscribe({ ...rest, concurrency, maxInFlight });
   subscription.onOutage = (error) =>
     console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
   const jobs = new Jobs(handler, onError);
-  try {
-    const slots = Promise.allSettled(Array.from({ length: concurrency }, () => jobs.take(subscription)));
-    await Promise.race([subscription.waitUntilClosed(), stop.requested]);
-    const end = performance.now() + graceMs;
-    const closed = subscription.close();
-    if (!(await waitUpTo(slots, graceMs))) {
-      jobs.cancel();
-      if (!(await waitUpTo(slots, CLEANUP_TIMEOUT_MS))) jobs.requeue();
-    }
-    await waitUpTo(
-      Promise.all([closed, jobs.settled()]),
-      Math.max(end - performance.now(), SETTLE_TIMEOUT_MS),
-    );
-  } finally {
-    stop.dispose();
-    subscription.end();
+  const stopListening = onStop(signal, () => subscription.drain());
+  const finished = Promise.allSettled([jobs.run(subscription, concurrency)]);
+  await subscription.waitUntilClosed();
+  stopListening();
+  const end = performance.now() + graceMs;
+  if (!(await waitUpTo(finished, graceMs))) {
+    jobs.cancel();
+    await waitUpTo(finished, CLEANUP_TIMEOUT_MS);
   }
+  await waitUpTo(jobs.settled(), end - performance.now());
+  await subscription.close();
   if (subscription.error !== undefined) throw subscription.error;
 }
 
 /** The running handlers of a worker, and their settlements. */
 class Jobs {
   readonly #running = new Set<Delivery>();
+  /** Those of `#running` that are not cancelled. */
+  readonly #active = new Set<Delivery>();
+  #onChange = () => {};
   readonly #settling = new Set<Promise<void>>();
 
   constructor(
@@ -112,10 +113,23 @@ class Jobs {
     private readonly onError: (error: unknown, job: Delivery) => void,
   ) {}
 
-  /** Handles one message at a time until the subscription ends. */
-  async take(subscription: Subscription): Promise<void> {
-    for (let next = await subscription.take(); !next.done; next = await subscription.take())
-      await this.#handle(next.value);
+  /**
+   * Starts handlers until the subscription ends, then waits for them. One loop starts them all, so that no
+   * message is taken while an earlier handler blocks the event loop.
+   */
+  async run(subscription: Subscription, concurrency: number): Promise<void> {
+    const untilAtMost = async (jobs: Set<Delivery>, count: number) => {
+      while (jobs.size > count) await new Promise<void>((resolve) => (this.#onChange = resolve));
+    };
+    try {
+      for (let next = await subscription.take(); !next.done; next = await subscription.take()) {
+        const [job, span] = [next.value, processing(next.value)];
+        void span.endWith(span.run(() => this.#handle(span, job))).then(() => this.#onChange());
+        await untilAtMost(this.#active, concurrency - 1);
+      }
+    } finally {
+      await untilAtMost(this.#running, 0);
+    }
   }
 
   /** Aborts the signals of all running handlers. */
@@ -124,26 +138,19 @@ class Jobs {
     for (const job of this.#running) job.cancel(reason);
   }
 
-  /** Requeues the messages whose handlers are still running. */
-  requeue(): void {
-    for (const job of this.#running) {
-      this.#report(job.cancelled, job);
-      this.#settle(job, { unstarted: true });
-    }
-  }
-
   /** Waits for all pending settlements. */
   async settled(): Promise<void> {
     while (this.#settling.size > 0) await Promise.all(this.#settling);
   }
 
-  #handle(job: Delivery): Promise<void> {
-    const span = processing(job);
-    return span.endWith(span.run(() => this.#handleInSpan(span, job)));
-  }
-
-  async #handleInSpan(span: Span, job: Delivery): Promise<void> {
+  async #handle(span: Span, job: Delivery): Promise<void> {
     this.#running.add(job);
+    this.#active.add(job);
+    job.onCancel = (reason) => {
+      this.#active.delete(job);
+      this.#onChange();
+      this.#report(reason, job);
+    };
     let nack: Nack | undefined;
     try {
       const result = await this.handler(job);
@@ -155,23 +162,16 @@ class Jobs {
       }
       // A settlement that the handler started without awaiting is part of its work.
       await job.settlement;
-      // The handler may have returned early because its signal aborted, so its work may be incomplete.
-      if (job.cancelled !== undefined && !job.settled) throw job.cancelled;
     } catch (error) {
-      span.fail(error);
-      this.#report(error, job);
-      nack = nackFor(error, job);
+      nack = nackFor(error);
+      if (!nack.snooze) span.fail(error);
+      if (!nack.snooze && job.cancelled === undefined) this.#report(error, job);
     }
     this.#running.delete(job);
-    if (job.lost) {
-      if (nack === undefined) this.#report(job.cancelled, job);
-    } else if (!job.settled) {
-      this.#settle(job, nack);
-    }
-  }
-
-  /** Settles in the background, so that the next message can start. */
-  #settle(job: Delivery, nack: Nack | undefined): void {
+    this.#active.delete(job);
+    if (job.settled) return;
+    if (job.cancelled !== undefined) return job.abandon();
+    // Settle in the background, so that the next message can start.
     const settling = this.#untilSettled(job, nack);
     this.#settling.add(settling);
     void settling.then(() => this.#settling.delete(settling));
@@ -188,7 +188,7 @@ class Jobs {
           error instanceof BbqError &&
           !error.permanent &&
           ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code);
-        if (!isUnavailable || job.lost) {
+        if (!isUnavailable) {
           this.#report(error, job);
           // Let the lease expire, so that the message is redelivered.
           return job.abandon();
@@ -200,8 +200,8 @@ class Jobs {
 
   #report(error: unknown, job: Delivery): void {
     const failed = (callbackError: unknown) => {
-      log(error, job);
-      log(callbackError, job);
+      logFailure(error, job);
+      logFailure(callbackError, job);
     };
     try {
       // An async callback that rejects would end the process.
@@ -213,69 +213,34 @@ class Jobs {
 }
 
 /** The nack for a handler's error. */
-function nackFor(error: unknown, job: Delivery): Nack {
-  const reason = reasonOf(error);
-  if (error instanceof Permanent) return { deadLetter: true, reason };
-  if (error instanceof RetryAfter) return { delayMs: error.delayMs, reason };
-  // The handler was interrupted, which is not the message's fault, so the attempt does not count.
-  if (job.cancelled !== undefined) return { unstarted: true };
-  return { reason };
-}
-
-/** The thrown value as a nack's reason, truncated to the server's limit at a character boundary. */
-export function reasonOf(thrown: unknown): string {
-  const text =
-    thrown instanceof Permanent || thrown instanceof RetryAfter ? thrown.message : describe(thrown);
-  const bytes = new TextEncoder().encode(text);
-  // In streaming mode, the decoder holds back a truncated character.
-  return new TextDecoder().decode(bytes.subarray(0, REASON_BYTES_MAX), { stream: true });
-}
-
-function describe(thrown: unknown): string {
-  try {
-    if (thrown instanceof Error || typeof thrown === "string") return String(thrown);
-    return inspect(thrown, { breakLength: Infinity });
-  } catch {
-    return "an unprintable value was thrown";
-  }
-}
-
-function log(error: unknown, { queue, sequence, attempt }: Delivery): void {
-  console.error(
-    `bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${describe(error).replace(/\s+/g, " ")}`,
-  );
+function nackFor(error: unknown): Nack {
+  if (error instanceof Permanent) return { deadLetter: true, reason: String(error.message) };
+  // Without a compiler, a delay may be of any type.
+  if (error instanceof RetryAfter) return { delayMs: Number(error.delayMs), reason: String(error.message) };
+  if (error instanceof Snooze) return { delayMs: Number(error.delayMs), snooze: true };
+  return { reason: describe(error) };
 }
 
 /** The stop callbacks of the workers that SIGTERM and SIGINT control. */
 const stopCallbacks = new Set<() => void>();
 const stopAll = () => {
-  for (const stop of [...stopCallbacks]) stop();
+  // Removing the listeners lets a second signal end the process.
+  process.off("SIGTERM", stopAll).off("SIGINT", stopAll);
+  for (const stop of stopCallbacks) stop();
+  stopCallbacks.clear();
 };
 
-/** A worker's stop request: the caller's signal, or else the first SIGTERM or SIGINT. */
-class StopRequest {
-  readonly requested: Promise<void>;
-  dispose = () => {};
-
-  constructor(signal?: AbortSignal) {
-    this.requested = new Promise((resolve) => {
-      const stop = () => {
-        this.dispose();
-        resolve();
-      };
-      if (signal !== undefined) {
-        signal.addEventListener("abort", stop);
-        this.dispose = () => signal.removeEventListener("abort", stop);
-        if (signal.aborted) stop();
-        return;
-      }
-      if (stopCallbacks.size === 0) process.on("SIGTERM", stopAll).on("SIGINT", stopAll);
-      stopCallbacks.add(stop);
-      // Removing the listeners lets a second signal end the process.
-      this.dispose = () => {
-        stopCallbacks.delete(stop);
-        if (stopCallbacks.size === 0) process.off("SIGTERM", stopAll).off("SIGINT", stopAll);
-      };
-    });
+/** Calls `stop` when `signal` aborts, or without one at SIGTERM or SIGINT. The result undoes this. */
+function onStop(signal: AbortSignal | undefined, stop: () => void): () => void {
+  if (signal !== undefined) {
+    if (signal.aborted) stop();
+    signal.addEventListener("abort", stop);
+    return () => signal.removeEventListener("abort", stop);
   }
+  if (stopCallbacks.size === 0) process.on("SIGTERM", stopAll).on("SIGINT", stopAll);
+  stopCallbacks.add(stop);
+  return () => {
+    stopCallbacks.delete(stop);
+    if (stopCallbacks.size === 0) stopAll();
+  };
 }

@@ -186,7 +186,7 @@ test(
 
 test("a connection that was closed during a call is not pinged", async (context) => {
   // With mock timers, `tick` throws any error of the client's timers.
-  context.mock.timers.enable({ apis: ["setTimeout"] });
+  context.mock.timers.enable({ apis: ["setTimeout", "setInterval"] });
   const called = gate();
   const url = await serve(context, {
     receive: async (_, { signal }) => {
@@ -208,6 +208,24 @@ test("a connection that was closed during a call is not pinged", async (context)
   for (let turns = 0; turns < 100; turns++) {
     await turn();
     context.mock.timers.tick(1_000);
+  }
+});
+
+test("a node is dropped after five silent ticks, but not while it answers", TIMEOUT, async (context) => {
+  const url = await serve(context, {});
+  const mute = (await silent(context)).url.replace("https", "http");
+  context.mock.timers.enable({ apis: ["setInterval"] });
+  for (const first of [url, mute]) {
+    const nodes = new Nodes({ url: `${first},${first}` });
+    const session = (await nodes.request("POST", "/", {}, {})).on("error", () => {}).session!;
+    for (let ticks = 0; ticks < (first === url ? 20 : 5); ticks++) {
+      assert(!session.destroyed);
+      context.mock.timers.tick(250);
+      // Pings are answered in order, so the keepalive's is answered by the time this one is.
+      if (first === url && ticks % 3 === 2) await new Promise((resolve) => session.ping(resolve));
+    }
+    assert.equal(session.destroyed, first === mute);
+    nodes.close();
   }
 });
 

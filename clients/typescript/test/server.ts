@@ -20,6 +20,7 @@ import {
 } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import type { Profile } from "../src/profile.js";
+import { duration } from "../src/time.js";
 import type { Identity } from "./certificates.js";
 
 type Calls = Partial<ServiceImpl<typeof QueueService>> & {
@@ -122,6 +123,13 @@ export class Streams {
   }
 }
 
+/** A first attempt whose receipt is also its body. */
+export function delivery(receipt: string, leaseMs = 600_000) {
+  const message = { body: new TextEncoder().encode(receipt) };
+  const lease = duration(leaseMs);
+  return { receipt, sequence: 1n, attempt: 1, message, leaseRemaining: lease, leaseDuration: lease };
+}
+
 /** One Subscribe stream, scripted by the test. */
 export class Stream {
   readonly #responses: (Response | ConnectError)[] = [];
@@ -145,18 +153,13 @@ export class Stream {
 
   /** Delivers messages with these receipts, which are also their bodies. */
   deliver(...receipts: string[]): void {
-    const delivery = (receipt: string) => ({
-      receipt,
-      sequence: 1n,
-      attempt: 1,
-      message: { body: new TextEncoder().encode(receipt) },
-    });
-    this.send({ deliveries: receipts.map(delivery) });
+    this.send({ deliveries: receipts.map((receipt) => delivery(receipt)) });
   }
 
   async *responses(): AsyncIterable<Response> {
     // Connect sends the headers only with the first message.
     yield {};
+    if (this.request.closing && this.request.receipts.length === 0) return;
     let isCancelled = false;
     void this.cancelled.then(() => (isCancelled = true));
     while (!isCancelled) {

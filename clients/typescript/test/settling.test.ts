@@ -17,9 +17,11 @@ async function delivered(
   respond: (receipts: string[]) => ReceiptFailureReason | undefined,
 ) {
   const settled: string[] = [];
+  const requests: (AckRequest | NackRequest)[] = [];
   const answers = (kind: string) => (request: AckRequest | NackRequest) => {
     const reason = respond(request.receipts);
     settled.push(kind);
+    requests.push(request);
     return { failures: reason === undefined ? [] : request.receipts.map((receipt) => ({ receipt, reason })) };
   };
   const url = await serve(context, {
@@ -31,7 +33,7 @@ async function delivered(
   });
   const client = await connect(context, url);
   const [delivery] = await client.receive("q");
-  return { delivery: delivery!, settled };
+  return { delivery: delivery!, settled, requests };
 }
 
 test("the first settlement of a delivery counts", async (context) => {
@@ -44,15 +46,35 @@ test("the first settlement of a delivery counts", async (context) => {
   assert.deepEqual(settled, ["nack"]);
 });
 
-test("a failed ack that is not awaited does not end the process", async (context) => {
-  const { delivery } = await delivered(context, () => {
-    throw new ConnectError("not allowed", Code.PermissionDenied);
-  });
+test("a failed ack is logged only if it is not awaited, and does not end the process", async (context) => {
+  const { mock } = context.mock.method(console, "error", () => {});
+  const awaited = await delivered(context, () => ReceiptFailureReason.DEAD_LETTERED);
+  await assert.rejects(awaited.delivery.ack(), { code: "RECEIPT", reason: "DEAD_LETTERED" });
+  assert.equal(mock.callCount(), 0);
+  const { delivery } = await delivered(context, () => ReceiptFailureReason.DEAD_LETTERED);
   void delivery.ack();
   // The test runner fails a test that leaves a rejection unhandled.
-  for (let turn = 0; delivery.settled && turn < 60_000; turn++) await setTimeout(1);
-  assert(!delivery.settled);
+  for (let turn = 0; mock.callCount() === 0 && turn < 60_000; turn++) await setTimeout(1);
+  assert.match(String(mock.calls[0]?.arguments), /message 1 of q, attempt 1: .* has become a dead letter/);
   await setTimeout(1);
+});
+
+test("a snooze is a nack that says so", async (context) => {
+  const { delivery, requests } = await delivered(context, () => undefined);
+  await delivery.snooze(7_000);
+  const { snooze, delay } = requests[0] as NackRequest;
+  assert.deepEqual([snooze, delay?.seconds], [true, 7n]);
+});
+
+test("any delay and reason can be sent", async (context) => {
+  const month = 30n * 86_400n;
+  const cases = [[-1, 0n], [86_400_000, 86_400n], [1e300, month], [Infinity, month], [NaN]] as const;
+  for (const [delayMs, seconds] of cases) {
+    const { delivery, requests } = await delivered(context, () => undefined);
+    await delivery.nack({ delayMs, reason: `\ud83d${"🔥".repeat(500)}` });
+    const { delay, reason } = requests[0] as NackRequest;
+    assert.deepEqual([delay?.seconds, reason], [seconds, `\ufffd${"🔥".repeat(255)}`]);
+  }
 });
 
 test("a delivery can be settled again after a failed settlement", async (context) => {

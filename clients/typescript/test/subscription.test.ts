@@ -1,18 +1,20 @@
 // Subscriptions: reconnects, closing, and the errors that end them.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { test, type TestContext } from "node:test";
+import { setImmediate } from "node:timers/promises";
 
 import { timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { Code, ConnectError } from "@connectrpc/connect";
 
 import { Client } from "../src/client.js";
 import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js";
-import type { ExtendRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
+import type { ExtendRequest, NackRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import type { SubscribeOptions, Subscription } from "../src/subscription.js";
-import { duration } from "../src/time.js";
 import { SECOND, FIRST } from "./certificates.js";
-import { connect, statusError, serve, serveSecurely, Streams } from "./server.js";
+import { connect, delivery, statusError, serve, serveSecurely, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 const GONE = new ConnectError("the server is going away", Code.Unavailable);
@@ -25,9 +27,12 @@ async function subscribed(context: TestContext, options: SubscribeOptions = {}) 
     acked.push(...receipts);
     return {};
   };
-  const client = await connect(context, await serve(context, { subscribe: streams.subscribe, ack }));
+  const nacks: NackRequest[] = [];
+  const nack = (request: NackRequest) => (nacks.push(request), {});
+  const calls = { subscribe: streams.subscribe, ack, nack, extend: () => ({}) };
+  const client = await connect(context, await serve(context, calls));
   const subscription = client.subscribe("q", { leaseDurationMs: 600_000, ...options });
-  return { client, subscription, streams, stream: await streams.next(), acked };
+  return { client, subscription, streams, stream: await streams.next(), acked, nacks };
 }
 
 async function take(subscription: Subscription) {
@@ -35,14 +40,6 @@ async function take(subscription: Subscription) {
   assert(!next.done);
   return next.value;
 }
-
-test("nothing is yielded until the ack of a redelivery completes", TIMEOUT, async (context) => {
-  const { subscription, stream, acked } = await subscribed(context);
-  stream.send({ deliveries: ["r1", "r2"].map((receipt) => ({ receipt, attempt: 2 })) });
-  void (await take(subscription)).ack();
-  await take(subscription);
-  assert.deepEqual(acked, ["r1"]);
-});
 
 test("a subscription keeps its leases across a reconnect", TIMEOUT, async (context) => {
   const { subscription, streams, stream, acked } = await subscribed(context, {
@@ -83,75 +80,77 @@ test("a lost lease aborts a yielded delivery and skips a buffered one", TIMEOUT,
   assert.equal((await take(subscription)).text(), "c");
 });
 
-test("an expired delivery is not yielded", TIMEOUT, async (context) => {
-  const { subscription, stream } = await subscribed(context, { autoExtend: false });
-  const delivery = (receipt: string, ms: number) => ({ receipt, leaseRemaining: duration(ms) });
-  stream.send({ deliveries: [delivery("over", 0), delivery("there", 600_000)] });
-  assert.equal((await take(subscription)).receipt, "there");
+test("a lost buffered message is skipped, and its attempt is refunded", TIMEOUT, async (context) => {
+  const { subscription, stream, nacks } = await subscribed(context, { autoExtend: false });
+  const reasons = { a: Reason.EXPIRED, b: Reason.TIMED_OUT, c: Reason.DEAD_LETTERED };
+  stream.send({ deliveries: [delivery("a", 0), delivery("b", 0), delivery("c", 0), delivery("d")] });
+  stream.send({ lost: Object.entries(reasons).map(([receipt, reason]) => ({ receipt, reason })) });
+  assert.equal((await take(subscription)).receipt, "d");
+  await subscription.close();
+  assert.deepEqual(
+    nacks.map(({ receipts, unstarted }) => [receipts, unstarted]),
+    [[["a", "b"], true]],
+  );
 });
 
-test(
-  "closing requeues buffered messages and keeps yielded ones until they are settled",
-  TIMEOUT,
-  async (context) => {
-    const { subscription, streams, stream, acked } = await subscribed(context);
-    stream.deliver("a", "b", "c");
-    const held = await take(subscription);
-    const closed = subscription.close();
-    const { request, cancelled } = await streams.next();
-    // The server requeues the session's other messages, and sends this stream no new ones.
-    assert.deepEqual(
-      [request.session, request.receipts, request.closing],
-      [stream.request.session, ["a"], true],
-    );
-    await stream.cancelled;
-    await closed;
-    assert((await subscription.next()).done);
-    assert(!held.signal.aborted);
-    await held.ack();
-    await cancelled;
-    assert.deepEqual(acked, ["a"]);
-  },
-);
-
-test("leaving the loop closes the subscription", TIMEOUT, async (context) => {
-  const { subscription, stream, acked } = await subscribed(context);
-  stream.deliver("a");
-  for await (const job of subscription) {
-    await job.ack();
-    break;
-  }
-  await stream.cancelled;
-  assert.deepEqual(acked, ["a"]);
+test("a stale delivery is yielded in order, and only if its lease is confirmed", TIMEOUT, async (context) => {
+  const streams = new Streams();
+  const extend = () => ({ failures: [{ receipt: "a", reason: Reason.SUPERSEDED }] });
+  const client = await connect(context, await serve(context, { subscribe: streams.subscribe, extend }));
+  const subscription = client.subscribe("q");
+  const leaseExpiresAt = timestampFromMs(Date.now() + 299_000);
+  const stale = ["a", "b"].map((receipt) => ({ ...delivery(receipt), leaseExpiresAt }));
+  (await streams.next()).send({ deliveries: [...stale, delivery("c")] });
+  assert.deepEqual([(await take(subscription)).receipt, (await take(subscription)).receipt], ["b", "c"]);
 });
 
-test("its signal ends a subscription immediately, including yielded deliveries", TIMEOUT, async (context) => {
-  const cancel = new AbortController();
-  const { subscription, stream } = await subscribed(context, { signal: cancel.signal });
-  stream.deliver("a", "b");
-  const held = await take(subscription);
-  cancel.abort();
-  await stream.cancelled;
-  assert(held.signal.aborted);
-  assert((await subscription.next()).done);
-});
-
-test("its signal also ends a subscription that is being closed", TIMEOUT, async (context) => {
-  const cancel = new AbortController();
-  const { subscription, stream } = await subscribed(context, { signal: cancel.signal });
-  stream.deliver("a", "b");
-  await take(subscription);
+test("closing sends pending acks and then ends the session", TIMEOUT, async (context) => {
+  const { subscription, streams, stream, acked, nacks } = await subscribed(context);
+  stream.deliver("a", "b", "c");
+  const [first, held] = [await take(subscription), await take(subscription)];
+  void first.ack();
   const closed = subscription.close();
-  cancel.abort();
-  await stream.cancelled;
+  const { request } = await streams.next();
+  assert.deepEqual(acked, ["a"]);
+  assert.deepEqual([request.session, request.receipts, request.closing], [stream.request.session, [], true]);
   await closed;
+  await stream.cancelled;
+  assert((await subscription.next()).done);
+  assert.deepEqual([first.signal.aborted, held.signal.aborted, nacks], [false, true, []]);
+});
+
+test("leaving the loop, a signal and closing the client each end the session", TIMEOUT, async (context) => {
+  for (const how of ["break", "signal", "client"]) {
+    const cancel = new AbortController();
+    const { client, subscription, streams, stream } = await subscribed(context, { signal: cancel.signal });
+    stream.deliver("a", "b");
+    for await (const _ of subscription) {
+      if (how === "break") break;
+      if (how === "signal") cancel.abort();
+      else await client.close();
+    }
+    const { request } = await streams.next();
+    assert.deepEqual([request.receipts, request.closing], [[], true], how);
+  }
+});
+
+test("an uncaught exception in the loop ends the process but not the session", TIMEOUT, async (context) => {
+  const streams = new Streams();
+  const url = await serve(context, { subscribe: streams.subscribe });
+  const program = `
+    import { Client } from ${JSON.stringify(new URL("../src/index.js", import.meta.url))};
+    for await (const job of (await Client.connect("${url}")).subscribe("q")) throw new Error("poison");`;
+  const exited = once(spawn(process.execPath, ["--input-type=module", "--eval", program]), "exit");
+  (await streams.next()).deliver("a");
+  assert.equal((await exited)[0], 1);
+  assert.equal(await Promise.race([streams.next(), setImmediate("no other stream")]), "no other stream");
 });
 
 test("buffered at-most-once messages are yielded even after closing", TIMEOUT, async (context) => {
   const { subscription, stream } = await subscribed(context);
   stream.deliver("a");
   await take(subscription);
-  stream.send({ deliveries: [{ sequence: 2n }, { sequence: 3n }, { receipt: "b" }] });
+  stream.send({ deliveries: [{ sequence: 2n }, { sequence: 3n }, delivery("b")] });
   assert.equal((await take(subscription)).sequence, 2n);
   void subscription.close();
   assert.equal((await take(subscription)).sequence, 3n);
@@ -177,6 +176,7 @@ test("a permanent error ends a subscription", TIMEOUT, async (context) => {
     const held = await take(subscription);
     stream.send(statusError(code, reason));
     await assert.rejects(subscription.next(), { reason });
+    await subscription.close();
     assert(held.signal.aborted);
   }
 });
@@ -225,12 +225,10 @@ test("leases are extended in time regardless of clock skew", TIMEOUT, async (con
   const started = performance.now();
   const client = await Client.connect(await serve(context, { subscribe: streams.subscribe, extend }));
   client.subscribe("q");
-  const leaseRemaining = duration(4_000);
-  const ahead = { receipt: "a", leaseExpiresAt: there(hour), leaseRemaining };
-  const backend = { receipt: "b", leaseExpiresAt: there(-hour), leaseRemaining };
-  (await streams.next()).send({ deliveries: [ahead, backend] });
+  const ahead = { ...delivery("a", 4_000), leaseExpiresAt: there(hour) };
+  (await streams.next()).send({ deliveries: [ahead] });
   const { receipts, leaseDuration } = await extended;
-  assert.deepEqual([receipts, leaseDuration?.seconds], [["a", "b"], 4n]);
-  assert.ok(performance.now() - started > 1_000, "at half their time");
+  assert.deepEqual([receipts, leaseDuration?.seconds], [["a"], 4n]);
+  assert.ok(performance.now() - started > 1_000, "after a third of its time");
   await client.close();
 });

@@ -13,7 +13,7 @@ import {
 } from "@opentelemetry/sdk-trace-node";
 
 import type { PublishRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { connect, published, serve, Streams } from "./server.js";
+import { connect, delivery, published, serve, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 const TRACE = "0af7651916cd43dd8448eb211c80319c";
@@ -72,7 +72,7 @@ async function served(context: TestContext) {
 
 const traced = (receipt: string) => ({
   deliveries: [
-    { receipt, sequence: 7n, attempt: 1, message: { attributes: { traceparent: REMOTE_PARENT } } },
+    { ...delivery(receipt), sequence: 7n, message: { attributes: { traceparent: REMOTE_PARENT } } },
   ],
 });
 

@@ -1,6 +1,7 @@
 // Workers: how messages are settled when handlers fail, leases are lost, or the worker stops.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { IncomingMessage } from "node:http";
 import { Socket } from "node:net";
 import { Readable } from "node:stream";
@@ -8,11 +9,11 @@ import { test, type TestContext } from "node:test";
 
 import { Code } from "@connectrpc/connect";
 
-import type { Delivery } from "../src/delivery.js";
+import { type Delivery, logFailure } from "../src/delivery.js";
 import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js";
 import type { NackRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { type Handler, Permanent, reasonOf, RetryAfter, type WorkOptions } from "../src/worker.js";
-import { bodies, connect, gate, statusError, serve, Streams } from "./server.js";
+import { type Handler, Permanent, RetryAfter, Snooze, type WorkOptions } from "../src/worker.js";
+import { bodies, connect, delivery, gate, statusError, serve, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 
@@ -26,6 +27,7 @@ async function working(
   const streams = new Streams();
   const settled: string[] = [];
   const waiting: (() => void)[] = [];
+  const extension = { answer: Promise.resolve({}) };
   const respond = (receipts: string[], how: string) => {
     settled.push(...receipts.map((receipt) => `${receipt} ${how}`));
     for (const resolve of waiting.splice(0)) resolve();
@@ -35,12 +37,13 @@ async function working(
         .map((receipt) => ({ receipt, reason: Reason.SUPERSEDED })),
     };
   };
-  const describe = ({ deadLetter, delay, unstarted, reason }: NackRequest) =>
-    [deadLetter ? "dead" : "nacked", delay && `after ${delay.seconds} s`, unstarted && "unstarted", reason]
+  const describe = ({ deadLetter, delay, snooze, reason }: NackRequest) =>
+    [deadLetter ? "dead" : "nacked", delay && `after ${delay.seconds} s`, snooze && "snoozed", reason]
       .filter(Boolean)
       .join(" ");
   const url = await serve(context, {
     subscribe: streams.subscribe,
+    extend: () => extension.answer,
     ack: ({ receipts }) => respond(receipts, "acked"),
     nack: (request) => respond(request.receipts, describe(request)),
     transact: ({ acks, publishes, transactionId }: TransactRequest) => {
@@ -58,7 +61,7 @@ async function working(
   const until = async (count: number) => {
     while (settled.length < count) await new Promise<void>((resolve) => waiting.push(resolve));
   };
-  return { streams, stream: await streams.next(), settled, until, reported, done };
+  return { streams, stream: await streams.next(), settled, until, reported, done, extension };
 }
 
 test("the handler's outcome decides the settlement", TIMEOUT, async (context) => {
@@ -73,6 +76,7 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
     later: () => {
       throw new RetryAfter(60_000, "too many calls");
     },
+    snoozes: () => Promise.reject(new Snooze(5_000)),
     itself: (job) => job.nack({ delayMs: 7_000 }),
     unawaited: (job) => void job.deadLetter("by hand"),
     publishes: (job) => job.ackAndPublish("results", "done"),
@@ -87,7 +91,7 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
     signal: stop.signal,
   });
   stream.deliver(...Object.keys(ends));
-  await until(9);
+  await until(10);
   stop.abort();
   await done;
   assert.deepEqual(settled.sort(), [
@@ -98,6 +102,7 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
     "permanent dead an empty body",
     "publishes acked for results done",
     "returns acked",
+    "snoozes nacked after 5 s snoozed",
     "throws nacked Error: no such customer",
     "unawaited dead by hand",
   ]);
@@ -232,27 +237,77 @@ test("a worker runs `concurrency` handlers and prefetches a quarter more", TIMEO
   await done;
 });
 
-test("a handler that lost its lease is cancelled and not acked", TIMEOUT, async (context) => {
+test("a cancelled handler is settled only by its own call", TIMEOUT, async (context) => {
   const stop = new AbortController();
-  const started = gate();
+  let started = gate();
   const handler = async (job: Delivery) => {
-    if (job.text() === "next") return;
     started.open();
-    await new Promise((resolve) => job.signal.addEventListener("abort", resolve));
+    await once(job.signal, "abort");
+    if (job.text() === "fails") job.signal.throwIfAborted();
+    if (job.text() === "acks") await job.ack();
   };
-  const { stream, settled, until, reported, done } = await working(context, handler, {
-    concurrency: 1,
-    signal: stop.signal,
-  });
-  stream.deliver("lost");
+  const { stream, settled, until, reported, done } = await working(context, handler, { signal: stop.signal });
+  for (const receipt of ["fails", "returns", "acks"]) {
+    started = gate();
+    stream.deliver(receipt);
+    await started.opened;
+    stream.send({ lost: [{ receipt, reason: Reason.TIMED_OUT }] });
+  }
+  await until(1);
+  stop.abort();
+  await done;
+  assert.deepEqual(settled, ["acks acked"]);
+  const reason = "BbqError: the lease was lost: the queue's processing timeout has passed";
+  assert.deepEqual(reported, [`fails ${reason}`, `returns ${reason}`, `acks ${reason}`]);
+});
+
+test("a handler that ignores its cancellation gives up its slot", TIMEOUT, async (context) => {
+  const logged: string[] = [];
+  context.mock.method(console, "error", (line: string) => logged.push(line));
+  const [stop, started] = [new AbortController(), gate()];
+  const handler = (job: Delivery) => (job.text() === "hangs" ? new Promise(() => started.open()) : undefined);
+  const options = { concurrency: 1, graceMs: 0, signal: stop.signal, onError: logFailure };
+  const { stream, settled, until, done } = await working(context, handler, options);
+  stream.deliver("hangs");
   await started.opened;
-  stream.send({ lost: [{ receipt: "lost", reason: Reason.SUPERSEDED }] });
+  stream.send({ lost: [{ receipt: "hangs", reason: Reason.TIMED_OUT }] });
   stream.deliver("next");
   await until(1);
   stop.abort();
   await done;
   assert.deepEqual(settled, ["next acked"]);
-  assert.deepEqual(reported, ["lost BbqError: the lease was lost: another consumer got the message"]);
+  assert.match(logged[0]!, /timeout has passed; a handler that ignores `job.signal` keeps running$/);
+});
+
+test("a handler is cancelled when no extension succeeds for a lease", TIMEOUT, async (context) => {
+  const stop = new AbortController();
+  const handler: Handler = async (job) => {
+    extension.answer = new Promise(() => {});
+    await once(job.signal, "abort");
+    stop.abort();
+    job.signal.throwIfAborted();
+  };
+  const options = { signal: stop.signal };
+  const { stream, settled, reported, done, extension } = await working(context, handler, options);
+  stream.send({ deliveries: [delivery("a", 1_000)] });
+  await done;
+  assert.deepEqual(settled, []);
+  assert.deepEqual(reported, ["a BbqError: the lease was lost: it could not be extended in time"]);
+});
+
+test("a handler that blocks the event loop is acked before the next one starts", TIMEOUT, async (context) => {
+  const stop = new AbortController();
+  const seen: string[][] = [];
+  const handler = (job: Delivery) => {
+    seen.push([...settled]);
+    if (job.text() === "a") Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_100);
+  };
+  const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
+  stream.deliver("a", "b");
+  await until(2);
+  stop.abort();
+  await done;
+  assert.deepEqual(seen, [[], ["a acked"]]);
 });
 
 test("a settlement is retried for as long as the server is unavailable", TIMEOUT, async (context) => {
@@ -328,7 +383,7 @@ test(
         if (job.text() === "listens") job.signal.addEventListener("abort", () => reject(job.signal.reason));
       });
     };
-    const { stream, settled, reported, done } = await working(context, handler, {
+    const { streams, stream, settled, reported, done } = await working(context, handler, {
       signal: stop.signal,
       graceMs: 10,
     });
@@ -337,13 +392,16 @@ test(
     stop.abort();
     await done;
     const reason = "BbqError: the worker is stopping, and its grace period has ended";
-    assert.deepEqual(settled, ["listens nacked unstarted", "deaf nacked unstarted"]);
+    assert.deepEqual(settled, []);
+    let { request } = await streams.next();
+    while (request.receipts.length > 0) ({ request } = await streams.next());
+    assert(request.closing, "the session ends");
     assert.deepEqual(reported, [`listens ${reason}`, `deaf ${reason}`]);
   },
 );
 
 test(
-  "a handler that returns because the grace period ended is requeued, not acked",
+  "a handler that returns because the grace period has ended is not acked",
   TIMEOUT,
   async (context) => {
     const stop = new AbortController();
@@ -354,7 +412,7 @@ test(
     const { stream, settled, done } = await working(context, handler, { signal: stop.signal, graceMs: 10 });
     stream.deliver("a");
     await done;
-    assert.deepEqual(settled, ["a nacked unstarted"]);
+    assert.deepEqual(settled, []);
   },
 );
 
@@ -362,11 +420,4 @@ test("a worker throws if the queue does not exist", TIMEOUT, async (context) => 
   const { stream, done } = await working(context, () => {});
   stream.send(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
   await assert.rejects(done, { reason: "QUEUE_NOT_FOUND" });
-});
-
-test("a reason has at most 1 KiB, whole characters and no half of a surrogate pair", () => {
-  assert.equal(reasonOf("short"), "short");
-  assert.equal(reasonOf("x".repeat(5_000)), "x".repeat(1_024));
-  assert.equal(reasonOf(`x${"🔥".repeat(500)}`), `x${"🔥".repeat(255)}`);
-  assert.equal(reasonOf("a\ud83d"), "a\ufffd");
 });

@@ -1,10 +1,12 @@
 //! Creating, updating and deleting queues.
 //!
 //! Invariants:
-//! - The `dead_letter_queue` settings form no cycle.
+//! - The dead-letter queues, named or default, form no cycle.
+//! - Dead letters go to `NAME.dead` by default only if the server created it. Other grants apply to a queue
+//!   that a user created under that name.
 //! - A queue cannot be deleted while a binding or another queue's `dead_letter_queue` refers to it.
 
-use bbq_types::{Change, QueueId, QueueName, QueueRecord, QueueSettings, Timestamp};
+use bbq_types::{Change, QueueId, QueueName, QueueOrigin, QueueRecord, QueueSettings, Timestamp};
 
 use super::outcome::{Created, Effects, Outcome, Updated};
 use super::{Engine, Queue};
@@ -12,6 +14,22 @@ use super::{Engine, Queue};
 /// The number of tracked messages above which a deleted queue is slow to drop. Such a queue is handed to the
 /// caller as [`crate::Garbage`].
 const GARBAGE_TRACKED_MIN: usize = 10_000;
+
+/// Where the dead letters of a queue go.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeadLetterTarget {
+    Queue(QueueId),
+    /// They are deleted, because of `discard_dead_letters`.
+    Discard,
+    /// To this default dead-letter queue, once `Command::CreateDeadLetterQueue` has created it.
+    ToCreate(QueueName),
+    /// Nowhere yet: the queue that `dead_letter_queue` names does not exist.
+    Missing(QueueName),
+    /// Nowhere yet: a user has created a queue with the default name, or another queue waits for that.
+    NameTaken(QueueName),
+    /// Nowhere: the queue is a default dead-letter queue, and names none of its own.
+    NoDefault,
+}
 
 impl Engine {
     pub(super) fn create_queue(
@@ -23,11 +41,56 @@ impl Engine {
         if let Some(result) = self.check_create(&name, &settings) {
             return Outcome::Created(result);
         }
+        self.insert_queue(name, settings, QueueOrigin::User, now)
+    }
+
+    pub(super) fn create_dead_letter_queue(&mut self, source: QueueId, now: Timestamp) -> Outcome {
+        let Some(source) = self.queues.get(&source) else { return Outcome::NoQueue };
+        match self.dead_letter_target(source) {
+            DeadLetterTarget::ToCreate(name) => {
+                self.insert_queue(name, QueueSettings::for_dead_letters(), QueueOrigin::Server, now)
+            }
+            DeadLetterTarget::Queue(id) => Outcome::Created(Created::Existed(id)),
+            _ => Outcome::Created(Created::Conflict),
+        }
+    }
+
+    /// Where the dead letters of `queue` go.
+    #[must_use]
+    pub fn dead_letter_target(&self, queue: &Queue) -> DeadLetterTarget {
+        let QueueRecord { name, settings, origin, .. } = queue.record();
+        if settings.discard_dead_letters {
+            return DeadLetterTarget::Discard;
+        }
+        if let Some(named) = &settings.dead_letter_queue {
+            let id = self.ids_by_name.get(named);
+            return id
+                .map_or_else(|| DeadLetterTarget::Missing(named.clone()), |&id| DeadLetterTarget::Queue(id));
+        }
+        let Some(default) = name.default_dead_letter_queue().filter(|_| *origin == QueueOrigin::User) else {
+            return DeadLetterTarget::NoDefault;
+        };
+        match self.queue_by_name(&default).map(Queue::record) {
+            Some(target) if target.origin == QueueOrigin::Server => DeadLetterTarget::Queue(target.id),
+            // Creating a queue that another one already names would expose that one's dead letters.
+            None if !self.dead_letter_sources.contains_key(&default) => DeadLetterTarget::ToCreate(default),
+            Some(_) | None => DeadLetterTarget::NameTaken(default),
+        }
+    }
+
+    fn insert_queue(
+        &mut self,
+        name: QueueName,
+        settings: QueueSettings,
+        origin: QueueOrigin,
+        now: Timestamp,
+    ) -> Outcome {
         let id = self.record.next_queue;
         self.record.next_queue = QueueId(id.0.checked_add(1).expect("fewer than 2^32 queues were created"));
         self.ids_by_name.insert(name.clone(), id);
         self.update_dead_letter_index(id, None, settings.dead_letter_queue.clone());
-        self.queues.insert(id, Queue::new(QueueRecord::new(id, name, settings, now)));
+        self.queues
+            .insert(id, Queue::new(QueueRecord { origin, ..QueueRecord::new(id, name, settings, now) }));
         self.dirty_queues.insert(id);
         Outcome::Created(Created::New(id))
     }
@@ -53,7 +116,12 @@ impl Engine {
         self.find_cycle(&queue.record().name, settings).map(Updated::Cycle)
     }
 
-    pub(super) fn update_queue(&mut self, id: QueueId, settings: QueueSettings) -> Outcome {
+    pub(super) fn update_queue(
+        &mut self,
+        id: QueueId,
+        settings: QueueSettings,
+        effects: &mut Effects,
+    ) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
         if let Some(rejection) = self.check_update(queue, &settings) {
             return Outcome::Updated(rejection);
@@ -61,6 +129,8 @@ impl Engine {
         let (old, new) = (queue.settings().dead_letter_queue.clone(), settings.dead_letter_queue.clone());
         self.update_dead_letter_index(id, old, new);
         self.queues.entry(id).and_modify(|queue| queue.set_settings(settings));
+        let now = self.record.now;
+        self.end_queue_delay(id, effects, |queue| queue.apply_new_delay(now));
         self.schedule_pruning(id);
         self.dirty_queues.insert(id);
         Outcome::Updated(Updated::Done)
@@ -93,8 +163,8 @@ impl Engine {
         Outcome::Deleted { messages }
     }
 
-    /// The queues whose dead-letter queue is `dead_letter_queue`, in id order.
-    pub fn dead_letter_sources(&self, dead_letter_queue: &QueueName) -> impl Iterator<Item = &Queue> {
+    /// The queues whose settings name `dead_letter_queue`, in id order.
+    fn dead_letter_sources(&self, dead_letter_queue: &QueueName) -> impl Iterator<Item = &Queue> {
         self.dead_letter_sources
             .get(dead_letter_queue)
             .into_iter()
@@ -125,25 +195,37 @@ impl Engine {
         }
     }
 
-    /// Whether any queue has `name` as its dead-letter queue.
+    /// Whether the server created `queue` for dead letters, or another queue names it as its dead-letter
+    /// queue.
     #[must_use]
-    pub fn is_dead_letter_queue(&self, name: &QueueName) -> bool {
-        self.dead_letter_sources.contains_key(name)
+    pub fn is_dead_letter_queue(&self, queue: &Queue) -> bool {
+        let QueueRecord { name, origin, .. } = queue.record();
+        *origin == QueueOrigin::Server || self.dead_letter_sources.contains_key(name)
     }
 
     /// The cycle of dead-letter queues that would arise if `name` had `settings`.
     pub(super) fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
         let mut chain = vec![name.clone()];
-        let mut next = settings.dead_letter_queue.as_ref();
+        let mut next = self.next_in_chain(name, settings);
         while let Some(dead_letter_queue) = next {
             chain.push(dead_letter_queue.clone());
-            if dead_letter_queue == name {
+            if dead_letter_queue == *name {
                 return Some(chain);
             }
-            next = self
-                .queue_by_name(dead_letter_queue)
-                .and_then(|queue| queue.settings().dead_letter_queue.as_ref());
+            let queue = self.queue_by_name(&dead_letter_queue)?;
+            next = self.next_in_chain(&dead_letter_queue, queue.settings());
         }
         None
+    }
+
+    /// The dead-letter queue that `settings` name, or else the default one of `name` if that exists.
+    fn next_in_chain(&self, name: &QueueName, settings: &QueueSettings) -> Option<QueueName> {
+        if settings.dead_letter_queue.is_some() || settings.discard_dead_letters {
+            return settings.dead_letter_queue.clone();
+        }
+        let is_from_server = |name: &QueueName| {
+            self.queue_by_name(name).is_some_and(|queue| queue.record().origin == QueueOrigin::Server)
+        };
+        name.default_dead_letter_queue().filter(|default| is_from_server(default) && !is_from_server(name))
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - An owner is indexed exactly while it holds a lease. Owners in deleted queues are removed lazily.
-//! - A message has a timer exactly while it is leased or delayed.
+//! - A message has a timer exactly while it is leased or delayed. A queue has one while its `delay` holds
+//!   back messages.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,10 +30,10 @@ type QueueOwnerKey = (QueueId, OwnerKind, Epoch, LeaseOwnerId);
 /// The kind of a lease owner, which decides what ends its leases before their deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum OwnerKind {
-    /// A stream without a session. Its leases end when the stream ends.
-    Stream,
     /// A `Receive` call. Its leases last until their deadline.
     Receive,
+    /// A stream without a session. Its leases end when the stream ends.
+    Stream,
     /// A stream with a session. Its leases end a grace period after the stream, unless the consumer resumes.
     Session(SessionId),
 }
@@ -122,11 +123,29 @@ impl LeaseOwners {
         self.by_queue.range(range).map(|&(.., epoch, lease_owner)| (epoch, lease_owner))
     }
 
-    /// Any owner that holds session leases in `queue`.
-    pub(super) fn any_session_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
-        let before_sessions = (queue, OwnerKind::Receive, Epoch(u32::MAX), LeaseOwnerId(u64::MAX));
-        let &(owner_queue, _, epoch, lease_owner) = self.by_queue.range(before_sessions..).next()?;
-        (owner_queue == queue).then_some((epoch, lease_owner))
+    pub(super) fn is_session(&self, owner: OwnerKey) -> bool {
+        self.sessions.contains_key(&owner)
+    }
+
+    /// The owners that hold leases in `queue`, starting with those of kind `first`.
+    fn owners_of_queue(&self, queue: QueueId, first: OwnerKind) -> impl Iterator<Item = &QueueOwnerKey> {
+        let owners = self.by_queue.range((queue, first, Epoch(0), LeaseOwnerId(0))..);
+        owners.take_while(move |&&(owner_queue, ..)| owner_queue == queue)
+    }
+
+    /// Any stream, with or without a session, that holds leases in `queue`.
+    pub(super) fn any_stream_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
+        self.owners_of_queue(queue, OwnerKind::Stream)
+            .next()
+            .map(|&(.., epoch, lease_owner)| (epoch, lease_owner))
+    }
+
+    /// Whether a stream of another consumer than that of `lease` holds leases in `queue`.
+    pub(super) fn has_rival(&self, queue: QueueId, lease: &Lease) -> bool {
+        self.owners_of_queue(queue, OwnerKind::Stream).any(|&(_, kind, epoch, lease_owner)| match kind {
+            OwnerKind::Session(session) => lease.consumer.session != Some(session),
+            OwnerKind::Stream | OwnerKind::Receive => (epoch, lease_owner) != owner_key(lease),
+        })
     }
 
     /// A stream from before `epoch` that still holds leases. `with_session` selects whether to search the
@@ -151,7 +170,7 @@ impl LeaseOwners {
     pub(super) fn sweep(&mut self, limit: usize) {
         for _ in 0..limit {
             let Some(&queue) = self.deleted_queues.front() else { return };
-            let first = self.by_queue.range((queue, OwnerKind::Stream, Epoch(0), LeaseOwnerId(0))..).next();
+            let first = self.by_queue.range((queue, OwnerKind::Receive, Epoch(0), LeaseOwnerId(0))..).next();
             match first.copied().filter(|&(owner_queue, ..)| owner_queue == queue) {
                 Some(key @ (_, kind, epoch, lease_owner)) => {
                     self.by_queue.remove(&key);
@@ -236,15 +255,6 @@ impl Timers {
         let &(_, queue) = self.earliest.first().filter(|&&(at, _)| at <= now)?;
         let &(_, sequence) = self.queues.get(&queue)?.first()?;
         Some((queue, sequence))
-    }
-
-    /// All timers that are due at `now`, grouped by queue.
-    pub(super) fn all_due(&self, now: Timestamp) -> impl Iterator<Item = (QueueId, Sequence)> {
-        let queues = self.earliest.iter().take_while(move |&&(at, _)| at <= now);
-        queues.flat_map(move |&(_, queue)| {
-            let timers = self.queues.get(&queue).into_iter().flatten();
-            timers.take_while(move |&&(at, _)| at <= now).map(move |&(_, sequence)| (queue, sequence))
-        })
     }
 
     /// Removes and returns the timers of a deleted queue.

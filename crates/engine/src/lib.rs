@@ -19,7 +19,9 @@ mod producers;
 mod publish;
 mod queue;
 mod removal;
+mod requeue;
 mod routing;
+mod sessions;
 mod topic;
 mod transactions;
 
@@ -32,14 +34,15 @@ use bbq_types::{
     Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
     LeaseOwnerId, QueueId, QueueName, QueueRecord, Sequence, Timestamp,
 };
+pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use outcome::{
-    Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, Resumed,
-    StaleAck, TopicOutcome, Updated,
+    Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,
+    Resumed, StaleAck, TopicOutcome, Updated,
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
-pub use queue::{Depth, Eligibility, Queue};
+pub use queue::{Depth, Eligibility, Queue, ReadyClass};
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;
@@ -99,6 +102,7 @@ impl Engine {
                 engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
         }
+        engine.queues.values_mut().for_each(|queue| queue.update_delay_timer(&mut engine.timers));
         engine.blocked_count = engine.queues.values().map(Queue::blocked_count).sum();
         engine.tracked_count = engine.queues.values().map(Queue::tracked_count).sum();
         engine
@@ -174,11 +178,6 @@ impl Engine {
             .filter(|(queue, _)| self.queues.contains_key(queue))
     }
 
-    /// The messages whose lease or delay has ended at `now`, grouped by queue.
-    pub fn due_timers(&self, now: Timestamp) -> impl Iterator<Item = (QueueId, Sequence)> {
-        self.timers.all_due(now)
-    }
-
     /// When the earliest lease or delay ends.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
@@ -228,6 +227,7 @@ impl Engine {
             }
             Command::Resume { queue, terms, lease_refs } => self.resume(queue, &terms, &lease_refs, effects),
             Command::CreateQueue { name, settings } => self.create_queue(name, settings, now),
+            Command::CreateDeadLetterQueue { queue } => self.create_dead_letter_queue(queue, now),
             Command::DeleteQueue { queue } => self.delete_queue(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
@@ -256,11 +256,14 @@ impl Engine {
             Command::Extend { queue, lease_refs, duration } => {
                 self.extend(queue, &lease_refs, duration, effects)
             }
-            Command::Release { queue, lease_owner, counted, limit } => {
-                self.release(queue, lease_owner, &counted, limit, effects)
+            Command::Release { queue, lease_owner, ended_by, limit } => {
+                self.release(queue, lease_owner, ended_by, limit, effects)
+            }
+            Command::Detach { queue, lease_owner, ended_by, wait, limit } => {
+                self.detach((queue, lease_owner), ended_by, wait, limit, effects)
             }
             Command::FireTimers { limit } => self.fire_timers(limit, effects),
-            Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings),
+            Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings, effects),
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
         }
@@ -294,6 +297,9 @@ impl Engine {
             );
             assert!(id < self.record.next_queue, "{id:?} would be assigned again");
             queue.verify();
+            if let Some(at) = queue.next_delay_end() {
+                timers.insert(at, id, queue::QUEUE_DELAY_TIMER);
+            }
             if let Some(dead_letter_queue) = &record.settings.dead_letter_queue {
                 sources.entry(dead_letter_queue.clone()).or_default().insert(id);
             }

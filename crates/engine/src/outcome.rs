@@ -62,6 +62,10 @@ pub enum Outcome {
     Requeued {
         messages: u64,
     },
+    /// This many leases were detached from their stream. If that is below the command's limit, none remain.
+    Detached {
+        messages: u64,
+    },
     Updated(Updated),
     /// The queue was not deleted, because it is the dead-letter queue of the named one.
     DeadLetterQueueOf(QueueName),
@@ -122,6 +126,8 @@ pub enum LeaseEnd {
     Unstarted,
     /// The deadline passed.
     Expired,
+    /// The attempt took longer than the queue's `processing_timeout`.
+    TimedOut,
     /// An earlier message of the same ordering group was requeued.
     Revoked,
     /// The consumer's stream ended.
@@ -140,6 +146,18 @@ pub struct EndedLease {
     pub size: u32,
 }
 
+/// A lease of the current epoch that had expired, and that its consumer took back. It uses the owner's
+/// flow-control credit again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoredLease {
+    pub queue: QueueId,
+    pub sequence: Sequence,
+    pub lease_owner: LeaseOwnerId,
+    /// The message's size in bytes.
+    pub size: u32,
+    pub is_suspect: bool,
+}
+
 /// The side effects of commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
@@ -147,10 +165,14 @@ pub struct Effects {
     pub changes: SmallList<Change>,
     /// Leases that ended, in order.
     pub ended_leases: SmallList<EndedLease>,
-    /// The number of messages dropped after their last attempt because the queue has no dead-letter queue.
-    pub dropped: u64,
+    /// Leases that were restored. A late nack restores its lease and then ends it.
+    pub restored_leases: Vec<RestoredLease>,
+    /// The queue of each dead letter that was deleted because of `discard_dead_letters`.
+    pub discarded: Vec<QueueId>,
     /// The queues whose expired deduplication ids were removed.
     pub queues_with_pruned_ids: Vec<QueueId>,
+    /// The queues whose `delay` has ended for some messages. The store sees no change for those messages.
+    pub queues_with_ended_delays: Vec<QueueId>,
 }
 
 /// Why a publication with an idempotency key must not be applied.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, Fanout,
-    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Limits, Publication, PublishResult, Published,
+    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Publication, PublishResult, Published,
     QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
 };
 
@@ -89,7 +89,7 @@ impl Engine {
         let no_removals = Removals::default();
         let check_limits = |queue: &Queue, messages: u64, bytes: u64| {
             let id = queue.record().id;
-            let exceeded = queue.exceeded_limit(removed.get(&id).unwrap_or(&no_removals), messages, bytes);
+            let exceeded = queue.rejection(removed.get(&id).unwrap_or(&no_removals), messages, bytes);
             exceeded.map_or(Ok(()), |exceeded| Err(PublishError::Full(id, exceeded)))
         };
         if !publication.is_simple() {
@@ -170,7 +170,7 @@ impl Engine {
     }
 }
 
-/// The messages that leave a queue, by ack or overflow, before a publish is checked against its limits.
+/// The messages that leave a queue, by ack, before a publish is checked against its limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removals {
     pub messages: u64,
@@ -187,12 +187,15 @@ impl Queue {
     #[must_use]
     pub fn may_expire(&self) -> bool {
         let QueueRecord { settings, sub_queues, message_ttl_end, .. } = self.record();
-        let may_have_own_ttl = |sequence: Sequence| sequence < *message_ttl_end;
+        let may_have_own_ttl = || {
+            let first_tracked = self.tracked().next().map(|(&sequence, _)| sequence);
+            let first_blocked = self.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
+            let mut firsts = [sub_queues.min_cursor(), first_tracked, first_blocked].into_iter().flatten();
+            firsts.any(|first| first < *message_ttl_end)
+        };
         settings.time_to_live > Duration::default()
             || self.deleted_count() > 0
-            || (*message_ttl_end > Sequence(0)
-                && (sub_queues.min_cursor().is_some_and(may_have_own_ttl)
-                    || self.tracked().next().is_some_and(|(&first, _)| may_have_own_ttl(first))))
+            || (*message_ttl_end > Sequence(0) && may_have_own_ttl())
     }
 
     /// How far the queue would exceed its limits after removing `removed` and adding `messages` and `bytes`.
@@ -212,6 +215,13 @@ impl Queue {
         (depth.messages().saturating_sub(removed.messages), depth.bytes.saturating_sub(removed.bytes))
     }
 
+    /// Like [`Self::exceeded_limit`], but `None` for a `DROP_OLDEST` queue, which accepts everything. The
+    /// broker drops its excess afterwards.
+    #[must_use]
+    pub fn rejection(&self, removed: &Removals, messages: u64, bytes: u64) -> Option<LimitExceeded> {
+        self.exceeded_limit(removed, messages, bytes).filter(|_| self.settings().overflow == Overflow::Reject)
+    }
+
     /// The limit that the queue would exceed after removing `removed` and adding `messages` and `bytes`.
     #[must_use]
     pub fn exceeded_limit(&self, removed: &Removals, messages: u64, bytes: u64) -> Option<LimitExceeded> {
@@ -221,13 +231,12 @@ impl Queue {
         }
         let (current, current_bytes) = self.depth_after(removed);
         let Excess { messages: excess_messages, bytes: excess_bytes } = self.excess(removed, messages, bytes);
-        let Limits { overflow, .. } = limits;
         if excess_messages > 0 {
             let (unit, limit) = (LimitUnit::Messages, limits.messages);
-            Some(LimitExceeded { unit, current, incoming: messages, limit, overflow })
+            Some(LimitExceeded { unit, current, incoming: messages, limit })
         } else if excess_bytes > 0 {
             let (unit, limit) = (LimitUnit::Bytes, limits.bytes);
-            Some(LimitExceeded { unit, current: current_bytes, incoming: bytes, limit, overflow })
+            Some(LimitExceeded { unit, current: current_bytes, incoming: bytes, limit })
         } else {
             None
         }
@@ -258,7 +267,8 @@ impl Engine {
             self.deduplication_id_count -= pruned;
             effects.queues_with_pruned_ids.extend((pruned > 0).then_some(id));
         }
-        let first = queue.publish(&messages, &sub_queues);
+        let first = queue.publish(&messages, &sub_queues, now);
+        queue.update_delay_timer(&mut self.timers);
         if let Some(index) = last_with_ttl {
             queue.record_message_ttl(first.plus(u64::from(index)));
         }
@@ -327,7 +337,8 @@ pub struct Deduplicated {
     /// The index and sub-queue of each message that is not in the default sub-queue. Here and in the fields
     /// below, an index counts only the stored messages, not the duplicates.
     pub sub_queues: Vec<(u32, SubQueue)>,
-    /// The index and delay of each delayed message.
+    /// The index and delay of each message with a delay of its own. The queue's `delay` applies if it is
+    /// longer.
     pub delays: Vec<(u32, Duration)>,
     /// The index of the last message that has its own time to live.
     pub last_with_ttl: Option<u32>,
@@ -348,8 +359,7 @@ impl Queue {
             let Some(envelope) = content.envelope() else { continue };
             let stored_index = index.saturating_sub(u32::try_from(result.duplicates.len()).unwrap_or(index));
             if let Some(id) = envelope.deduplication.filter(|_| window > Duration::default()) {
-                let original =
-                    self.deduplication.find(id, window, now).or_else(|| ids_in_batch.get(&id).copied());
+                let original = self.find_original(id, now).or_else(|| ids_in_batch.get(&id).copied());
                 if let Some(original) = original {
                     result.duplicates.push((index, original));
                     result.messages -= 1;
@@ -365,7 +375,7 @@ impl Queue {
             }
             let is_delayed = self.supports_delays() && envelope.delay > Duration::default();
             if is_delayed {
-                result.delays.push((stored_index, envelope.delay));
+                result.delays.push((stored_index, envelope.delay.max(self.settings().delay)));
             }
             let priority = envelope.priority;
             let sub_queue =

@@ -30,10 +30,23 @@ impl Engine {
         if !self.queues.contains_key(&id) {
             return Outcome::NoQueue;
         }
-        let deleted =
-            candidates.iter().filter(|&&candidate| self.delete_message(id, candidate, effects)).count();
+        let mut messages = 0;
+        for &candidate in candidates {
+            if self.delete_message(id, candidate, effects) {
+                self.forget_deduplication_id(id, candidate.sequence);
+                messages += 1;
+            }
+        }
         self.dirty_queues.insert(id);
-        Outcome::Dropped { messages: deleted as u64 }
+        Outcome::Dropped { messages }
+    }
+
+    /// Lets a publisher store a message again that was deleted without having been processed.
+    pub(super) fn forget_deduplication_id(&mut self, id: QueueId, sequence: Sequence) {
+        if let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.deduplication_id_count() > 0) {
+            queue.forget_id_of(sequence);
+            self.dirty_queues.insert(id);
+        }
     }
 
     /// Deletes a message in any state, and returns whether it existed.
@@ -64,10 +77,16 @@ impl Engine {
     }
 
     pub(super) fn promote(&mut self, id: QueueId, sequences: &[Sequence], effects: &mut Effects) -> Outcome {
-        if !self.queues.contains_key(&id) {
-            return Outcome::NoQueue;
-        }
+        let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
+        let is_held_back = |&sequence: &Sequence| {
+            queue.is_held_back(sequence)
+                && sequence < queue.next_sequence()
+                && queue.delivery_state(sequence).is_none()
+        };
         let mut messages = 0;
+        if let Some(last) = sequences.iter().copied().filter(is_held_back).max() {
+            self.end_queue_delay(id, effects, |queue| messages = queue.end_delays_through(last));
+        }
         for &sequence in sequences {
             let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence));
             if state.is_some_and(|state| matches!(state.status, DeliveryStatus::Delayed { .. })) {
@@ -75,6 +94,20 @@ impl Engine {
             }
         }
         Outcome::Requeued { messages }
+    }
+
+    /// Runs `end`, which makes messages ready that the queue's `delay` has held back, and reports that.
+    pub(super) fn end_queue_delay(
+        &mut self,
+        id: QueueId,
+        effects: &mut Effects,
+        end: impl FnOnce(&mut Queue),
+    ) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        end(queue);
+        queue.update_delay_timer(&mut self.timers);
+        self.dirty_queues.insert(id);
+        effects.queues_with_ended_delays.push(id);
     }
 
     /// Advances the cursor past `candidate` if it is the next untracked message, and returns whether it was.
@@ -128,12 +161,15 @@ impl Engine {
         }
     }
 
-    /// Removes all untracked messages. The cost does not depend on their number.
+    /// Removes all untracked messages, at a cost that does not depend on their number, and forgets the
+    /// deduplication ids.
     pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
         queue.purge_untracked(effects);
+        queue.forget_unleased_ids();
+        queue.update_delay_timer(&mut self.timers);
         self.tracked_count -= tombstones;
         self.dirty_queues.insert(id);
         Outcome::Purged { messages }
@@ -158,6 +194,8 @@ impl Engine {
             } else {
                 self.settle(id, sequence, effects);
             }
+            // The message kept its id if it was still leased when the purge began.
+            self.forget_deduplication_id(id, sequence);
         }
         self.dirty_queues.insert(id);
         Outcome::PurgedPart { messages: unleased.len() as u64, next }
@@ -177,6 +215,7 @@ impl Engine {
         for &candidate in candidates {
             if let Some(DeliveryState { sub_queue, .. }) = self.take_ready(id, candidate, effects) {
                 effects.changes.push(Change::Settled { queue: id, sub_queue, sequence: candidate.sequence });
+                self.forget_deduplication_id(id, candidate.sequence);
                 messages += 1;
             }
         }
@@ -184,7 +223,7 @@ impl Engine {
         Outcome::Dropped { messages }
     }
 
-    /// Removes the candidates that are still ready, or marks them dead if the queue has a dead-letter queue.
+    /// Removes the candidates that are still waiting, or marks them dead if the queue asks for that.
     /// The broker decides which messages have expired, because the engine does not know their publish times.
     pub(super) fn expire(
         &mut self,
@@ -193,11 +232,11 @@ impl Engine {
         effects: &mut Effects,
     ) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
-        let reason = queue.settings().dead_letter_queue.is_some().then(|| Arc::from(REASON_TIME_TO_LIVE));
+        let reason = queue.settings().dead_letter_expired.then(|| Arc::from(REASON_TIME_TO_LIVE));
         let mut messages = 0;
         for &candidate in candidates {
             let sequence = candidate.sequence;
-            let Some(state) = self.take_ready(id, candidate, effects) else { continue };
+            let Some(state) = self.take_waiting(id, candidate, effects) else { continue };
             messages += 1;
             match &reason {
                 Some(reason) => {
@@ -207,11 +246,36 @@ impl Engine {
                 }
                 None => {
                     effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
+                    self.forget_deduplication_id(id, sequence);
                 }
             }
         }
         self.dirty_queues.insert(id);
         Outcome::Expired { messages }
+    }
+
+    /// Like [`Self::take_ready`], but also removes a delayed message, and a blocked one at any position.
+    fn take_waiting(
+        &mut self,
+        id: QueueId,
+        candidate: MessageRef,
+        effects: &mut Effects,
+    ) -> Option<DeliveryState> {
+        let MessageRef { sequence, size, .. } = candidate;
+        let queue = self.queues.get_mut(&id)?;
+        if queue.remove_blocked(sequence) {
+            self.blocked_count -= 1;
+            return Some(DeliveryState::unleased(size, SubQueue::default(), DeliveryStatus::Ready));
+        }
+        let status = queue.delivery_state(sequence).map(|state| &state.status);
+        if !matches!(status, Some(DeliveryStatus::Delayed { .. })) {
+            return self.take_ready(id, candidate, effects);
+        }
+        let state = queue.remove(sequence)?;
+        self.remove_from_indexes(id, sequence, &state);
+        self.tracked_count -= 1;
+        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
+        Some(state)
     }
 
     /// Removes a ready message and returns its state. If the message was already deleted, this moves the
@@ -318,7 +382,8 @@ impl Engine {
         let sub_queue = queue.sub_queue_for(priority);
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content];
-        let first = queue.publish(&messages, &sub_queues);
+        let first = queue.publish(&messages, &sub_queues, now);
+        queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
         effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });
     }

@@ -38,14 +38,23 @@ pub fn endpoint(
     buffer_bytes: usize,
     server: Option<ServerConfig>,
 ) -> io::Result<Endpoint> {
-    let socket_ref = SockRef::from(&socket);
+    set_buffer_sizes(&socket, buffer_bytes);
+    endpoint_on(TokioRuntime.wrap_udp_socket(socket)?, server)
+}
+
+/// Asks for send and receive buffers of `buffer_bytes` each.
+pub fn set_buffer_sizes(socket: &UdpSocket, buffer_bytes: usize) {
+    let socket_ref = SockRef::from(socket);
     // The kernel may grant less, which only costs throughput.
     let _ = socket_ref.set_recv_buffer_size(buffer_bytes);
     let _ = socket_ref.set_send_buffer_size(buffer_bytes);
+}
+
+/// Creates an endpoint on the caller's own socket implementation. Must be called within a tokio runtime.
+pub fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
-    let socket = Arc::new(Socket(TokioRuntime.wrap_udp_socket(socket)?));
-    Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(GatheringRuntime))
+    Endpoint::new_with_abstract_socket(config, server, Arc::new(Socket(socket)), Arc::new(GatheringRuntime))
 }
 
 /// quinn's tokio runtime, with every driver task wrapped in [`gather_writes`](crate::gather::gather_writes).

@@ -199,7 +199,7 @@ fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Atomically writes `FORMAT`, a single line: `bbq format 3 sled-segment-bytes <size>`.
+/// Atomically writes `FORMAT`, a single line: `bbq format 4 sled-segment-bytes <size>`.
 fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
     let temporary = root.join("FORMAT.new");
     let mut file = File::create(&temporary).context("create", &temporary)?;

@@ -51,7 +51,7 @@ pub use store::open_with_disk;
 pub use store::{Lookup, Opened, Pressure, Store, has_cluster_config, init_directory, open, open_with_env};
 
 /// The only data directory format that this build reads and writes.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 
 #[cfg(test)]
 mod tests;

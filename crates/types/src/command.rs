@@ -45,15 +45,13 @@ pub struct MessageRef {
     pub priority: Priority,
 }
 
-/// Which attempts count towards `max_attempts` when the leases of a closed stream are released.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CountedAttempts {
-    All,
-    /// No attempt counts: the server closed the stream, so the consumer is not at fault.
-    None,
-    /// Only the attempts on these messages, which are sorted by sequence. The consumer had not started on
-    /// its other messages.
-    Only(Arc<[Sequence]>),
+/// Who ended a stream. It decides whether the consumer is held responsible for the messages that it held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamEnd {
+    /// The consumer cancelled the stream, lost its connection or fell silent.
+    Consumer,
+    /// The server closed the stream, so no attempt counts.
+    Server,
 }
 
 /// Which messages a [`Command::Move`] may take.
@@ -126,15 +124,21 @@ pub enum Command {
         name: QueueName,
         settings: QueueSettings,
     },
+    /// Creates the default dead-letter queue of `queue`, if `queue` needs it and the name is free.
+    CreateDeadLetterQueue {
+        queue: QueueId,
+    },
     /// Deletes a queue with all its messages.
     DeleteQueue {
         queue: QueueId,
     },
-    /// Removes every message that is not leased.
+    /// Removes every message that is not leased, and forgets all deduplication ids but those of leased
+    /// messages.
     PurgeQueue {
         queue: QueueId,
     },
-    /// The first step of an incremental purge: removes all untracked messages.
+    /// The first step of an incremental purge: removes all untracked messages, and forgets the
+    /// deduplication ids like [`Command::PurgeQueue`].
     PurgeUntracked {
         queue: QueueId,
     },
@@ -160,13 +164,14 @@ pub enum Command {
         queue: QueueId,
         candidates: Vec<MessageRef>,
     },
-    /// Makes delayed messages ready now.
+    /// Makes delayed messages ready now. Ending the queue's `delay` for a message ends it for all earlier
+    /// messages too.
     Promote {
         queue: QueueId,
         sequences: Vec<Sequence>,
     },
-    /// Removes ready messages whose time to live has passed, or marks them dead if the queue has a
-    /// dead-letter queue.
+    /// Removes waiting messages whose time to live has passed, or marks them dead if the queue has
+    /// `dead_letter_expired`. An untracked candidate must be the first message of its sub-queue.
     Expire {
         queue: QueueId,
         /// In queue order.
@@ -198,7 +203,7 @@ pub enum Command {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
         retry: Retry,
-        /// The consumer's reason, which is recorded if a message is dead-lettered. May be empty.
+        /// The consumer's reason, which is recorded as the messages' last failure. May be empty.
         reason: Arc<str>,
     },
     /// Sets the deadline of leases to `duration` from now.
@@ -207,12 +212,22 @@ pub enum Command {
         lease_refs: Vec<LeaseRef>,
         duration: Duration,
     },
-    /// Requeues the messages that are leased to a stream or call that has ended.
+    /// Requeues the messages that are leased to a call, or to a stream without a session, that has ended.
     Release {
         queue: QueueId,
         lease_owner: LeaseOwnerId,
-        counted: CountedAttempts,
+        ended_by: StreamEnd,
         /// The maximum number of leases to release.
+        limit: u32,
+    },
+    /// Records that the stream of a session has ended. Its leases stay, so that the session can resume them.
+    Detach {
+        queue: QueueId,
+        lease_owner: LeaseOwnerId,
+        ended_by: StreamEnd,
+        /// The leases end after this long at the latest.
+        wait: Duration,
+        /// The maximum number of leases to detach.
         limit: u32,
     },
     Topic(TopicCommand),
@@ -239,16 +254,4 @@ pub enum Command {
         /// In queue order.
         messages: Vec<MoveEntry>,
     },
-}
-
-impl CountedAttempts {
-    /// Whether the attempt on this message counts towards `max_attempts`.
-    #[must_use]
-    pub fn counts(&self, sequence: Sequence) -> bool {
-        match self {
-            Self::All => true,
-            Self::None => false,
-            Self::Only(sequences) => sequences.binary_search(&sequence).is_ok(),
-        }
-    }
 }

@@ -9,7 +9,10 @@ pub fn names(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(name) = text.parse::<QueueName>() {
         assert_eq!(name.as_str(), text);
-        assert!(text.len() <= 2 * QueueName::PART_BYTES_MAX + 1 && text.starts_with(name.namespace()));
+        assert!(
+            name.without_dead_letter_suffix().unwrap_or(text).len() <= 2 * QueueName::PART_BYTES_MAX + 1
+                && text.starts_with(name.namespace())
+        );
     }
     if let Ok(name) = text.parse::<TopicName>() {
         assert_eq!((name.as_str(), name.to_string().as_str()), (text, text));

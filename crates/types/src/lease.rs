@@ -33,7 +33,7 @@ pub struct Consumer {
 /// The stream or call that a lease is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LeaseOwner {
-    /// A `Subscribe` stream. The lease ends at its deadline or when the stream closes.
+    /// A `Subscribe` stream. The lease ends at its deadline or, without a session, when the stream closes.
     Stream(LeaseOwnerId),
     /// A `Receive` call. The lease outlives the call and lasts until its deadline.
     Receive(LeaseOwnerId),
@@ -60,6 +60,64 @@ pub struct Lease {
     /// The duration that was originally granted. Extending the lease does not change it.
     pub duration: Duration,
     pub consumer: Arc<Consumer>,
+    pub on_expiry: OnExpiry,
+}
+
+/// What it means if a lease reaches its deadline. That changes when the stream of a session ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum OnExpiry {
+    /// The consumer let the lease run out, so the attempt counts.
+    #[default]
+    Count,
+    /// The server ended the stream, or the consumer cannot have started on the message. Nothing is counted.
+    Requeue,
+    /// The consumer has crashed while it held this message and others.
+    Crash,
+    /// The consumer has crashed while it held only this message, so the attempt counts.
+    CrashAlone,
+}
+
+/// A failed attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Failure {
+    /// The consumer's reason, or how the lease ended. At most 1 KiB.
+    pub error: Arc<str>,
+    pub consumer: Arc<Consumer>,
+    pub at: Timestamp,
+}
+
+/// A lease that ended without a word from its consumer. Until the message is leased again, the consumer can
+/// take the lease back, which undoes what its end has cost the message.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LapsedLease {
+    pub lease: Lease,
+    /// Whether the end of the lease was counted as an attempt.
+    pub was_counted: bool,
+    /// The value of [`History::crashes`] before the lease ended.
+    pub crashes_before: u8,
+}
+
+/// How the earlier attempts on a message ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct History {
+    /// How many consumers have crashed while they held the message, since a consumer last nacked it.
+    pub crashes: u8,
+    /// When the message became or becomes ready after a failure or a snooze. Retries are delivered in this
+    /// order. `None` if the last attempt ended in another way.
+    pub retry_at: Option<Timestamp>,
+    pub last_failure: Option<Failure>,
+    pub lapsed: Option<LapsedLease>,
+}
+
+impl History {
+    /// The number of crashes after which a message is a suspect.
+    pub const SUSPECT_CRASHES: u8 = 2;
+
+    /// Wraps the history for [`DeliveryState::history`], which is `None` instead of empty.
+    #[must_use]
+    pub fn into_shared(self) -> Option<Arc<Self>> {
+        (self != Self::default()).then(|| Arc::new(self))
+    }
 }
 
 /// The state of a tracked message.
@@ -67,11 +125,10 @@ pub struct Lease {
 pub struct DeliveryState {
     /// The latest attempt; 0 if it was never leased.
     pub attempt: Attempt,
-    /// How many attempts do not count towards `max_attempts`, because no consumer started work on them.
+    /// How many attempts do not count towards `max_attempts`, for example because they were snoozed.
     pub uncounted: u32,
-    /// Whether the message is suspected of crashing consumers. Set when a stream breaks or a lease expires
-    /// while a consumer is processing the message.
-    pub suspect: bool,
+    /// `None` for most messages, which succeed at their first attempt.
+    pub history: Option<Arc<History>>,
     /// The epoch of the latest attempt. Part of the receipt.
     pub epoch: Epoch,
     /// In bytes.
@@ -110,13 +167,25 @@ impl DeliveryState {
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
-        Self { attempt, uncounted: 0, suspect: false, epoch, size, sub_queue, key: None, status }
+        Self { attempt, uncounted: 0, history: None, epoch, size, sub_queue, key: None, status }
     }
 
     /// The number of attempts that count towards `max_attempts`, including the latest.
     #[must_use]
     pub fn counted_attempts(&self) -> u32 {
         self.attempt.0.saturating_sub(self.uncounted)
+    }
+
+    /// Whether the message is suspected of crashing its consumers. A consumer holds at most one suspect at a
+    /// time, so that a further crash can be attributed to it.
+    #[must_use]
+    pub fn is_suspect(&self) -> bool {
+        self.history.as_ref().is_some_and(|history| history.crashes >= History::SUSPECT_CRASHES)
+    }
+
+    #[must_use]
+    pub fn last_failure(&self) -> Option<&Failure> {
+        self.history.as_ref()?.last_failure.as_ref()
     }
 
     /// The current lease, if any.
@@ -182,6 +251,10 @@ pub enum ReceiptFailure {
     Gone,
     /// The queue never issued this receipt.
     Invalid,
+    /// The message has become a dead letter.
+    DeadLettered,
+    /// The queue's `processing_timeout` has ended the lease.
+    TimedOut,
 }
 
 impl fmt::Display for Receipt {

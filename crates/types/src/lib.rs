@@ -16,6 +16,8 @@ mod message;
 mod name;
 mod publication;
 mod queue;
+mod retry;
+mod sequence_set;
 mod settings;
 mod time;
 mod topic;
@@ -23,8 +25,7 @@ mod topic;
 pub use auth::{CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission};
 pub use change::{Change, DirtyRecords, EngineRecord};
 pub use command::{
-    Command, CountedAttempts, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget,
-    TopicCommand,
+    Command, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
 };
 pub use fair_share::{
     DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, TokenQuota, remaining_queue_share, remaining_share,
@@ -32,7 +33,8 @@ pub use fair_share::{
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use lease::{
-    Consumer, Credit, DeliveryState, DeliveryStatus, Lease, LeaseOwner, LeaseRef, Receipt, ReceiptFailure,
+    Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
+    LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};
@@ -41,11 +43,17 @@ pub use publication::{
     ProducerId, ProducerName, ProducerRequest, Publication, TRANSACTION_ENTRIES_MAX, TRANSACTION_RETENTION,
     TRANSACTIONS_BYTES_MAX, Transaction, TransactionId, TransactionName, UNCONFIRMED_REQUESTS_MAX,
 };
-pub use queue::{Priority, QueueRecord, SubQueue, SubQueueId, SubQueueRecord, SubQueues};
+pub use queue::{
+    DeadLetterLog, DelayedRun, Priority, QueueOrigin, QueueRecord, SubQueue, SubQueueId, SubQueueRecord,
+    SubQueues,
+};
+pub use retry::{
+    REASON_MAX_ATTEMPTS, REASON_NACK, REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry, RetryBackoff,
+};
+pub use sequence_set::SequenceSet;
 pub use settings::{
     DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Excess, LEASE_MAX, LEASE_MIN,
-    LimitExceeded, LimitUnit, Limits, Ordering, Overflow, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK,
-    REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry, RetryBackoff, SettingsError, SettingsField,
+    LimitExceeded, LimitUnit, Limits, Ordering, Overflow, QueueSettings, SettingsError, SettingsField,
 };
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};
 pub use topic::{

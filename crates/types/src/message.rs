@@ -1,9 +1,10 @@
 //! Stored messages. Below the service layer a message is opaque protobuf bytes, optionally prefixed with an
 //! [`Envelope`] that holds the fields the server acts on:
 //!
-//! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128`
+//! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128 |
+//! first published at: u64`
 //!
-//! Bits 0 to 4 of `flags` say which of the five following fields are present. Integers are big-endian, and
+//! Bits 0 to 5 of `flags` say which of the six following fields are present. Integers are big-endian, and
 //! times are in milliseconds. An empty envelope is omitted. That is unambiguous, because no protobuf message
 //! starts with `0x01`.
 
@@ -26,7 +27,7 @@ pub struct DeduplicationId(pub [u64; 2]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OrderingKey(pub [u64; 2]);
 
-/// The producer's instructions to the server for one message.
+/// The fields of a message that the server acts on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Envelope {
     /// The hash of the message's deduplication id. A queue stores only one message with this id per
@@ -40,6 +41,8 @@ pub struct Envelope {
     pub time_to_live: Option<Duration>,
     /// The hash of the message's ordering key. A `BY_KEY` queue delivers messages with the same key in order.
     pub key: Option<OrderingKey>,
+    /// When the message was published, if it has since moved to another queue. The server sets it.
+    pub first_published_at: Option<Timestamp>,
 }
 
 impl Envelope {
@@ -48,7 +51,7 @@ impl Envelope {
         if *self == Self::default() {
             return;
         }
-        let Self { deduplication, priority, delay, time_to_live, key } = *self;
+        let Self { deduplication, priority, delay, time_to_live, key, first_published_at } = *self;
         let start = out.len();
         out.extend_from_slice(&[MAGIC, 0]);
         let mut write_field = |flag: u8, bytes: &[u8]| {
@@ -64,6 +67,7 @@ impl Envelope {
         }
         time_to_live.iter().for_each(|time| write_field(8, &time.0.to_be_bytes()));
         key.iter().for_each(|key| write_field(16, &join_u128(key.0)));
+        first_published_at.iter().for_each(|at| write_field(32, &at.0.to_be_bytes()));
     }
 
     /// Decodes the envelope at the start of `content` and returns it with its encoded length.
@@ -89,6 +93,9 @@ impl Envelope {
         }
         if flags & 16 != 0 {
             envelope.key = Some(OrderingKey([read_u64(&mut rest)?, read_u64(&mut rest)?]));
+        }
+        if flags & 32 != 0 {
+            envelope.first_published_at = Some(Timestamp(read_u64(&mut rest)?));
         }
         Some((envelope, content.len() - rest.len()))
     }
@@ -132,9 +139,18 @@ pub struct Content(pub Bytes);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredMessage {
     pub sequence: Sequence,
-    /// The timestamp of the log entry that stored the message.
+    /// The timestamp of the log entry that stored the message in this queue. Its time to live and its age
+    /// count from here.
     pub published_at: Timestamp,
     pub content: Content,
+}
+
+impl StoredMessage {
+    /// When the message was published to its first queue, before any dead-lettering or redrive.
+    #[must_use]
+    pub fn first_published_at(&self) -> Timestamp {
+        self.content.envelope().and_then(|envelope| envelope.first_published_at).unwrap_or(self.published_at)
+    }
 }
 
 impl Content {
@@ -180,6 +196,7 @@ mod tests {
             delay: Duration(4),
             time_to_live: Some(Duration(5)),
             key: Some(OrderingKey([6, 7])),
+            first_published_at: Some(Timestamp(8)),
         }
     }
 
@@ -188,8 +205,8 @@ mod tests {
         let mut bytes = Vec::new();
         full_envelope().encode(&mut bytes);
         let be_bytes = |value| [0, 0, 0, 0, 0, 0, 0, value];
-        let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7)].concat();
-        assert_eq!(bytes, [&[1, 31][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
+        let numbers = [be_bytes(4), be_bytes(5), be_bytes(6), be_bytes(7), be_bytes(8)].concat();
+        assert_eq!(bytes, [&[1, 63][..], &be_bytes(1), &be_bytes(2), &[3], &numbers].concat());
         assert_eq!(
             Envelope::decode(&[&bytes[..], b"message"].concat()),
             Some((full_envelope(), bytes.len()))
@@ -199,7 +216,8 @@ mod tests {
 
     #[test]
     fn each_field_round_trips_alone_and_an_empty_envelope_is_omitted() {
-        let Envelope { deduplication, priority, delay, time_to_live, key } = full_envelope();
+        let Envelope { deduplication, priority, delay, time_to_live, key, first_published_at } =
+            full_envelope();
         let empty = Envelope::default();
         for envelope in [
             Envelope { deduplication, ..empty },
@@ -207,6 +225,7 @@ mod tests {
             Envelope { delay, ..empty },
             Envelope { time_to_live, ..empty },
             Envelope { key, ..empty },
+            Envelope { first_published_at, ..empty },
         ] {
             let mut bytes = Vec::new();
             envelope.encode(&mut bytes);

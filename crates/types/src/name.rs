@@ -7,7 +7,11 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// A queue's name: 1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`.
+/// What the server appends to a queue's name to name its default dead-letter queue.
+const DEAD_LETTER_SUFFIX: &str = ".dead";
+
+/// A queue's name: 1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`. A final `.dead` does not count
+/// towards the length, so that every queue can have a default dead-letter queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueName(Arc<str>);
 
@@ -52,6 +56,27 @@ impl QueueName {
     pub fn namespace(&self) -> &str {
         self.0.split_once('/').map_or("", |(namespace, _)| namespace)
     }
+
+    /// `NAME.dead`. `None` if this name already uses the extra length that the suffix is allowed.
+    #[must_use]
+    pub fn default_dead_letter_queue(&self) -> Option<Self> {
+        self.check_new().is_ok().then(|| Self(format!("{self}{DEAD_LETTER_SUFFIX}").into()))
+    }
+
+    /// `NAME`, if this name is `NAME.dead`.
+    #[must_use]
+    pub fn without_dead_letter_suffix(&self) -> Option<&str> {
+        self.0.strip_suffix(DEAD_LETTER_SUFFIX)
+    }
+
+    /// Checks that a user may create a queue or topic with this name.
+    ///
+    /// # Errors
+    /// If the name is valid only because its `.dead` is not counted.
+    pub fn check_new(&self) -> Result<(), NameError> {
+        let length = self.0.rsplit('/').next().map_or(0, str::len);
+        if length > Self::PART_BYTES_MAX { Err(NameError::TooLong { length }) } else { Ok(()) }
+    }
 }
 
 impl FromStr for QueueName {
@@ -62,14 +87,16 @@ impl FromStr for QueueName {
             Some((namespace, name)) => (Some(namespace), name),
             None => (None, text),
         };
-        for part in namespace.into_iter().chain([name]) {
+        let suffix_bytes = if name.ends_with(DEAD_LETTER_SUFFIX) { DEAD_LETTER_SUFFIX.len() } else { 0 };
+        let parts = namespace.map(|namespace| (namespace, 0)).into_iter().chain([(name, suffix_bytes)]);
+        for (part, uncounted_bytes) in parts {
             if part.is_empty() {
                 return Err(match namespace {
                     Some(_) => NameError::EmptyPart { name: text.chars().take(128).collect() },
                     None => NameError::Empty,
                 });
             }
-            if part.len() > Self::PART_BYTES_MAX {
+            if part.len() > Self::PART_BYTES_MAX + uncounted_bytes {
                 return Err(NameError::TooLong { length: part.len() });
             }
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -99,6 +126,19 @@ impl fmt::Display for QueueName {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_longest_name_has_a_default_dead_letter_queue_that_only_the_server_creates() {
+        let longest: QueueName = format!("{0}/{0}", "x".repeat(128)).parse().unwrap();
+        let dead = longest.default_dead_letter_queue().unwrap();
+        assert_eq!(dead.as_str().parse(), Ok(dead.clone()));
+        assert_eq!(dead.without_dead_letter_suffix(), Some(longest.as_str()));
+        assert_eq!(dead.check_new(), Err(NameError::TooLong { length: 133 }));
+        assert_eq!(dead.default_dead_letter_queue(), None);
+        for too_long in [format!("{}.dead", "x".repeat(129)), format!("{}.dead/a", "x".repeat(128))] {
+            assert!(too_long.parse::<QueueName>().is_err(), "{too_long}");
+        }
+    }
 
     #[test]
     fn only_letters_digits_and_some_punctuation_are_allowed() {

@@ -6,7 +6,9 @@
 //! number, their total size and a *cursor*, the sequence at which they start. A backlog therefore costs no
 //! memory.
 
-use super::{QueueId, QueueName, QueueSettings, Sequence, Timestamp};
+use std::collections::VecDeque;
+
+use super::{QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -230,6 +232,71 @@ pub struct QueueRecord {
     pub deduplication_start: Sequence,
     /// The sequence just after the last message that has its own time to live; 0 if no message ever had one.
     pub message_ttl_end: Sequence,
+    pub dead_letter_log: DeadLetterLog,
+    pub origin: QueueOrigin,
+    /// The messages whose deduplication ids no longer count, because they were purged or otherwise removed
+    /// without being processed.
+    pub forgotten_ids: SequenceSet,
+    /// The untracked messages that the queue's `delay` holds back, in sequence order.
+    pub delayed_runs: VecDeque<DelayedRun>,
+}
+
+/// Consecutive messages that wait for their queue's `delay`, and become ready together. A run ends where the
+/// next one starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct DelayedRun {
+    pub first: Sequence,
+    /// The latest publish time in the run.
+    pub published_at: Timestamp,
+    /// The number of untracked messages in the run.
+    pub messages: u64,
+}
+
+/// Who created a queue. It never changes, and decides which grants cover the queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum QueueOrigin {
+    /// A caller of `CreateQueue`.
+    #[default]
+    User,
+    /// The server, as the default dead-letter queue `NAME.dead`. It belongs to the name `NAME`, so it also
+    /// serves a later queue of that name.
+    Server,
+}
+
+/// The messages that left a queue as dead letters after they had been delivered. An ack of a message that is
+/// gone normally succeeds, because it may be a retry. For these messages it must fail.
+///
+/// The log holds at most [`Self::RANGES_MAX`] ranges of consecutive sequences, and forgets the lowest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct DeadLetterLog(SequenceSet);
+
+impl DeadLetterLog {
+    /// Keeps a queue's row in the store below 32 KiB.
+    pub const RANGES_MAX: usize = 1024;
+
+    #[must_use]
+    pub fn contains(&self, sequence: Sequence) -> bool {
+        self.0.contains(sequence)
+    }
+
+    pub fn insert(&mut self, sequence: Sequence) {
+        self.0.insert(sequence..sequence.next());
+        if self.0.ranges().len() > Self::RANGES_MAX {
+            self.0.pop_first_range();
+        }
+    }
+
+    /// The start and exclusive end of each range, in ascending order.
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = (Sequence, Sequence)> {
+        self.0.ranges()
+    }
+}
+
+/// The inverse of [`DeadLetterLog::ranges`].
+impl FromIterator<(Sequence, Sequence)> for DeadLetterLog {
+    fn from_iter<I: IntoIterator<Item = (Sequence, Sequence)>>(ranges: I) -> Self {
+        Self(ranges.into_iter().collect())
+    }
 }
 
 impl QueueRecord {
@@ -245,6 +312,25 @@ impl QueueRecord {
             next_sequence: Sequence(1),
             deduplication_start: Sequence(1),
             message_ttl_end: Sequence(0),
+            dead_letter_log: DeadLetterLog::default(),
+            origin: QueueOrigin::User,
+            forgotten_ids: SequenceSet::default(),
+            delayed_runs: VecDeque::new(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dead_letter_log_merges_neighbours_and_forgets_the_lowest_range() {
+        let mut log = DeadLetterLog::default();
+        [5, 3, 9, 4].into_iter().for_each(|sequence| log.insert(Sequence(sequence)));
+        assert_eq!(log.ranges().map(|(start, end)| (start.0, end.0)).collect::<Vec<_>>(), [(3, 6), (9, 10)]);
+        assert_eq!((1..=10).filter(|&sequence| log.contains(Sequence(sequence))).count(), 4);
+        (1..DeadLetterLog::RANGES_MAX as u64).for_each(|index| log.insert(Sequence(100 + 2 * index)));
+        assert!(!log.contains(Sequence(4)) && log.contains(Sequence(9)));
     }
 }

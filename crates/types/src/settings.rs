@@ -1,4 +1,4 @@
-//! Queue settings, including size limits and retry policy.
+//! Queue settings, including size limits.
 //!
 //! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`], the store's encoding
 //! and the protobuf conversion from it. A new setting needs a row there, a field in `queue.proto` and a
@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::{Duration, QueueName, Timestamp};
+use super::{Duration, QueueName, RetryBackoff, Timestamp};
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -68,11 +68,13 @@ macro_rules! each_setting {
             3 durability Durability: Durability = Durability::Synced;
             /// The default lease duration: `LEASE_MIN` to `LEASE_MAX`.
             4 lease_duration LeaseDuration: Duration = Duration::seconds(30);
-            /// Counted attempts after which a message is dead-lettered or dropped. Zero means no limit.
-            5 max_attempts MaxAttempts: u32 = 0;
+            /// Counted attempts after which a message is dead-lettered. Zero means no limit. See
+            /// [`QueueSettings::defaults_for`] for other kinds of queue.
+            5 max_attempts MaxAttempts: u32 = 25;
             /// The delay before a retry. `None` retries immediately.
-            6 retry_backoff RetryBackoff: Option<RetryBackoff> = None;
-            /// Receives failed and expired messages. It must be in the same namespace, but need not exist.
+            6 retry_backoff RetryBackoff: Option<RetryBackoff> = Some(RetryBackoff::DEFAULT);
+            /// Receives dead letters. It must be in the same namespace, but need not exist. `None` selects
+            /// `NAME.dead`.
             7 dead_letter_queue DeadLetterQueue: Option<QueueName> = None;
             /// How long after its publish a message expires. Zero means never.
             8 time_to_live TimeToLive: Duration = Duration(0);
@@ -90,6 +92,15 @@ macro_rules! each_setting {
             14 paused Paused: bool = false;
             /// Free text, up to `DESCRIPTION_MAX` bytes.
             15 description Description: String = String::new();
+            /// The longest time that one attempt may take, whatever the consumer extends. Zero means no
+            /// limit.
+            16 processing_timeout ProcessingTimeout: Duration = Duration(0);
+            /// How long after its publish every message becomes ready, up to `DELAY_MAX`.
+            17 delay Delay: Duration = Duration(0);
+            /// Deletes dead letters instead of keeping them.
+            18 discard_dead_letters DiscardDeadLetters: bool = false;
+            /// Turns expired messages into dead letters instead of deleting them.
+            19 dead_letter_expired DeadLetterExpired: bool = false;
         }
     };
 }
@@ -161,9 +172,50 @@ pub enum SettingsError {
     /// `overflow` is set, but no limit is.
     #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave overflow unset")]
     NoLimit,
+    /// `discard_dead_letters` is set together with a setting that needs dead letters to be kept.
+    #[error("discard_dead_letters contradicts {}; leave one of them unset", .0.name())]
+    Discards(SettingsField),
+    /// Every message would expire before its delay ends.
+    #[error("delay ({delay}) must be shorter than time_to_live ({time_to_live}), or no message is delivered")]
+    DelayOutlastsTtl { delay: Duration, time_to_live: Duration },
 }
 
 impl QueueSettings {
+    /// The defaults of a queue with this ordering and delivery mode. An ordered queue never gives up on a
+    /// message, because that would break the order. An at-most-once queue never retries.
+    #[must_use]
+    pub fn defaults_for(ordering: Ordering, delivery: DeliveryMode) -> Self {
+        let defaults = Self { ordering, delivery, ..Self::default() };
+        match (ordering, delivery) {
+            (_, DeliveryMode::AtMostOnce) => Self { max_attempts: 0, retry_backoff: None, ..defaults },
+            (Ordering::Fifo | Ordering::ByKey, _) => Self { max_attempts: 0, ..defaults },
+            (Ordering::Unordered, _) => defaults,
+        }
+    }
+
+    /// The settings with which the server creates a default dead-letter queue.
+    #[must_use]
+    pub fn for_dead_letters() -> Self {
+        Self {
+            max_attempts: 0,
+            description: "Dead letters; created by the server".to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// When an attempt that began at `granted_at` runs into `processing_timeout`. `None` without a timeout.
+    #[must_use]
+    pub fn processing_deadline(&self, granted_at: Timestamp) -> Option<Timestamp> {
+        (self.processing_timeout > Duration(0)).then(|| granted_at.after(self.processing_timeout))
+    }
+
+    /// When a lease that was granted at `granted_at` ends if it runs for `duration` from `now`.
+    #[must_use]
+    pub fn lease_deadline(&self, granted_at: Timestamp, now: Timestamp, duration: Duration) -> Timestamp {
+        let deadline = now.after(duration);
+        self.processing_deadline(granted_at).map_or(deadline, |limit| deadline.min(limit))
+    }
+
     #[must_use]
     pub fn limits(&self) -> Limits {
         Limits { messages: self.max_messages, bytes: self.max_bytes, overflow: self.overflow }
@@ -199,6 +251,19 @@ impl QueueSettings {
         if at_most_once && self.retry_backoff.is_some() {
             return Err(SettingsError::AtMostOnce(SettingsField::RetryBackoff));
         }
+        if at_most_once && self.processing_timeout > Duration(0) {
+            return Err(SettingsError::AtMostOnce(SettingsField::ProcessingTimeout));
+        }
+        if self.discard_dead_letters && self.dead_letter_queue.is_some() {
+            return Err(SettingsError::Discards(SettingsField::DeadLetterQueue));
+        }
+        if self.discard_dead_letters && self.dead_letter_expired {
+            return Err(SettingsError::Discards(SettingsField::DeadLetterExpired));
+        }
+        let Self { delay, time_to_live, .. } = *self;
+        if time_to_live > Duration(0) && delay >= time_to_live {
+            return Err(SettingsError::DelayOutlastsTtl { delay, time_to_live });
+        }
         let Limits { messages, bytes, overflow } = self.limits();
         if overflow == Overflow::DropOldest && messages == 0 && bytes == 0 {
             return Err(SettingsError::NoLimit);
@@ -207,13 +272,13 @@ impl QueueSettings {
     }
 }
 
-/// The policy for a publish that would exceed a limit.
+/// The policy for messages that would exceed a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Overflow {
-    /// Reject the publish.
+    /// Reject a publish, and let dead letters wait.
     #[default]
     Reject,
-    /// Drop the oldest ready messages. If that does not free enough, reject the publish.
+    /// Accept the messages, and then drop the oldest ready ones of the lowest priority.
     DropOldest,
 }
 
@@ -236,6 +301,27 @@ pub enum LimitUnit {
     Bytes,
 }
 
+impl LimitUnit {
+    /// The name of the setting.
+    #[must_use]
+    pub fn setting(self) -> &'static str {
+        match self {
+            Self::Messages => "max_messages",
+            Self::Bytes => "max_bytes",
+        }
+    }
+
+    /// Formats an amount with its unit.
+    #[must_use]
+    pub fn format(self, amount: u64) -> String {
+        let noun = match self {
+            Self::Messages => "message",
+            Self::Bytes => "byte",
+        };
+        format!("{amount} {noun}{}", if amount == 1 { "" } else { "s" })
+    }
+}
+
 /// A publish would exceed a queue's size limit. All amounts are in `unit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitExceeded {
@@ -245,17 +331,13 @@ pub struct LimitExceeded {
     /// The amount in the publish.
     pub incoming: u64,
     pub limit: u64,
-    pub overflow: Overflow,
 }
 
 /// Names the limit and the remedy.
 impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { unit, current, incoming, limit, overflow } = *self;
-        let (setting, format_amount): (_, fn(u64) -> String) = match unit {
-            LimitUnit::Messages => ("max_messages", |count| pluralize(count, "message")),
-            LimitUnit::Bytes => ("max_bytes", |count| pluralize(count, "byte")),
-        };
+        let Self { unit, current, incoming, limit } = *self;
+        let (setting, format_amount) = (unit.setting(), |amount| unit.format(amount));
         if incoming > limit {
             let (incoming, limit) = (format_amount(incoming), format_amount(limit));
             return write!(
@@ -267,20 +349,8 @@ impl fmt::Display for LimitExceeded {
         let (current, incoming, limit) =
             (format_amount(current), format_amount(incoming), format_amount(limit));
         write!(f, "it holds {current}, the publish adds {incoming}, and the limit is {limit} ({setting}); ")?;
-        match overflow {
-            Overflow::Reject => {
-                f.write_str("consume or purge messages, raise the limit, or set overflow to DROP_OLDEST")
-            }
-            Overflow::DropOldest => f.write_str(
-                "DROP_OLDEST does not drop leased, delayed, blocked or dead messages; \
-                 settle or purge them, or raise the limit",
-            ),
-        }
+        f.write_str("consume or purge messages, raise the limit, or set overflow to DROP_OLDEST")
     }
-}
-
-fn pluralize(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The amount by which a queue would exceed its limits.
@@ -307,95 +377,15 @@ impl Excess {
         self == Self::default()
     }
 
+    /// The smaller amount in each unit.
+    #[must_use]
+    pub fn at_most(self, other: Self) -> Self {
+        Self { messages: self.messages.min(other.messages), bytes: self.bytes.min(other.bytes) }
+    }
+
     /// The excess that remains after a message of `size` bytes is removed.
     #[must_use]
     pub fn without_message(self, size: u32) -> Self {
         Self { messages: self.messages.saturating_sub(1), bytes: self.bytes.saturating_sub(u64::from(size)) }
-    }
-}
-
-/// The longest delay before another attempt.
-pub const RETRY_DELAY_MAX: Duration = Duration::seconds(12 * 60 * 60);
-
-/// The dead-letter reason when `max_attempts` is reached and the consumer gave no reason.
-pub const REASON_MAX_ATTEMPTS: &str = "max_attempts";
-
-/// The dead-letter reason for [`Retry::Never`] when the consumer gave no reason.
-pub const REASON_NACK: &str = "nack";
-
-/// The dead-letter reason when the time to live passes.
-pub const REASON_TIME_TO_LIVE: &str = "time_to_live";
-
-/// A consumer's choice for a message that it nacks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Retry {
-    /// Retry after the queue's backoff.
-    #[default]
-    Backoff,
-    /// Retry after this delay.
-    After(Duration),
-    /// Dead-letter the message, or drop it if the queue has no dead-letter queue.
-    Never,
-    /// Retry immediately. The consumer never started this attempt, so it does not count.
-    Unstarted,
-}
-
-/// The delay before the next attempt after a nack or an expired lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RetryBackoff {
-    /// The delay after the first attempt: 1 ms to `RETRY_DELAY_MAX`.
-    pub initial: Duration,
-    /// The growth factor per attempt, in thousandths: 1,000 to `MULTIPLIER_MAX`. An integer, so that every
-    /// replica computes the same delays.
-    pub multiplier_thousandths: u32,
-    /// The upper bound of the delay: `initial` to `RETRY_DELAY_MAX`.
-    pub max: Duration,
-}
-
-impl RetryBackoff {
-    /// The largest `multiplier_thousandths`, which is a growth factor of 1,000.
-    pub const MULTIPLIER_MAX: u32 = 1_000_000;
-
-    /// The delay after `attempts` counted attempts.
-    #[must_use]
-    pub fn delay(&self, attempts: u32) -> Duration {
-        let growth = u128::from(self.multiplier_thousandths.max(1000));
-        let max = u128::from(self.max.0) * 1_000_000;
-        // Work in nanoseconds, so that rounding does not stop a short delay from growing.
-        let mut delay = u128::from(self.initial.0) * 1_000_000;
-        if growth > 1000 {
-            for _ in 1..attempts {
-                if delay >= max {
-                    break;
-                }
-                delay = delay * growth / 1000;
-            }
-        }
-        Duration(u64::try_from(delay.min(max) / 1_000_000).unwrap_or(self.max.0))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn delays(initial: u64, multiplier_thousandths: u32, max: u64) -> Vec<u64> {
-        let backoff = RetryBackoff { initial: Duration(initial), multiplier_thousandths, max: Duration(max) };
-        [1, 2, 3, 4, 5, u32::MAX].map(|attempts| backoff.delay(attempts).0).to_vec()
-    }
-
-    #[test]
-    fn delays_grow_up_to_the_maximum() {
-        assert_eq!(delays(1000, 2000, 10_000), [1000, 2000, 4000, 8000, 10_000, 10_000]);
-        assert_eq!(delays(100, 1500, 1_000_000), [100, 150, 225, 337, 506, 1_000_000]);
-        assert_eq!(delays(500, 1000, 10_000), [500; 6]);
-    }
-
-    /// A multiplier of 1.001 is the worst case for the loop in `delay`: about 17,600 iterations.
-    #[test]
-    fn the_smallest_multiplier_reaches_the_maximum() {
-        let max = RETRY_DELAY_MAX.0;
-        assert_eq!(delays(1, 1001, max)[5], max);
-        assert_eq!(delays(max, RetryBackoff::MULTIPLIER_MAX, max), [max; 6]);
     }
 }

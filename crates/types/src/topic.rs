@@ -86,7 +86,8 @@ impl FromStr for TopicName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        text.parse().map(Self)
+        let name: QueueName = text.parse()?;
+        name.check_new().map(|()| Self(name))
     }
 }
 

@@ -6,11 +6,18 @@ use std::sync::Arc;
 
 use bbq_engine::{Depth, Queue};
 use bbq_store::Pressure;
-use bbq_types::{DeliveryStatus, Lease, OrderingKey, Priority, QueueName, Sequence, Timestamp};
+use bbq_types::{
+    DeliveryState, DeliveryStatus, Duration, Failure, Lease, LeaseOwner, OrderingKey, Priority, QueueName,
+    Sequence, Timestamp,
+};
 
 use crate::broker::dispatch::ring::ConsumerSelector;
 use crate::broker::error::BrokerError;
+use crate::broker::maintenance::stalled::Obstacle;
 use crate::broker::state::State;
+
+/// The maximum number of messages that are checked for being suspects.
+const SUSPECTS_SCAN_MAX: usize = 4096;
 
 /// The message to explain, with the properties that only the store knows.
 #[derive(Clone, Copy, Debug)]
@@ -51,16 +58,35 @@ pub enum BlockedReason {
         leased: u64,
     },
     /// The queue has messages, but none is ready.
-    NoneReady(Depth),
-    /// The message is leased to a consumer.
-    Leased { lease: Lease, attempt: u32 },
-    /// The message's publish delay or retry delay has not ended.
-    Delayed {
-        /// When the message becomes ready.
-        until: Timestamp,
-        /// The number of counted delivery attempts so far.
-        attempts: u32,
+    NoneReady {
+        depth: Depth,
+        /// The message that best shows what the queue is waiting for, and why it is not delivered.
+        example: Option<(Sequence, Box<Self>)>,
     },
+    /// The message is leased to a consumer.
+    Leased {
+        lease: Lease,
+        attempt: u32,
+        /// Whether the consumer's stream has ended, and the lease waits for its session to return.
+        is_disconnected: bool,
+    },
+    /// The message is not ready before `until`.
+    Delayed { until: Timestamp, cause: DelayCause },
+    /// The message is suspected of crashing consumers, and every consumer with credit holds such a message.
+    Suspect {
+        sequence: Sequence,
+        crashes: u8,
+        /// One of the suspects that are leased.
+        held: Option<Sequence>,
+    },
+    /// The queue is ordered, and a `Receive` call still holds `later`, a later message of the same group.
+    LaterLease {
+        later: Sequence,
+        /// When that lease expires.
+        until: Timestamp,
+    },
+    /// The message waits for `reason`, and an earlier attempt has failed.
+    Failed { reason: Box<Self>, failure: Failure },
     /// The queue is ordered, and `blocker` must be delivered before this message.
     Order {
         blocker: Sequence,
@@ -71,13 +97,26 @@ pub enum BlockedReason {
     Dead {
         /// Why the message was dead-lettered.
         reason: Arc<str>,
-        /// The name of the dead-letter queue, and whether that queue exists.
-        dead_letter_queue: Option<(QueueName, bool)>,
+        /// Why it cannot move. `None` if it is about to.
+        obstacle: Option<Obstacle>,
     },
     /// The queue has used up its share of `broker.tracked_messages_max`.
     TrackingLimit,
     /// No new leases are granted until a checkpoint has flushed the memtable.
     WaitingForCheckpoint,
+}
+
+/// Why a message is delayed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DelayCause {
+    /// It was published with a delay.
+    Own,
+    /// The queue has this `delay`.
+    Queue(Duration),
+    /// A consumer snoozed it, and no attempt has counted.
+    Snooze,
+    /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit).
+    Retry { attempts: u32, attempts_max: u32 },
 }
 
 impl BlockedReason {
@@ -103,35 +142,75 @@ pub(crate) fn explain(
     })
 }
 
+/// Explains a message and, if it is waiting, adds its last failure.
 fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
+    let reason = find_reason(state, queue, target);
+    let waiting = queue.delivery_state(target.sequence).filter(|it| it.lease().is_none());
+    match waiting.and_then(DeliveryState::last_failure) {
+        Some(failure) => BlockedReason::Failed { reason: Box::new(reason), failure: failure.clone() },
+        None => reason,
+    }
+}
+
+/// Explains a message whose priority and key do not matter, or are known to the engine.
+fn explain_sequence(state: &State, queue: &Queue, sequence: Sequence) -> BlockedReason {
+    explain_message(state, queue, ExplainTarget { sequence, priority: Priority::default(), key: None })
+}
+
+fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
     let ExplainTarget { sequence, priority, key } = target;
     let delivery_state = queue.delivery_state(sequence);
     match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
         Some((DeliveryStatus::Leased(lease), attempt)) => {
-            return BlockedReason::Leased { lease: lease.clone(), attempt };
+            let is_connected = lease.epoch == state.engine().record().epoch
+                && state.consumers().is_connected(lease.lease_owner.id());
+            let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
+            return BlockedReason::Leased { lease: lease.clone(), attempt, is_disconnected };
         }
         Some((DeliveryStatus::Delayed { until }, attempts)) => {
-            return BlockedReason::Delayed { until: *until, attempts };
+            let cause = match attempts {
+                0 if delivery_state.is_some_and(|it| it.attempt.0 > 0) => DelayCause::Snooze,
+                0 => DelayCause::Own,
+                _ => DelayCause::Retry { attempts, attempts_max: queue.settings().max_attempts },
+            };
+            return BlockedReason::Delayed { until: *until, cause };
         }
         Some((DeliveryStatus::Dead { reason }, _)) => {
-            let dead_letter_queue = queue.settings().dead_letter_queue.clone();
-            let dead_letter_queue =
-                dead_letter_queue.map(|name| (name.clone(), state.engine().queue_by_name(&name).is_some()));
-            return BlockedReason::Dead { reason: Arc::clone(reason), dead_letter_queue };
+            let disk_low = state.check_disk_space().is_err().then_some(Obstacle::DiskLow);
+            let obstacle = state.stalled().obstacle(queue.record().id).cloned().or(disk_low);
+            return BlockedReason::Dead { reason: Arc::clone(reason), obstacle };
         }
         Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
     }
     if queue.settings().paused {
         return BlockedReason::Paused;
     }
+    if let Some(until) = queue.held_back_until(sequence).filter(|_| delivery_state.is_none()) {
+        return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
+    }
     if let Some(blocker) = queue.blocked_by(sequence, key) {
         let blocker_reason =
             Box::new(explain_message(state, queue, ExplainTarget { sequence: blocker, ..target }));
         return BlockedReason::Order { blocker, blocker_reason };
     }
+    if let Some(later) = queue.first_leased_after(sequence)
+        && let Some(lease) = queue.delivery_state(later).and_then(DeliveryState::lease)
+    {
+        return BlockedReason::LaterLease { later, until: lease.deadline };
+    }
+    if let Some(reason) = explain_consumers(state, queue) {
+        return reason;
+    }
+    if let Some(history) = delivery_state.filter(|it| it.is_suspect()).and_then(|it| it.history.as_ref())
+        && !can_assign_suspect(state, queue)
+    {
+        let mut tracked = queue.tracked().take(SUSPECTS_SCAN_MAX);
+        let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some()).map(|(&held, _)| held);
+        return BlockedReason::Suspect { sequence, crashes: history.crashes, held };
+    }
     let messages_ahead =
         if delivery_state.is_some() { 0 } else { count_messages_ahead(queue, priority, sequence) };
-    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { messages_ahead })
+    BlockedReason::NotBlocked { messages_ahead }
 }
 
 fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
@@ -142,29 +221,43 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
     if queue.settings().paused {
         return BlockedReason::Paused;
     }
+    // Report stalled dead letters first: unlike leased or delayed messages, they need an operator.
+    if let Some(sequence) = queue.dead().next()
+        && (depth.ready == 0 || state.stalled().obstacle(queue.record().id).is_some())
+    {
+        return explain_sequence(state, queue, sequence);
+    }
     if depth.ready == 0 {
-        // Report dead messages first: unlike leased or delayed ones, they need an operator.
-        if let Some(sequence) = queue.dead().next() {
-            return explain_message(
-                state,
-                queue,
-                ExplainTarget { sequence, priority: Priority::default(), key: None },
-            );
-        }
-        return BlockedReason::NoneReady(depth);
+        let oldest = queue.oldest_waiting().map(|(sequence, _)| sequence).min();
+        let example = match (oldest, queue.delay_barrier()) {
+            (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
+            (None, Some(barrier)) if depth.delayed > 0 && depth.blocked == 0 => {
+                let until = queue.held_back_until(barrier).unwrap_or_default();
+                return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
+            }
+            (None, _) => None,
+        };
+        return BlockedReason::NoneReady { depth, example };
     }
     // Ask what blocks an imaginary message at the very end of the queue.
-    let end_of_queue = Sequence(u64::MAX);
     let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_consumer_with_credit(state, queue);
-    if let Some(blocker) = queue.blocked_by(end_of_queue, None).filter(|_| is_stuck) {
-        return explain_message(
-            state,
-            queue,
-            ExplainTarget { sequence: end_of_queue, priority: Priority::default(), key: None },
-        )
-        .blocked_behind(blocker);
+    if let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None).filter(|_| is_stuck) {
+        return match queue.fifo_head().filter(|&head| head < blocker) {
+            Some(head) => explain_sequence(state, queue, head),
+            None => explain_sequence(state, queue, blocker).blocked_behind(blocker),
+        };
     }
-    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { messages_ahead: 0 })
+    if let Some(reason) = explain_consumers(state, queue) {
+        return reason;
+    }
+    // Other messages do not wait for a suspect, unless the queue is FIFO.
+    let mut requeued = queue.requeued().map(|(_, sequence)| sequence).take(SUSPECTS_SCAN_MAX).peekable();
+    let first = requeued.peek().copied().filter(|&first| queue.is_suspect(first));
+    let suspects = requeued.filter(|&sequence| queue.is_suspect(sequence)).count() as u64;
+    match first.filter(|_| queue.is_fifo() || suspects == depth.ready) {
+        Some(suspect) => explain_sequence(state, queue, suspect),
+        None => BlockedReason::NotBlocked { messages_ahead: 0 },
+    }
 }
 
 /// Returns why no consumer can take the queue's next ready message, or `None` if one can.
@@ -173,7 +266,7 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     let consumers = state.consumers().count(id);
     if consumers == 0 {
         return Some(BlockedReason::NoConsumer {
-            is_dead_letter_queue: state.engine().is_dead_letter_queue(&queue.record().name),
+            is_dead_letter_queue: state.engine().is_dead_letter_queue(queue),
         });
     }
     if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
@@ -197,6 +290,11 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
 fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
     let selector = ConsumerSelector::new(queue, state.engine().record().epoch);
     state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
+}
+
+fn can_assign_suspect(state: &State, queue: &Queue) -> bool {
+    let selector = ConsumerSelector::new(queue, state.engine().record().epoch);
+    state.consumers().ring(queue.record().id).is_some_and(|ring| selector.can_assign_suspect(ring, 0))
 }
 
 /// An upper bound on the number of messages that will be delivered before message `sequence`, which has no

@@ -9,49 +9,21 @@ pub(super) mod topics;
 
 use std::collections::HashMap;
 
-use bbq_engine::{Created, Depth, Outcome, Queue, Removals, Updated};
+use bbq_engine::{Created, Depth, Outcome, Queue, Updated};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, LimitExceeded, LimitUnit, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow,
-    QueueId, QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, SubQueue,
+    Attributes, Command, DeliveryState, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId, QueueName,
+    QueueRecord, QueueSettings, Sequence, SettingsField, SubQueue,
 };
 
 use super::batch::Batch;
 use super::error::BrokerError;
 use super::maintenance::dead_letters::content_for_move;
+use super::overflow::Incoming;
 use super::state::State;
 use super::types::{MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage};
+use super::usage::Activity;
 use crate::limits::{CallerName, NamespaceChange};
-
-/// The messages and bytes that a redrive (a move of selected messages) has assigned to one target queue.
-#[derive(Debug, Default)]
-struct TargetLoad {
-    messages: u64,
-    bytes: u64,
-}
-
-impl TargetLoad {
-    /// Counts one more message, or returns the queue limit that it would exceed.
-    fn add(&mut self, queue: &Queue, size: u64) -> Option<LimitExceeded> {
-        let Self { messages, bytes } = *self;
-        // A DROP_OLDEST queue accepts the message; its next publish trims the excess.
-        let rejects_overflow = queue.settings().overflow == Overflow::Reject;
-        let exceeded = queue
-            .exceeded_limit(&Removals::default(), messages + 1, bytes + size)
-            .filter(|_| rejects_overflow);
-        if exceeded.is_none() {
-            *self = Self { messages: messages + 1, bytes: bytes + size };
-        }
-        exceeded.map(|exceeded| match exceeded.unit {
-            LimitUnit::Messages => {
-                LimitExceeded { current: exceeded.current + messages, incoming: 1, ..exceeded }
-            }
-            LimitUnit::Bytes => {
-                LimitExceeded { current: exceeded.current + bytes, incoming: size, ..exceeded }
-            }
-        })
-    }
-}
 
 /// Creates a queue. Succeeds without a change if it already exists with the same settings.
 pub(crate) fn create(
@@ -68,18 +40,22 @@ pub(crate) fn create(
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => state.check_disk_space()?,
+        None => check_new_queue(state, caller, &name)?,
     }
-    state.usage().check_new_queue(state.engine(), caller)?;
-    state.usage().check_quota(&NamespaceChange::new_queue(&name))?;
     match mode {
         RunMode::Dry => {
             let record = QueueRecord::new(QueueId(0), name, settings, batch.now);
-            Ok(QueueView { record, depth: Depth::default(), consumers: 0 })
+            Ok(QueueView {
+                record,
+                depth: Depth::default(),
+                consumers: 0,
+                activity: Activity::default(),
+                is_dead_letter_queue: false,
+            })
         }
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
-            state.reschedule_dead_lettering(&name);
+            state.retry_stalled_dead_letters();
             let queue = state.queue_by_name(&name)?;
             let (id, view) = (queue.record().id, state.queue_view(queue));
             let (engine, usage) = state.engine_and_usage();
@@ -88,6 +64,17 @@ pub(crate) fn create(
             Ok(view)
         }
     }
+}
+
+/// Checks that the disk, the fair share of `caller` and the namespace's quota have room for a queue.
+pub(crate) fn check_new_queue(
+    state: &State,
+    caller: &CallerName,
+    name: &QueueName,
+) -> Result<(), BrokerError> {
+    state.check_disk_space()?;
+    state.usage().check_new_queue(state.engine(), caller)?;
+    state.usage().check_quota(&NamespaceChange::new_queue(name))
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.
@@ -109,15 +96,8 @@ pub(crate) fn update(
 ) -> Result<QueueView, BrokerError> {
     let queue = state.queue_by_name(&name)?;
     let id = queue.record().id;
-    let settings = queue.settings().clone().with(&patch.settings, &patch.fields);
+    let settings = patch.apply_to(queue.settings());
     settings.check().map_err(BrokerError::Settings)?;
-    if let Some(waits_for) = &queue.settings().dead_letter_queue
-        && settings.dead_letter_queue.is_none()
-        && queue.dead().next().is_some()
-    {
-        let (dead, waits_for) = (queue.depth().dead, waits_for.clone());
-        return Err(BrokerError::DeadLettersPending { queue: name, dead, waits_for });
-    }
     match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),
@@ -129,11 +109,12 @@ pub(crate) fn update(
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
     state.schedule_mut().schedule_dispatch(id);
-    state.reschedule_dead_lettering(&name);
+    state.retry_stalled_dead_letters();
     state.queue_by_name(&name).map(|queue| state.queue_view(queue))
 }
 
-/// Moves the selected messages that still exist to their targets, stopping at the first full target.
+/// Moves the selected messages that still exist to their targets, stopping at the first full target. A
+/// DROP_OLDEST target stops it too, because a redrive must not cost other messages.
 pub(crate) fn move_messages(
     state: &mut State,
     batch: &mut Batch,
@@ -146,35 +127,45 @@ pub(crate) fn move_messages(
     }
     state.check_disk_space()?;
     check_selective_removal(state, name)?;
-    let mut moves = Vec::with_capacity(messages.len());
-    let mut incoming: HashMap<QueueId, TargetLoad> = HashMap::new();
+    // Runs of messages that one command can move, in the order of the selection.
+    let mut runs: Vec<(MoveKind, Vec<MoveEntry>)> = Vec::new();
+    let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
     let mut full = None;
-    for MessageMove { sequence, size, sub_queue, to: (target, content) } in messages {
+    for MessageMove { message, sub_queue, to: target } in messages {
+        let (sequence, size) = (message.sequence, message.content.size());
         if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
             continue;
         }
+        let delivery_state = state.engine().queue(queue).and_then(|queue| queue.delivery_state(sequence));
+        let kind = if delivery_state.is_some_and(DeliveryState::is_dead) {
+            MoveKind::Dead
+        } else {
+            MoveKind::Selected
+        };
         let queue = state.queue_by_name(&target)?;
-        let (id, content) = (queue.record().id, content_for_move(&content, Attributes::new()));
-        if let Some(limit) = incoming.entry(id).or_default().add(queue, u64::from(content.size())) {
-            full = Some(BrokerError::Full(target, limit));
+        let (id, content) = (queue.record().id, content_for_move(&message, Attributes::new()));
+        if let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size()) {
+            full = Some(BrokerError::RedriveTargetFull(target, limit));
             break;
         }
         let to = Some(MoveTarget { queue: id, content });
-        moves.push(MoveEntry { sequence, size, priority: sub_queue.priority(), key: None, target: to });
-    }
-    if moves.is_empty() {
-        return Ok(MoveResult { messages: 0, full });
-    }
-    let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Selected, messages: moves });
-    // Other messages may now be at the head of the queue.
-    state.schedule_mut().schedule_dispatch(queue);
-    match outcome {
-        Outcome::Moved { messages } => {
-            metrics::counter!("bbq_messages_redriven_total").increment(messages);
-            Ok(MoveResult { messages, full })
+        let entry = MoveEntry { sequence, size, priority: sub_queue.priority(), key: None, target: to };
+        match runs.last_mut() {
+            Some((last_kind, entries)) if *last_kind == kind => entries.push(entry),
+            Some(_) | None => runs.push((kind, vec![entry])),
         }
-        _ => Err(BrokerError::NoQueue(name.clone())),
     }
+    let mut moved = 0;
+    for (kind, messages) in runs {
+        let Outcome::Moved { messages } = state.apply(batch, Command::Move { queue, kind, messages }) else {
+            return Err(BrokerError::NoQueue(name.clone()));
+        };
+        metrics::counter!("bbq_messages_redriven_total").increment(messages);
+        moved += messages;
+        // Other messages may now be at the head of the queue.
+        state.schedule_mut().schedule_dispatch(queue);
+    }
+    Ok(MoveResult { messages: moved, full })
 }
 
 /// Deletes a queue, disconnects its consumers, and returns the number of messages that it held.
@@ -191,6 +182,7 @@ pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> R
     }
     let (_, usage) = state.engine_and_usage();
     usage.remove_queue(queue);
+    state.retry_stalled_dead_letters();
 
     // Dispatching a deleted queue clears its expiry timer.
     state.schedule_mut().schedule_dispatch(queue);
@@ -257,6 +249,8 @@ pub(crate) fn delete_messages(
     match state.apply(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);
+            // Expiry pauses while too many messages are dead, so check the queue again.
+            state.schedule_mut().schedule_dispatch(queue);
             Ok(messages)
         }
         _ => Err(BrokerError::NoQueue(name.clone())),

@@ -8,17 +8,19 @@
 //! All other messages are *untracked*, and are found by scanning the store.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bbq_engine::Queue;
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
+    DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
 };
 
 use crate::broker::batch::{Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::state::State;
-use crate::broker::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply};
+use crate::broker::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
 
 /// The maximum number of messages that one peek scans. Without this limit, a filter with few matches could
 /// stall the broker.
@@ -41,6 +43,12 @@ pub(crate) struct PeekJob {
     queue: QueueId,
     /// The page size in bytes.
     bytes_max: usize,
+    /// The number of matches that are loaded whatever their size.
+    count_min: usize,
+    /// The queue's `delay`.
+    delay: Duration,
+    /// The first untracked message that `delay` holds back.
+    delay_barrier: Sequence,
 }
 
 /// One match of a peek. `message` is `None` until it has been read from disk.
@@ -53,7 +61,11 @@ struct PeekHit {
 }
 
 impl MessageState {
-    /// The state of a tracked message. Untracked messages are always ready.
+    fn of_untracked(sequence: Sequence, delay_barrier: Sequence) -> Self {
+        if sequence < delay_barrier { Self::Ready } else { Self::Delayed }
+    }
+
+    /// The state of a tracked message.
     fn of(delivery_state: &DeliveryState) -> Self {
         match &delivery_state.status {
             DeliveryStatus::Ready => Self::Ready,
@@ -106,11 +118,15 @@ pub(crate) fn plan_page(
         })
     });
     let scanned_until = next.unwrap_or(SEQUENCE_END);
-    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(id, page_request.count, bytes_max) };
+    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
     add_blocked(store, queue, page_request.from, state, &mut job);
-    if state.is_none_or(|state| state == MessageState::Ready) {
-        add_untracked(store, queue, page_request.from, &mut job);
-    }
+    let untracked = match state {
+        None => page_request.from..SEQUENCE_END,
+        Some(MessageState::Ready) => page_request.from..job.delay_barrier,
+        Some(MessageState::Delayed) => page_request.from.max(job.delay_barrier)..SEQUENCE_END,
+        Some(MessageState::Leased | MessageState::Blocked | MessageState::Dead) => return job,
+    };
+    add_untracked(store, queue, untracked, &mut job);
     job
 }
 
@@ -140,50 +156,51 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
     }
 }
 
-/// Plans a read of the oldest message that was never leased and is not delayed.
-pub(crate) fn plan_oldest(store: &Store, queue: &Queue) -> PeekJob {
-    let mut job = PeekJob::new(queue.record().id, 1, 1);
-    add_untracked(store, queue, Sequence(0), &mut job);
+/// Plans a read of a few messages, one of which has waited longest; see [`first_ready_at`].
+pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJob {
+    // The oldest is the one with the lowest sequence, unless that one was published with a delay. At most two
+    // of the candidates were.
+    const CANDIDATES: usize = 3;
+    let mut job = PeekJob { count_min: CANDIDATES, ..PeekJob::new(queue, CANDIDATES, 1) };
+    add_untracked(store, queue, Sequence(0)..job.delay_barrier, &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
-    if let Some((sequence, sub_queue)) = first_with_ended_delay(queue) {
-        let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
-        job.hits.push(PeekHit {
-            sequence,
-            sub_queue,
-            state: MessageState::Ready,
-            delivery_state: None,
-            message,
-        });
-    }
+    let tracked = queue.oldest_waiting().filter(|(_, state)| among == Waiting::All || state.is_ready());
+    job.hits.extend(tracked.map(|(sequence, state)| PeekHit {
+        sequence,
+        sub_queue: state.sub_queue,
+        state: MessageState::of(state),
+        delivery_state: None,
+        message: lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence),
+    }));
     job
 }
 
-/// The first message whose publish delay has ended and that was never leased. Such messages are listed
-/// among the requeued messages. Only the first few requeued messages are scanned, so this can miss one.
-pub(crate) fn first_with_ended_delay(queue: &Queue) -> Option<(Sequence, SubQueue)> {
-    const REQUEUED_SCAN_MAX: usize = 16;
-    let mut requeued = queue
-        .requeued()
-        .take(REQUEUED_SCAN_MAX)
-        .filter_map(|(_, sequence)| Some((sequence, queue.delivery_state(sequence)?)));
-    requeued
-        .find(|(_, delivery_state)| delivery_state.attempt.0 == 0)
-        .map(|(sequence, delivery_state)| (sequence, delivery_state.sub_queue))
+/// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.
+pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Duration) -> Duration {
+    let envelope = sub_queue.is_delayed().then(|| message.content.envelope()).flatten();
+    envelope.map_or(queue_delay, |envelope| envelope.delay.max(queue_delay))
 }
 
-/// Adds up to a page of in-memory untracked messages per sub-queue, and the ranges to read from disk.
-fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob) {
+/// The time from which the age of a message counts that has been ready: the end of its `delay` or, if it was
+/// ready before that, its publish time.
+pub(crate) fn first_ready_at(message: &StoredMessage, delay: Duration, now: Timestamp) -> Timestamp {
+    Some(message.published_at.after(delay)).filter(|&at| at <= now).unwrap_or(message.published_at)
+}
+
+/// Adds up to a page of the in-memory untracked messages in `range` per sub-queue, and the ranges to read
+/// from disk.
+fn add_untracked(store: &Store, queue: &Queue, range: Range<Sequence>, job: &mut PeekJob) {
     for (priority, record) in queue.record().sub_queues.non_empty() {
         let sub_queue = SubQueue::of(priority);
-        let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(from));
-        let until = store.cold_end(id);
+        let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(range.start));
+        let until = store.cold_end(id).min(range.end);
         if from < until {
             job.cold_ranges.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
             job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
             job.scanned_until = deleted.next().map_or(job.scanned_until, |next| job.scanned_until.min(next));
         }
-        let mut hot = store.hot_from(id, from);
+        let mut hot = store.hot_from(id, from).take_while(|message| message.sequence < range.end);
         let matches =
             hot.by_ref().take(SCAN_MAX).filter(|message| !queue.is_deleted(priority, message.sequence));
         let matches: Vec<_> = matches.take(job.count.saturating_add(1)).collect();
@@ -192,14 +209,15 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
         {
             job.scanned_until = job.scanned_until.min(next.sequence);
         }
-        job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
+        let barrier = job.delay_barrier;
+        job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message, barrier)));
     }
 }
 
 /// Plans a read of the given messages. Those that no longer exist are left out.
 pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
     let id = queue.record().id;
-    let mut job = PeekJob::new(id, sequences.len(), bytes_max);
+    let mut job = PeekJob::new(queue, sequences.len(), bytes_max);
     for &sequence in sequences {
         if let Some(delivery_state) = queue.delivery_state(sequence) {
             let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(delivery_state));
@@ -218,7 +236,7 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
             let sub_queues =
                 queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
             let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
-            let state = MessageState::Ready;
+            let state = MessageState::of_untracked(sequence, job.delay_barrier);
             job.hits.extend(sub_queues.map(|sub_queue| PeekHit {
                 sequence,
                 sub_queue,
@@ -241,8 +259,9 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
 }
 
 impl PeekHit {
-    fn untracked(sub_queue: SubQueue, message: StoredMessage) -> Self {
-        let (sequence, state) = (message.sequence, MessageState::Ready);
+    fn untracked(sub_queue: SubQueue, message: StoredMessage, delay_barrier: Sequence) -> Self {
+        let (sequence, state) =
+            (message.sequence, MessageState::of_untracked(message.sequence, delay_barrier));
         Self { sequence, sub_queue, state, delivery_state: None, message: Some(message) }
     }
 }
@@ -272,9 +291,19 @@ fn page_of_tracked<T>(
 }
 
 impl PeekJob {
-    fn new(queue: QueueId, count: usize, bytes_max: usize) -> Self {
-        let (hits, cold_ranges, deleted) = (Vec::new(), Vec::new(), BTreeSet::new());
-        Self { hits, cold_ranges, deleted, count, scanned_until: SEQUENCE_END, queue, bytes_max }
+    fn new(queue: &Queue, count: usize, bytes_max: usize) -> Self {
+        Self {
+            hits: Vec::new(),
+            cold_ranges: Vec::new(),
+            deleted: BTreeSet::new(),
+            count,
+            scanned_until: SEQUENCE_END,
+            queue: queue.record().id,
+            bytes_max,
+            count_min: 1,
+            delay: queue.settings().delay,
+            delay_barrier: queue.delay_barrier().unwrap_or(SEQUENCE_END),
+        }
     }
 
     /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
@@ -300,7 +329,8 @@ impl PeekJob {
                 self.scanned_until = self.scanned_until.min(last.next());
             }
             let messages = messages.into_iter().filter(|message| !self.deleted.contains(&message.sequence));
-            self.hits.extend(messages.map(|message| PeekHit::untracked(sub_queue.sub_queue, message)));
+            let to_hit = |message| PeekHit::untracked(sub_queue.sub_queue, message, self.delay_barrier);
+            self.hits.extend(messages.map(to_hit));
         }
         self.hits.sort_by_key(|hit| hit.sequence);
         let end = self.hits.partition_point(|hit| hit.sequence < self.scanned_until).min(self.count);
@@ -310,7 +340,7 @@ impl PeekJob {
     }
 }
 
-/// Loads matches until the job's byte limit is reached; the first match is loaded whatever its size. Skips
+/// Loads matches until the job's byte limit is reached, but at least `count_min` of them. Skips
 /// messages that were removed in the meantime.
 fn load_page(
     reader: &Reader,
@@ -325,11 +355,12 @@ fn load_page(
         };
         let Some(message) = message else { continue };
         bytes += message.content.0.len();
-        if bytes > job.bytes_max && !items.is_empty() {
+        if bytes > job.bytes_max && items.len() >= job.count_min {
             return Ok(Page { items, next: Some(*sequence) });
         }
         items.push(PeekedMessage {
             sub_queue: *sub_queue,
+            delay: delay_of(&message, *sub_queue, job.delay),
             message,
             state: *state,
             delivery_state: delivery_state.take(),

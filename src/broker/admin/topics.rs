@@ -4,7 +4,7 @@
 //! bindings count towards the limit (`broker.bindings_max`) of the caller that created the topic.
 
 use bbq_engine::{Outcome, Topic, TopicOutcome};
-use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, TopicCommand, TopicName};
+use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName};
 
 use crate::broker::batch::Batch;
 use crate::broker::error::BrokerError;
@@ -39,6 +39,7 @@ pub(crate) fn delete(
     topic: &TopicName,
 ) -> Result<(), BrokerError> {
     let result = change_topic(state, batch, TopicCommand::Delete(topic.clone()), topic, None);
+    state.removals_mut().remove_topic(topic);
     refresh_usage(state, topic, caller);
     result
 }
@@ -138,8 +139,9 @@ fn topic_view(state: &State, name: &TopicName, topic: &Topic) -> TopicView {
     TopicView { name: name.clone(), created_at: topic.created_at(), bindings }
 }
 
-fn named_binding(state: &State, binding: &Binding) -> Option<NamedBinding> {
+fn named_binding(state: &State, binding: &Binding) -> Option<(NamedBinding, QueueOrigin)> {
     let Binding { queue, pattern, attributes } = binding;
-    let queue = state.engine().queue(*queue)?.record().name.clone();
-    Some(NamedBinding { queue, pattern: pattern.clone(), attributes: attributes.clone() })
+    let record = state.engine().queue(*queue)?.record();
+    let (queue, pattern, attributes) = (record.name.clone(), pattern.clone(), attributes.clone());
+    Some((NamedBinding { queue, pattern, attributes }, record.origin))
 }

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bbq_engine::{EndedLease, Engine, LeaseEnd, Queue};
+use bbq_engine::{EndedLease, LeaseEnd, RestoredLease};
 use bbq_types::{
-    Attempt, Consumer, CountedAttempts, Credit, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms,
-    QueueId, Receipt, ReceiptFailure, Sequence, SessionId, Timestamp,
+    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, Receipt, ReceiptFailure,
+    Sequence, SessionId, Timestamp,
 };
 use tokio::sync::mpsc;
 
@@ -23,7 +23,7 @@ use super::delivery::{
     Delivery, DeliveryBatch, SendState, StreamEvent, UnsentCounters, split_into_responses,
 };
 use super::read_ahead::{ReadAhead, TotalReadAheadBytes};
-use super::ring::ConsumerRing;
+use super::ring::{ConsumerRing, NewConsumer};
 use crate::broker::batch::{Batch, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::types::Reply;
@@ -35,7 +35,6 @@ pub(super) struct ConnectedConsumer {
     pub(super) lease_duration: Option<Duration>,
     pub(super) identity: Arc<Consumer>,
     pub(super) unsent: Arc<UnsentCounters>,
-    pub(super) unsettled: UnsettledDeliveries,
     pub(super) channel: DeliveryChannel,
 }
 
@@ -82,14 +81,7 @@ impl DeliveryChannel {
 }
 
 impl Consumers {
-    /// Registers a consumer. `held` is the credit that its resumed leases already use.
-    pub(super) fn register(
-        &mut self,
-        id: LeaseOwnerId,
-        credit: Credit,
-        held: Credit,
-        consumer: ConnectedConsumer,
-    ) {
+    pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
             ring: ConsumerRing::default(),
@@ -97,10 +89,7 @@ impl Consumers {
             stream_count: 0,
             timed_out_receives: Vec::new(),
         });
-        queue_consumers.ring.join(id, credit, held, Arc::clone(&consumer.unsent));
-        if consumer.unsettled.has_concurrency() {
-            queue_consumers.ring.set_concurrent(id);
-        }
+        queue_consumers.ring.join(id, slot, Arc::clone(&consumer.unsent));
         queue_consumers.stream_count += consumer.channel.stream_count();
         if let Some(session) = consumer.identity.session {
             self.sessions.insert((consumer.queue, session), id);
@@ -134,6 +123,10 @@ impl Consumers {
         };
         let duration = consumer.lease_duration.unwrap_or(default_duration);
         Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.identity) })
+    }
+
+    pub(crate) fn is_connected(&self, id: LeaseOwnerId) -> bool {
+        self.consumer(id).is_some()
     }
 
     pub(super) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
@@ -178,34 +171,9 @@ impl Consumers {
         self.of_queue(queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
-    pub(crate) fn read_ahead(&self, queue: QueueId) -> Option<&ReadAhead> {
-        self.of_queue(queue).map(|queue_consumers| &queue_consumers.read_ahead)
-    }
-
-    pub(crate) fn has_declared_concurrency(&self, id: LeaseOwnerId) -> bool {
-        self.by_id.get(&id).is_some_and(|consumer| consumer.unsettled.has_concurrency())
-    }
-
-    /// The attempts that a connected consumer may have started. See [`UnsettledDeliveries`].
-    pub(crate) fn started_attempts(&self, engine: &Engine, id: LeaseOwnerId) -> Option<CountedAttempts> {
-        self.by_id.get(&id).map(|consumer| consumer.unsettled.started_attempts(engine, consumer.queue, id))
-    }
-
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
-    pub(super) fn deliver(
-        &mut self,
-        engine: &Engine,
-        batch: &mut Batch,
-        id: LeaseOwnerId,
-        deliveries: Vec<Delivery>,
-    ) {
-        let Some(ConnectedConsumer { channel, unsent, unsettled, queue, .. }) = self.by_id.get_mut(&id)
-        else {
-            return;
-        };
-        let attempts =
-            deliveries.iter().map(|delivery| (delivery.receipt.sequence, delivery.receipt.attempt));
-        unsettled.add(engine.queue(*queue), id, attempts);
+    pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
+        let Some(ConnectedConsumer { channel, unsent, .. }) = self.by_id.get_mut(&id) else { return };
         match channel {
             DeliveryChannel::Stream(stream) => {
                 for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
@@ -226,6 +194,21 @@ impl Consumers {
         }
     }
 
+    /// Charges the credit of restored leases. Calls `reschedule` for each queue in which that may have ended
+    /// a consumer's probation.
+    pub(crate) fn on_leases_restored(
+        &mut self,
+        restored: &[RestoredLease],
+        mut reschedule: impl FnMut(QueueId),
+    ) {
+        for lease in restored {
+            if let Some(queue_consumers) = self.by_queue.get_mut(&lease.queue) {
+                queue_consumers.ring.on_lease_restored(lease);
+                reschedule(lease.queue);
+            }
+        }
+    }
+
     /// Returns the credit of ended leases, and notifies each stream of the leases that it did not end itself.
     /// Calls `reschedule` for each queue in which a consumer may have regained credit.
     pub(crate) fn on_leases_ended(
@@ -235,29 +218,13 @@ impl Consumers {
         mut reschedule: impl FnMut(QueueId),
     ) {
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
-        for &EndedLease { receipt, lease_owner, end, size } in ended {
+        for lease @ &EndedLease { receipt, lease_owner, end, .. } in ended {
             let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else { continue };
-            match end {
-                LeaseEnd::Settled => {
-                    if queue_consumers.ring.on_settled(lease_owner, size)
-                        && let Some(consumer) = self.by_id.get_mut(&lease_owner)
-                    {
-                        consumer.unsettled.on_settled();
-                    }
-                }
-                LeaseEnd::Expired => {
-                    queue_consumers.ring.on_lease_timeout(lease_owner, receipt.sequence, size, batch.now);
-                    if let Some(consumer) = self.by_id.get_mut(&lease_owner) {
-                        consumer.unsettled.on_lease_timeout();
-                    }
-                }
-                LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {
-                    queue_consumers.ring.return_credit(lease_owner, size);
-                }
-            }
+            queue_consumers.ring.on_lease_ended(lease, batch.now);
             reschedule(receipt.queue);
             let failure = match end {
                 LeaseEnd::Expired => ReceiptFailure::Expired,
+                LeaseEnd::TimedOut => ReceiptFailure::TimedOut,
                 LeaseEnd::Revoked => ReceiptFailure::Superseded,
                 LeaseEnd::Deleted => ReceiptFailure::Gone,
                 LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
@@ -270,26 +237,16 @@ impl Consumers {
     }
 
     /// Tells a connected stream that it has lost these leases.
-    pub(crate) fn notify_lost(
-        &self,
-        batch: &mut Batch,
-        id: LeaseOwnerId,
-        lost: Vec<(Receipt, ReceiptFailure)>,
-    ) {
+    fn notify_lost(&self, batch: &mut Batch, id: LeaseOwnerId, lost: Vec<(Receipt, ReceiptFailure)>) {
         if let Some(DeliveryChannel::Stream(stream)) = self.by_id.get(&id).map(|consumer| &consumer.channel) {
             batch.send_after_commit(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
         }
     }
 
-    /// Handles an ack. Returns `true` if the ack arrived after its lease had timed out, and therefore ended
+    /// Handles an ack. Returns `true` if the ack arrived after its lease had expired, and therefore ended
     /// the consumer's probation (see [`ring`](super::ring)).
     pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
-        let id =
-            self.by_queue.get_mut(&queue).and_then(|queue_consumers| queue_consumers.ring.on_ack(sequence));
-        if let Some(consumer) = id.and_then(|id| self.by_id.get_mut(&id)) {
-            consumer.unsettled.on_settled();
-        }
-        id.is_some()
+        self.by_queue.get_mut(&queue).is_some_and(|queue_consumers| queue_consumers.ring.on_ack(sequence))
     }
 
     /// Puts a consumer back into the rotation after it has sent some deliveries, and returns its queue.
@@ -334,88 +291,6 @@ impl Consumers {
     pub(super) fn read_ahead_bytes(&self) -> usize {
         self.read_ahead_bytes.load(Ordering::Relaxed)
     }
-}
-
-/// The minimum number of entries at which `UnsettledDeliveries` sweeps out settled deliveries.
-const UNSETTLED_SWEEP_MIN: usize = 64;
-
-/// A stream's unsettled deliveries, in the order in which they were sent.
-///
-/// A consumer with a declared concurrency of N can have started only the first N of them. When its stream
-/// breaks or its leases time out, only those count as attempts. Settled deliveries are removed lazily.
-#[derive(Debug, Default)]
-pub(super) struct UnsettledDeliveries {
-    /// How many messages the consumer processes concurrently; 0 if undeclared, in which case nothing is
-    /// recorded.
-    concurrency: usize,
-    /// The number of leases that timed out since the consumer last settled one. Each of those messages
-    /// presumably still occupies a handler.
-    timed_out: usize,
-    sent: VecDeque<(Sequence, Attempt)>,
-    /// The length of `sent` above which settled deliveries are swept out.
-    sweep_at: usize,
-}
-
-impl UnsettledDeliveries {
-    pub(super) fn new(concurrency: u32) -> Self {
-        let concurrency = usize::try_from(concurrency).unwrap_or(usize::MAX);
-        Self { concurrency, timed_out: 0, sent: VecDeque::new(), sweep_at: UNSETTLED_SWEEP_MIN }
-    }
-
-    pub(super) fn has_concurrency(&self) -> bool {
-        self.concurrency > 0
-    }
-
-    pub(super) fn on_lease_timeout(&mut self) {
-        self.timed_out += 1;
-    }
-
-    pub(super) fn on_settled(&mut self) {
-        self.timed_out = 0;
-    }
-
-    /// Records deliveries that are about to be sent.
-    pub(super) fn add(
-        &mut self,
-        queue: Option<&Queue>,
-        lease_owner: LeaseOwnerId,
-        messages: impl IntoIterator<Item = (Sequence, Attempt)>,
-    ) {
-        if self.concurrency == 0 {
-            return;
-        }
-        self.sent.extend(messages);
-        if self.sent.len() > self.sweep_at {
-            self.sent.retain(|&sent| queue.is_some_and(|queue| holds_lease(queue, lease_owner, sent)));
-            self.sweep_at = UNSETTLED_SWEEP_MIN.max(2 * self.sent.len());
-        }
-    }
-
-    /// The attempts that count if the consumer's leases end now: those that it may have started.
-    pub(super) fn started_attempts(
-        &self,
-        engine: &Engine,
-        queue: QueueId,
-        lease_owner: LeaseOwnerId,
-    ) -> CountedAttempts {
-        if self.concurrency == 0 {
-            return CountedAttempts::All;
-        }
-        let Some(queue) = engine.queue(queue) else { return CountedAttempts::None };
-        let held = self.sent.iter().filter(|&&sent| holds_lease(queue, lease_owner, sent));
-        let available_handlers = self.concurrency.saturating_sub(self.timed_out);
-        let mut started: Vec<_> = held.take(available_handlers).map(|&(sequence, _)| sequence).collect();
-        started.sort_unstable();
-        CountedAttempts::Only(started.into())
-    }
-}
-
-fn holds_lease(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (Sequence, Attempt)) -> bool {
-    let delivery_state =
-        queue.delivery_state(sequence).filter(|delivery_state| delivery_state.attempt == attempt);
-    delivery_state
-        .and_then(|delivery_state| delivery_state.lease())
-        .is_some_and(|lease| lease.lease_owner.id() == lease_owner)
 }
 
 /// The minimum number of entries at which `UnsentBatches` sweeps out idle streams.

@@ -5,7 +5,7 @@
 //!   [`SendState`] decides which.
 //! - A batch is counted in its consumer's [`UnsentCounters`] until the transport takes the batch, or the
 //!   stream skips it because it was withdrawn.
-//! - Dropping a [`Subscription`] or a [`LeaseGuard`] requeues the consumer's messages.
+//! - Dropping a [`Subscription`] or a [`LeaseGuard`] tells the broker that the consumer is gone.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -15,21 +15,22 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bbq_types::{
-    Credit, LeaseOwnerId, LeaseRef, Receipt, ReceiptFailure, StoredMessage, Timestamp, remaining_share,
+    Credit, Duration, LeaseOwnerId, LeaseRef, Receipt, ReceiptFailure, StoredMessage, Timestamp,
+    remaining_share,
 };
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
 use crate::broker::error::BrokerError;
 use crate::broker::events::BrokerEvent;
-use crate::broker::types::FailedReceipt;
+use crate::broker::types::{Disconnect, FailedReceipt};
 use crate::limits::CallerName;
 
 /// The maximum total size of the deliveries in one response, in bytes. It is below gRPC's default receive
 /// limit of 4 MiB.
 pub const RESPONSE_BYTES_MAX: u64 = (4 << 20) - (64 << 10);
 /// An upper bound on the bytes that an encoded delivery adds to its message.
-pub const DELIVERY_OVERHEAD: u64 = 128;
+pub const DELIVERY_OVERHEAD: u64 = 144;
 /// The maximum number of deliveries in one response, which bounds the cost of withdrawing a batch.
 const RESPONSE_MESSAGES_MAX: usize = 2048;
 
@@ -44,6 +45,8 @@ pub struct Delivery {
     pub is_last_attempt: bool,
     /// When the lease ends; `None` in an at-most-once queue.
     pub lease_expires_at: Option<Timestamp>,
+    /// The length of the lease, before `processing_timeout` is applied.
+    pub lease_duration: Duration,
     pub message: StoredMessage,
 }
 
@@ -199,31 +202,36 @@ pub struct LeaseGuard {
     events: mpsc::UnboundedSender<BrokerEvent>,
     /// The response of a Receive call, until the transport has taken it.
     pub(crate) unsent: Option<UnsentResponse>,
-    keeps_leases: bool,
+    /// Whether the broker needs no further event about this consumer.
+    is_done: bool,
 }
 
 impl LeaseGuard {
     pub(crate) fn new(lease_owner: LeaseOwnerId, events: mpsc::UnboundedSender<BrokerEvent>) -> Self {
-        Self { lease_owner, events, unsent: None, keeps_leases: false }
+        Self { lease_owner, events, unsent: None, is_done: false }
     }
 
     /// Confirms that the consumer has the messages. Their leases now last until they are settled or time out.
     pub fn keep(mut self) {
-        self.keeps_leases = true;
+        self.is_done = true;
         self.unsent.take().into_iter().for_each(UnsentResponse::mark_sent);
+    }
+
+    fn disconnect(&mut self, disconnect: Disconnect) {
+        if !std::mem::replace(&mut self.is_done, true) {
+            // If the broker has stopped, the next broker to start deals with the leases.
+            let _ = self.events.send(BrokerEvent::Disconnected(self.lease_owner, disconnect));
+        }
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        if !self.keeps_leases {
-            // If the broker has stopped, the next broker to start requeues the messages.
-            let _ = self.events.send(BrokerEvent::Disconnected(self.lease_owner));
-        }
+        self.disconnect(Disconnect::Closed);
     }
 }
 
-/// The receiving end of a Subscribe stream. Dropping it requeues its leased messages immediately.
+/// The receiving end of a Subscribe stream. Dropping it ends the stream with [`Disconnect::Closed`].
 pub struct Subscription {
     receiver: mpsc::UnboundedReceiver<StreamEvent>,
     /// The permit of the most recently returned batch. It is released at the next poll, because the transport
@@ -244,13 +252,9 @@ impl Subscription {
         }
     }
 
-    /// Closes the stream from the server's side. If the consumer has a session, its leases are kept for
-    /// `broker.session_grace_ms` so that it can reconnect.
-    pub fn detach(&mut self) {
-        if !std::mem::replace(&mut self.guard.keeps_leases, true) {
-            // If the broker has stopped, the next broker starts the grace period.
-            let _ = self.guard.events.send(BrokerEvent::Detached(self.guard.lease_owner));
-        }
+    /// Ends the stream, and tells the broker how. Only the first call has an effect.
+    pub fn disconnect(&mut self, disconnect: Disconnect) {
+        self.guard.disconnect(disconnect);
     }
 
     /// Polls for the next event. Each event fits into one response.
@@ -366,10 +370,6 @@ impl UnsentCounters {
             || messages < u64::from(limit.messages)
                 && self.bytes.load(SeqCst).saturating_add(u64::from(size)) <= limit.bytes
                 && self.caller_share.has_capacity(size)
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.messages.load(SeqCst) == 0
     }
 
     pub(crate) fn add(&self, size: u32) {

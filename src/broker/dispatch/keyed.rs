@@ -1,13 +1,13 @@
 //! The dispatch pass for BY_KEY queues, where messages with the same ordering key are delivered in order.
 //!
-//! The pass first assigns the *heads*: requeued or previously blocked messages that are now first for their
-//! key. It then scans the *untracked* messages, which no pass has seen yet. If an earlier message with the
+//! The pass assigns the *heads*: requeued or previously blocked messages that are now first for their
+//! key. It also scans the *untracked* messages, which no pass has seen yet. If an earlier message with the
 //! same key prevents delivery, the message is marked as *blocked* and skipped, so that it neither stalls
 //! other keys nor is scanned again.
 
 use std::collections::HashMap;
 
-use bbq_engine::{Eligibility, Queue};
+use bbq_engine::{Eligibility, Queue, ReadyClass};
 use bbq_store::Lookup;
 use bbq_types::{
     Epoch, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
@@ -47,16 +47,16 @@ pub(super) fn plan_pass(
         (ConsumerSelector::new(queue, epoch), HashMap::new(), PassPlan::default());
     let may_expire = queue.may_expire();
     let mut keyed = KeyedPass { store, queue, epoch, now, may_expire, selector, assigned, capacity, pass };
-    if keyed.assign_heads(queue_consumers) == WalkControl::Continue {
-        let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
-        walk_untracked(store, queue, Priority::default(), read_ahead, |item| match item {
-            WalkItem::Ready(_, message) => keyed.visit_untracked(ring, message),
-            WalkItem::Cold => {
-                keyed.pass.needs_read = true;
-                WalkControl::Stop
+    for class in queue.class_order() {
+        let flow = match class {
+            ReadyClass::New => keyed.assign_untracked(queue_consumers),
+            ReadyClass::Requeued | ReadyClass::Suspect | ReadyClass::Retry => {
+                keyed.assign_heads(queue_consumers, class)
             }
-            WalkItem::Isolated => unreachable!("ordered queues do not isolate messages"),
-        });
+        };
+        if !keyed.pass.continues_after(class, flow) {
+            break;
+        }
     }
     keyed.pass
 }
@@ -66,17 +66,31 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         self.pass.len() >= PASS_MESSAGES_MAX || !self.selector.has_credit(ring)
     }
 
-    /// Assigns the head of each key. Keys are independent, so a head that is on disk is left for a later
+    fn assign_untracked(&mut self, queue_consumers: &mut QueueConsumers) -> WalkControl {
+        let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
+        walk_untracked(self.store, self.queue, Priority::default(), read_ahead, |item| match item {
+            WalkItem::Ready(_, message) => self.visit_untracked(ring, message),
+            WalkItem::Cold => {
+                self.pass.record_cold(ReadyClass::New);
+                WalkControl::Stop
+            }
+        })
+    }
+
+    /// Assigns the heads of one class. Keys are independent, so a head that is on disk is left for a later
     /// pass.
-    fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers) -> WalkControl {
+    fn assign_heads(&mut self, queue_consumers: &mut QueueConsumers, class: ReadyClass) -> WalkControl {
         let mut cold_heads = Vec::new();
-        for head in self.queue.heads() {
+        for head in self.queue.ready_of(Priority::default(), class) {
             if self.is_done(&queue_consumers.ring) || cold_heads.len() == COLD_HEADS_MAX {
                 return WalkControl::Stop;
             }
+            if class == ReadyClass::Suspect && !self.selector.can_assign_suspect(&queue_consumers.ring, 0) {
+                return WalkControl::SkipClass;
+            }
             let Some(message) = self.find_in_memory(queue_consumers, head) else {
                 cold_heads.push(head);
-                self.pass.needs_read = true;
+                self.pass.record_cold(class);
                 continue;
             };
             let size = message.content.size();
@@ -92,13 +106,17 @@ impl<S: MessageSource> KeyedPass<'_, S> {
                 self.assigned.extend(self.queue.key_of(head).map(|key| (key, None)));
                 continue;
             }
-            let Some(lease_owner) = self.selector.assign(&mut queue_consumers.ring, size) else {
-                return WalkControl::Stop;
+            let is_suspect = class == ReadyClass::Suspect;
+            let lease_owner = match is_suspect {
+                true => self.selector.assign_suspect(&mut queue_consumers.ring, head, size),
+                false => self.selector.assign(&mut queue_consumers.ring, size),
             };
+            let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
             let key = self.queue.key_of(head);
             self.add(queue_consumers, lease_owner, key, message);
             if let Some(key) = key {
-                let all_assigned = self.assign_followers(queue_consumers, lease_owner, key, head);
+                let all_assigned =
+                    !is_suspect && self.assign_followers(queue_consumers, lease_owner, key, head);
                 self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
         }

@@ -16,7 +16,7 @@ pub(super) mod streams;
 
 use std::collections::{BTreeSet, HashMap};
 
-use bbq_engine::{GrantedLease, Outcome, Queue};
+use bbq_engine::{GrantedLease, Outcome, Queue, ReadyClass};
 use bbq_store::{Lookup, Pressure, Store};
 use bbq_types::{
     Attempt, Command, DeliveryState, Epoch, LeaseCandidate, LeaseOwnerId, LeaseTerms, MessageRef,
@@ -41,10 +41,20 @@ const TIMEOUT_READS_MAX: u64 = 16;
 /// The maximum number of passes over one queue per entry. A pass ends early when it meets an expired message.
 const PASSES_MAX: usize = 1024;
 
+/// The messages that a pass could have assigned, had they been read from disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum ColdMessages {
+    #[default]
+    None,
+    Ordinary,
+    /// At least one of them is a suspect. Suspects leave the buffer slowly, so they are read only on demand.
+    WithSuspect,
+}
+
 /// The outcome of one pass.
 struct PassOutcome {
-    /// Whether the pass met a message that must be read from disk.
-    needs_read: bool,
+    /// See [`PassPlan::cold`].
+    cold: ColdMessages,
     /// Whether another pass may make further progress.
     needs_another_pass: bool,
     /// Whether the pass marked at least one message as blocked behind its ordering key.
@@ -80,14 +90,14 @@ impl Dispatcher {
                 state.schedule_mut().schedule_dispatch_after_checkpoint(id);
                 self.complete_timed_out_receives(state, batch, id);
             }
-            expiry.expire_overdue_heads(state, batch, id, None);
+            expiry.on_queue_changed(state, batch.now, id);
         }
     }
 
     fn dispatch_queue(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        let (mut needs_read, mut has_blocked, mut passes) = (false, false, 0);
+        let (mut cold, mut has_blocked, mut passes) = (ColdMessages::None, false, 0);
         while let Some(outcome) = run_pass(state, batch, id) {
-            needs_read = outcome.needs_read;
+            cold = outcome.cold;
             has_blocked |= outcome.has_blocked;
             passes += 1;
             if !outcome.needs_another_pass {
@@ -103,7 +113,7 @@ impl Dispatcher {
             {
                 state.schedule_mut().schedule_dispatch_after_tick(id);
             }
-            refill_read_ahead(state, batch, id, needs_read, has_blocked);
+            refill_read_ahead(state, batch, id, cold, has_blocked);
             self.complete_timed_out_receives(state, batch, id);
         }
     }
@@ -124,8 +134,7 @@ impl Dispatcher {
             self.timed_out_receives.insert(id);
         }
         for (lease_owner, _) in completed {
-            let (replica, consumers) = state.replica_and_consumers();
-            consumers.deliver(&replica.engine, batch, lease_owner, Vec::new());
+            state.consumers_mut().deliver(batch, lease_owner, Vec::new());
         }
     }
 
@@ -158,7 +167,7 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
     let queue_consumers = consumers.of_queue_mut(id)?;
     queue_consumers.ring.fire_timers(now);
     if queue.settings().single_active_consumer {
-        queue_consumers.ring.keep_session_active(replica.engine.any_session_owner(id), epoch);
+        queue_consumers.ring.update_active(replica.engine.any_stream_owner(id), epoch);
     }
     let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
     let mut pass = plan_pass(&input, queue_consumers);
@@ -167,8 +176,7 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
         state.schedule_mut().schedule_dispatch(id);
     }
     let has_blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
-    let outcome =
-        PassOutcome { needs_read: pass.needs_read, needs_another_pass: pass.needs_another_pass, has_blocked };
+    let outcome = PassOutcome { cold: pass.cold, needs_another_pass: pass.needs_another_pass, has_blocked };
     if !pass.expired.is_empty() {
         expire(state, batch, id, std::mem::take(&mut pass.expired));
     }
@@ -194,8 +202,12 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
     let terms: Vec<LeaseTerms> =
         owners.iter().filter_map(|&owner| state.consumers().lease_terms(owner, default_duration)).collect();
     debug_assert_eq!(terms.len(), owners.len(), "every assigned consumer must be connected");
-    let deadlines: Vec<_> =
-        terms.iter().map(|terms| has_leases.then(|| batch.now.after(terms.duration))).collect();
+    let timing = |terms: &LeaseTerms| {
+        let deadline =
+            has_leases.then(|| queue.settings().lease_deadline(batch.now, batch.now, terms.duration));
+        (terms.duration, deadline)
+    };
+    let timings: Vec<_> = terms.iter().map(timing).collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
@@ -212,18 +224,20 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
             granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
             if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
-                queue_consumers.ring.unassign(owner, candidate.size);
+                queue_consumers.ring.unassign(owner, candidate.sequence, candidate.size);
             }
             continue;
         };
         delivered += 1;
         redelivered += u64::from(attempt > Attempt(1));
         let receipt = Receipt { queue: id, sequence, attempt, epoch };
+        let (lease_duration, lease_expires_at) = timings.get(index).copied().unwrap_or_default();
         deliveries.push(Delivery {
             receipt,
             attempt: counted_attempts,
             is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
-            lease_expires_at: deadlines.get(index).copied().flatten(),
+            lease_expires_at,
+            lease_duration,
             message,
         });
     }
@@ -231,16 +245,22 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
     let activity = state.activity_mut(id);
     activity.delivered += delivered;
     activity.redelivered += redelivered;
-    let (replica, consumers) = state.replica_and_consumers();
     for (owner, deliveries) in owners.into_iter().zip(by_owner) {
         if !deliveries.is_empty() {
-            consumers.deliver(&replica.engine, batch, owner, deliveries);
+            state.consumers_mut().deliver(batch, owner, deliveries);
         }
     }
 }
 
 /// Drops stale messages from the queue's read-ahead buffer, and requests a read if the buffer is running low.
-fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_read: bool, has_blocked: bool) {
+fn refill_read_ahead(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    cold: ColdMessages,
+    has_blocked: bool,
+) {
+    let needs_read = cold != ColdMessages::None;
     let (queue_bytes_max, total_bytes_max) =
         (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
     let (replica, consumers) = state.replica_and_consumers();
@@ -252,9 +272,10 @@ fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_re
             true => Sequence(u64::MAX),
             false => queue.sub_queue(sub_queue.priority()).cursor,
         };
+        // The head of a key stays even above the limit. The next read would fetch it again, without end.
         queue_consumers.read_ahead.drop_stale(keep_from, |sequence| {
             queue.delivery_state(sequence).is_some_and(DeliveryState::is_ready)
-                || (is_within_limit && queue.is_blocked(sequence))
+                || queue.is_blocked(sequence) && (is_within_limit || !queue.waits_for_key(sequence))
         });
     }
     if queue_consumers.read_ahead.is_read_in_flight()
@@ -279,7 +300,7 @@ fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, needs_re
     let request = queue_consumers.read_ahead.plan_next_read(
         &replica.store,
         queue,
-        &queue_consumers.ring,
+        cold == ColdMessages::WithSuspect,
         bytes,
         messages,
     );
@@ -329,8 +350,8 @@ pub struct PassPlan {
     pub needs_another_pass: bool,
     /// The number of tombstones (deleted messages that are still stored) skipped after the first assignment.
     skipped_tombstones: usize,
-    /// Whether the pass met a ready message that must be read from disk.
-    needs_read: bool,
+    /// Whether the pass met ready messages that must be read from disk.
+    cold: ColdMessages,
     /// How many untracked messages this pass starts to track.
     newly_tracked: usize,
     /// Whether the pass hit the limit on tracked messages.
@@ -344,10 +365,23 @@ impl PassPlan {
         self.candidates.len()
     }
 
+    fn record_cold(&mut self, class: ReadyClass) {
+        let cold =
+            if class == ReadyClass::Suspect { ColdMessages::WithSuspect } else { ColdMessages::Ordinary };
+        self.cold = self.cold.max(cold);
+    }
+
     /// Returns, and records, whether the pass has used up its capacity for newly tracked messages.
     fn is_at_tracked_limit(&mut self, capacity: RemainingCapacity) -> bool {
         self.hit_tracked_limit = self.newly_tracked as u64 >= capacity.tracked_messages;
         self.hit_tracked_limit
+    }
+
+    /// Whether to go on to the next class after the walk over `class` has ended with `flow`. A memory limit
+    /// stops only the new messages, because those that are already tracked need no more memory.
+    fn continues_after(&self, class: ReadyClass, flow: WalkControl) -> bool {
+        flow != WalkControl::Stop
+            || class == ReadyClass::New && (self.hit_tracked_limit || self.hit_blocked_limit)
     }
 
     /// Handles an expired message. The engine removes untracked messages only at the head of the queue, so
@@ -368,8 +402,9 @@ impl PassPlan {
             return self.expire(candidate);
         }
         self.skipped_tombstones += 1;
-        self.needs_another_pass = self.skipped_tombstones >= PASS_MESSAGES_MAX;
-        if self.needs_another_pass { WalkControl::Stop } else { WalkControl::Continue }
+        let is_full = self.skipped_tombstones >= PASS_MESSAGES_MAX;
+        self.needs_another_pass |= is_full;
+        if is_full { WalkControl::Stop } else { WalkControl::Continue }
     }
 
     /// Assigns a message to a consumer or, given `None`, marks it as blocked.
@@ -425,6 +460,7 @@ pub fn plan_pass(
     input: &PassInput<'_, impl MessageSource>,
     queue_consumers: &mut QueueConsumers,
 ) -> PassPlan {
+    queue_consumers.ring.follow_settings(input.queue);
     if input.queue.is_by_key() {
         return keyed::plan_pass(input, queue_consumers);
     }
@@ -434,19 +470,20 @@ pub fn plan_pass(
     let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
     let mut selector = ConsumerSelector::new(queue, epoch);
     let (barrier, may_expire) = (queue.fifo_barrier(), queue.may_expire());
-    for priority in queue.ready_priorities() {
-        let flow = walk_ready(store, queue, priority, read_ahead, |item| {
+    let classes =
+        queue.ready_priorities().flat_map(|priority| queue.class_order().map(|class| (priority, class)));
+    for (priority, class) in classes {
+        let flow = walk_class(store, queue, (priority, class), read_ahead, |item| {
             if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return WalkControl::Stop;
             }
             let (sub_queue, message) = match item {
                 WalkItem::Ready(sub_queue, message) => (sub_queue, message),
-                WalkItem::Isolated if selector.has_idle_or_reserve(ring, now) => {
-                    return WalkControl::Continue;
+                WalkItem::Cold if class == ReadyClass::Suspect && !selector.can_assign_suspect(ring, 0) => {
+                    return WalkControl::SkipClass;
                 }
-                WalkItem::Isolated => return WalkControl::SkipIsolated,
                 WalkItem::Cold => {
-                    pass.needs_read = true;
+                    pass.record_cold(class);
                     return WalkControl::Stop;
                 }
             };
@@ -465,17 +502,17 @@ pub fn plan_pass(
                 pass.newly_tracked += usize::from(newly_tracked);
                 return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
-            let lease_owner = if queue.needs_isolation(message.sequence) {
-                selector.assign_isolated(ring, size)
+            let lease_owner = if class != ReadyClass::New && queue.is_suspect(message.sequence) {
+                selector.assign_suspect(ring, message.sequence, size)
             } else {
                 selector.assign(ring, size)
             };
-            let Some(lease_owner) = lease_owner else { return WalkControl::Stop };
+            let Some(lease_owner) = lease_owner else { return WalkControl::after_refusal(class) };
             pass.newly_tracked += usize::from(newly_tracked);
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue
         });
-        if flow == WalkControl::Stop {
+        if !pass.continues_after(class, flow) {
             break;
         }
     }
@@ -487,9 +524,6 @@ enum WalkItem {
     Ready(SubQueue, StoredMessage),
     /// A message that has not been read from disk yet.
     Cold,
-    /// The next message may have crashed a consumer, so it needs an idle one (see [`ring`]). If the visitor
-    /// returns `WalkControl::Continue`, the walk proceeds to that message.
-    Isolated,
 }
 
 /// The visitor's instruction to the walk.
@@ -497,28 +531,30 @@ enum WalkItem {
 enum WalkControl {
     Continue,
     Stop,
-    /// Skip the isolated messages and continue with the untracked ones.
-    SkipIsolated,
+    /// Skip the rest of this class and continue with the next one.
+    SkipClass,
 }
 
-/// Visits the ready messages of one priority in delivery order: requeued messages first, then untracked ones.
-fn walk_ready(
+impl WalkControl {
+    /// The instruction when no consumer can take a message. Other messages do not wait for a suspect.
+    fn after_refusal(class: ReadyClass) -> Self {
+        if class == ReadyClass::Suspect { Self::SkipClass } else { Self::Stop }
+    }
+}
+
+/// Visits the ready messages of one priority and class in delivery order.
+fn walk_class(
     store: &impl MessageSource,
     queue: &Queue,
-    priority: Priority,
+    (priority, class): (Priority, ReadyClass),
     read_ahead: &mut ReadAhead,
     mut visit: impl FnMut(WalkItem) -> WalkControl,
 ) -> WalkControl {
+    if class == ReadyClass::New {
+        return walk_untracked(store, queue, priority, read_ahead, visit);
+    }
     let id = queue.record().id;
-    for sequence in queue.requeued_of(priority) {
-        if queue.needs_isolation(sequence) {
-            match visit(WalkItem::Isolated) {
-                WalkControl::Continue => {}
-                WalkControl::Stop => return WalkControl::Stop,
-                // Isolated messages sort last among the requeued ones.
-                WalkControl::SkipIsolated => break,
-            }
-        }
+    for sequence in queue.ready_of(priority, class) {
         let sub_queue = queue
             .delivery_state(sequence)
             .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
@@ -528,15 +564,17 @@ fn walk_ready(
             Lookup::Gone => unreachable!("a ready message must be in the store"),
         };
         let Some(message) = in_memory else { return visit(WalkItem::Cold) };
-        if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
-            return WalkControl::Stop;
+        let flow = visit(WalkItem::Ready(sub_queue, message));
+        if flow != WalkControl::Continue {
+            return flow;
         }
         read_ahead.take(sub_queue, sequence);
     }
-    walk_untracked(store, queue, priority, read_ahead, visit)
+    WalkControl::Continue
 }
 
 /// Visits the untracked messages of one priority: first those on disk, then the newer ones in the memtable.
+/// Ends at the first message that the queue's `delay` holds back.
 fn walk_untracked(
     store: &impl MessageSource,
     queue: &Queue,
@@ -549,10 +587,16 @@ fn walk_untracked(
     let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_end = store.cold_end(id);
     while remaining > 0 && from < cold_end {
+        if queue.is_held_back(from) {
+            return WalkControl::Continue;
+        }
         let Some(message) = read_ahead.first_untracked_from(sub_queue, from).cloned() else {
             return visit(WalkItem::Cold);
         };
         let sequence = message.sequence;
+        if queue.is_held_back(sequence) {
+            return WalkControl::Continue;
+        }
         if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
             return WalkControl::Stop;
         }
@@ -564,6 +608,9 @@ fn walk_untracked(
         return WalkControl::Continue;
     }
     for message in store.hot_from(id, from) {
+        if queue.is_held_back(message.sequence) {
+            return WalkControl::Continue;
+        }
         if visit(WalkItem::Ready(sub_queue, message)) == WalkControl::Stop {
             return WalkControl::Stop;
         }

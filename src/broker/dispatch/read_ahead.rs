@@ -11,11 +11,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbq_engine::Queue;
+use bbq_engine::{Queue, ReadyClass};
 use bbq_store::{Lookup, Store};
 use bbq_types::{Priority, Sequence, StoredMessage, SubQueue, SubQueueId};
 
-use super::ring::ConsumerRing;
 use crate::broker::events::{ReadKind, ReadRequest};
 
 /// The bytes that all queues together have buffered or reserved.
@@ -164,33 +163,31 @@ const REQUEUED_READ_MAX: usize = 256;
 const UNTRACKED_READ_MAX: usize = 4096;
 
 impl ReadAhead {
-    /// Chooses the next read, if any: highest priority first, and within a priority, requeued messages before
-    /// untracked ones. The read is limited to about `bytes`, and to `messages()` untracked messages.
+    /// Chooses the next read, if any, in the order of a dispatch pass. Suspects are read only if
+    /// `wants_suspects`. The read is limited to about `bytes`, and to `messages()` untracked messages.
     pub(super) fn plan_next_read(
         &self,
         store: &Store,
         queue: &Queue,
-        ring: &ConsumerRing,
+        wants_suspects: bool,
         bytes: usize,
-        messages: impl FnOnce() -> usize,
+        messages: impl Fn() -> usize,
     ) -> Option<ReadRequest> {
-        if queue.is_by_key()
-            && let Some(request) = plan_heads_read(store, queue, self, bytes)
-        {
-            return Some(request);
-        }
-        for priority in queue.ready_priorities() {
-            if let Some(request) = plan_requeued_read(store, queue, self, ring, priority, bytes) {
-                return Some(request);
-            }
-            if let Some(from) = untracked_read_start(store, queue, priority, self) {
+        let plan = |priority, class| match class {
+            ReadyClass::Suspect if !wants_suspects => None,
+            ReadyClass::New => {
+                let from = untracked_read_start(store, queue, priority, self)?;
                 let sub_queue = SubQueue::of(priority);
                 let until = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
                 let messages = messages().min(UNTRACKED_READ_MAX);
-                return Some(ReadRequest::Untracked { sub_queue, from, until, messages, bytes });
+                Some(ReadRequest::Untracked { sub_queue, from, until, messages, bytes })
             }
-        }
-        None
+            _ if queue.is_by_key() => plan_heads_read(store, queue, self, class, bytes),
+            _ => plan_requeued_read(store, queue, self, (priority, class), bytes),
+        };
+        queue
+            .ready_priorities()
+            .find_map(|priority| queue.class_order().into_iter().find_map(|class| plan(priority, class)))
     }
 }
 
@@ -199,6 +196,7 @@ fn plan_heads_read(
     store: &Store,
     queue: &Queue,
     read_ahead: &ReadAhead,
+    class: ReadyClass,
     bytes: usize,
 ) -> Option<ReadRequest> {
     let (id, sub_queue) = (SubQueueId::from(queue.record().id), SubQueue::default());
@@ -207,7 +205,7 @@ fn plan_heads_read(
     };
     let mut sequences: Vec<_> = Vec::new();
     let mut size = 0;
-    for head in queue.heads().filter(needs_read).take(COLD_HEADS_MAX) {
+    for head in queue.ready_of(Priority::default(), class).filter(needs_read).take(COLD_HEADS_MAX) {
         let (followers, _) = queue.followers(head, FOLLOWERS_MAX);
         for sequence in std::iter::once(head).chain(followers.into_iter().filter(needs_read)) {
             let tracked_size = queue.delivery_state(sequence).map(|delivery_state| delivery_state.size);
@@ -225,21 +223,18 @@ fn plan_heads_read(
     (!sequences.is_empty()).then_some(ReadRequest::Tracked { sub_queue, sequences })
 }
 
-/// Plans a read of a priority's first requeued on-disk message, and of those after it in the same sub-queue.
+/// Plans a read of the first on-disk message of a priority and class, and of those after it in the same
+/// sub-queue.
 fn plan_requeued_read(
     store: &Store,
     queue: &Queue,
     read_ahead: &ReadAhead,
-    ring: &ConsumerRing,
-    priority: Priority,
+    (priority, class): (Priority, ReadyClass),
     bytes: usize,
 ) -> Option<ReadRequest> {
     let id = queue.record().id;
-    // An isolated message is not read until a consumer is idle.
-    let is_deliverable = |sequence: &Sequence| !queue.needs_isolation(*sequence) || ring.has_idle_consumer();
     let requeued = queue
-        .requeued_of(priority)
-        .take_while(is_deliverable)
+        .ready_of(priority, class)
         .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)));
     let mut unread = requeued
         .filter(|&(sequence, delivery_state)| {
@@ -260,10 +255,11 @@ fn plan_requeued_read(
         }
         sequences.push(sequence);
     }
+    sequences.sort_unstable();
     Some(ReadRequest::Tracked { sub_queue, sequences })
 }
 
-/// Where the next read of a priority's untracked messages starts, or `None` if none remain on disk.
+/// Where the next read of a priority's untracked messages starts, or `None` if no ready ones remain on disk.
 fn untracked_read_start(
     store: &Store,
     queue: &Queue,
@@ -274,5 +270,5 @@ fn untracked_read_start(
     let sub_queue = SubQueue::of(priority);
     let from = read_ahead.end_of_run(sub_queue, record.cursor);
     let cold_end = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
-    (record.messages > 0 && from < cold_end).then_some(from)
+    (record.messages > 0 && from < cold_end && !queue.is_held_back(from)).then_some(from)
 }

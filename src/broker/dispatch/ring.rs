@@ -2,28 +2,50 @@
 //!
 //! A consumer's *credit* is how many more messages and bytes it may hold; it returns when the consumer
 //! *settles* (acks or nacks) a message. Consumers without credit leave the rotation, so they cost nothing.
-//! This state is local to the leader; only the resulting leases are replicated. Three rules restrict the
+//! This state is local to the leader; only the resulting leases are replicated. Four rules restrict the
 //! choice:
 //!
 //! - **Ordering.** A consumer that processes messages concurrently gets only one message at a time from a
 //!   FIFO queue or from one ordering key (an *ordering group*), because it would otherwise reorder them.
-//! - **Probation.** A consumer whose lease timed out may be dead. It is suspended for
+//! - **Probation.** A consumer whose lease expired may be dead. It is suspended for
 //!   [`SUSPENSION_DURATION`] and then gets one message at a time until it settles one, so that it wastes few
-//!   delivery attempts. A late ack also ends probation.
-//! - **Isolation.** A message that may have crashed a consumer is delivered only to an idle consumer, which
-//!   gets nothing else until that message is settled. If no consumer is idle, one is *reserved*: it gets no
-//!   new messages, so that it becomes idle.
+//!   delivery attempts. A late ack, nack or extension also ends probation.
+//! - **Suspects.** A consumer holds at most one message that is suspected of crashing consumers, beside its
+//!   other messages. If it crashes, that message is charged.
+//! - **Processing timeouts** run from the delivery. In a queue that has one, a consumer gets no message that
+//!   it cannot start at once.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{Eligibility, Queue};
+use bbq_engine::{Eligibility, EndedLease, LeaseEnd, Queue, RestoredLease};
 use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::delivery::UnsentCounters;
 
-/// How many consumers in the ring are examined when searching for an idle one.
-const IDLE_SCAN_MAX: usize = 64;
+/// How many consumers without a suspect are examined when searching for one that can take a suspect.
+const SUSPECT_SCAN_MAX: usize = 64;
+
+/// A consumer that joins a [`ConsumerRing`].
+#[derive(Clone, Debug)]
+pub struct NewConsumer {
+    /// The most that it may hold at once. With zero messages, it gets no new ones.
+    pub limit: Credit,
+    /// How many messages it processes concurrently; 0 if undeclared.
+    pub concurrency: u32,
+    /// The credit that its resumed leases use.
+    pub held: Credit,
+    /// The suspects among its resumed leases.
+    pub suspects: Vec<Sequence>,
+}
+
+impl NewConsumer {
+    /// A consumer that holds nothing yet.
+    #[must_use]
+    pub fn new(limit: Credit, concurrency: u32) -> Self {
+        Self { limit, concurrency, held: Credit::default(), suspects: Vec::new() }
+    }
+}
 
 /// The consumers that are eligible for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +69,13 @@ pub struct ConsumerRing {
     rotation: VecDeque<LeaseOwnerId>,
     /// Consumers that lacked byte credit for a message, keyed by the bytes that they have left.
     byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
-    reservation: Reservation,
+    /// The suspects of each consumer that holds any. It has several only if it took back an expired lease.
+    suspects: BTreeMap<LeaseOwnerId, Vec<Sequence>>,
     probation: Probation,
-    /// The single active consumer, if a resumed session holds that role. If this is `None`, the oldest
-    /// consumer is the active one.
+    /// Whether consumers get only as many messages as they process concurrently.
+    limits_prefetch: bool,
+    /// The single active consumer, once it has held leases. If this is `None`, the first consumer in
+    /// `by_join_order` is the active one.
     active: Option<LeaseOwnerId>,
     /// Whether the active session still holds leases but has not reconnected. While this is set, no other
     /// consumer may take over.
@@ -58,40 +83,43 @@ pub struct ConsumerRing {
 }
 
 impl ConsumerRing {
-    /// Adds a consumer. `held` is the credit used by its resumed leases. If `limit` is zero messages, the
-    /// consumer gets no new messages.
-    pub fn join(
-        &mut self,
-        lease_owner: LeaseOwnerId,
-        limit: Credit,
-        held: Credit,
-        unsent: Arc<UnsentCounters>,
-    ) {
-        let join_index = self.next_join_index;
+    pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
+        let NewConsumer { limit, concurrency, held, suspects } = consumer;
+        let mut slot = ConsumerSlot {
+            limit,
+            requested_messages: limit.messages,
+            concurrency,
+            held,
+            unsent,
+            probation_state: ProbationState::Healthy,
+            is_stalled: false,
+            position: SlotPosition::Parked,
+            join_index: self.next_join_index,
+        };
+        if self.limits_prefetch {
+            slot.limit.messages = slot.messages_without_prefetch();
+        }
+        self.by_join_order.insert(slot.join_index, lease_owner);
         self.next_join_index += 1;
-        self.by_join_order.insert(join_index, lease_owner);
-        let (probation_state, position) = (ProbationState::Healthy, SlotPosition::Parked);
-        let (has_isolated, is_concurrent) = (false, false);
-        self.slots.insert(
-            lease_owner,
-            ConsumerSlot {
-                limit,
-                held,
-                unsent,
-                probation_state,
-                has_isolated,
-                is_concurrent,
-                position,
-                join_index,
-            },
-        );
+        self.slots.insert(lease_owner, slot);
+        if !suspects.is_empty() {
+            self.suspects.insert(lease_owner, suspects);
+        }
         self.readmit(lease_owner);
     }
 
-    /// Records that a consumer processes messages concurrently.
-    pub fn set_concurrent(&mut self, lease_owner: LeaseOwnerId) {
-        if let Some(slot) = self.slots.get_mut(&lease_owner) {
-            slot.is_concurrent = true;
+    /// Follows the queue's `processing_timeout`, which can change while consumers are connected.
+    pub fn follow_settings(&mut self, queue: &Queue) {
+        let limits_prefetch = queue.settings().processing_timeout > Duration(0);
+        if std::mem::replace(&mut self.limits_prefetch, limits_prefetch) == limits_prefetch {
+            return;
+        }
+        for lease_owner in self.by_join_order.values().copied().collect::<Vec<_>>() {
+            if let Some(slot) = self.slots.get_mut(&lease_owner) {
+                slot.limit.messages =
+                    if limits_prefetch { slot.messages_without_prefetch() } else { slot.requested_messages };
+            }
+            self.readmit(lease_owner);
         }
     }
 
@@ -100,60 +128,84 @@ impl ConsumerRing {
             self.by_join_order.remove(&slot.join_index);
             self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
         }
-        if self.reservation.lease_owner() == Some(lease_owner) {
-            self.reservation.cancel();
-        }
+        self.suspects.remove(&lease_owner);
         if self.rotation.len() > 64 && self.rotation.len() > 2 * self.slots.len() {
             self.rotation.retain(|lease_owner| self.slots.contains_key(lease_owner));
         }
     }
 
     /// Gives a consumer back the credit for one message of `size` bytes.
-    pub fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+    fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         slot.held.messages = slot.held.messages.saturating_sub(1);
         slot.held.bytes = slot.held.bytes.saturating_sub(u64::from(size));
-        slot.has_isolated &= slot.held.messages > 0;
     }
 
-    /// Restores the credit for a lease that timed out, and puts the consumer on probation.
-    pub fn on_lease_timeout(
-        &mut self,
-        lease_owner: LeaseOwnerId,
-        sequence: Sequence,
-        size: u32,
-        now: Timestamp,
-    ) {
+    /// Returns the credit for a lease that has ended, and records what its end says about the consumer.
+    pub fn on_lease_ended(&mut self, ended: &EndedLease, now: Timestamp) {
+        let &EndedLease { receipt, lease_owner, end, size } = ended;
         self.return_credit(lease_owner, size);
+        self.forget_suspect(lease_owner, receipt.sequence);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
-        if slot.probation_state == ProbationState::Healthy {
-            slot.probation_state = ProbationState::Suspended;
-            self.probation.suspend(lease_owner, now);
+        match end {
+            LeaseEnd::Settled => slot.set_healthy(),
+            LeaseEnd::Expired | LeaseEnd::TimedOut => {
+                // Last in line for the role of single active consumer.
+                slot.is_stalled = true;
+                self.by_join_order.remove(&slot.join_index);
+                slot.join_index = self.next_join_index;
+                self.by_join_order.insert(slot.join_index, lease_owner);
+                self.next_join_index += 1;
+            }
+            LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
         }
-        self.probation.record_timeout(lease_owner, sequence);
+        // A processing timeout is no sign of a dead consumer: it has kept extending the lease.
+        if end == LeaseEnd::Expired {
+            if slot.probation_state == ProbationState::Healthy {
+                slot.probation_state = ProbationState::Suspended;
+                self.probation.suspend(lease_owner, now);
+            }
+            self.probation.record_timeout(lease_owner, receipt.sequence);
+        }
     }
 
-    /// Restores the credit for a settled message. Returns whether that ended the consumer's probation.
-    pub fn on_settled(&mut self, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        let slot = self.slots.get_mut(&lease_owner);
-        let before = slot.map(|slot| std::mem::replace(&mut slot.probation_state, ProbationState::Healthy));
-        self.return_credit(lease_owner, size);
-        before.is_some_and(|probation_state| probation_state != ProbationState::Healthy)
-    }
-
-    /// Handles an ack of a message whose lease had timed out: ends the probation of the consumer that held
-    /// the lease, and returns that consumer.
-    pub fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
-        let lease_owner = self.probation.on_ack(sequence)?;
-        self.slots.get_mut(&lease_owner)?.probation_state = ProbationState::Healthy;
+    /// Charges the credit for an expired lease that its consumer took back, and ends the consumer's
+    /// probation.
+    pub fn on_lease_restored(&mut self, restored: &RestoredLease) {
+        let &RestoredLease { sequence, lease_owner, size, is_suspect, .. } = restored;
         self.readmit(lease_owner);
-        Some(lease_owner)
+        let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        slot.held.messages += 1;
+        slot.held.bytes += u64::from(size);
+        slot.set_healthy();
+        self.probation.on_ack(sequence);
+        if is_suspect {
+            self.suspects.entry(lease_owner).or_default().push(sequence);
+        }
+    }
+
+    fn forget_suspect(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
+        let Some(suspects) = self.suspects.get_mut(&lease_owner) else { return };
+        suspects.retain(|&suspect| suspect != sequence);
+        if suspects.is_empty() {
+            self.suspects.remove(&lease_owner);
+        }
+    }
+
+    /// Handles an ack. If the message's lease had expired, ends the probation of the consumer that held it,
+    /// and returns `true`.
+    pub fn on_ack(&mut self, sequence: Sequence) -> bool {
+        let Some(lease_owner) = self.probation.on_ack(sequence) else { return false };
+        self.slots.entry(lease_owner).and_modify(ConsumerSlot::set_healthy);
+        self.readmit(lease_owner);
+        true
     }
 
     /// Undoes the assignment of a message that the engine did not lease.
-    pub fn unassign(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+    pub fn unassign(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence, size: u32) {
         self.return_credit(lease_owner, size);
+        self.forget_suspect(lease_owner, sequence);
         if let Some(slot) = self.slots.get(&lease_owner) {
             // No notification is needed: the consumer is already back in the ring.
             let _ = slot.unsent.subtract_sent(Credit { messages: 1, bytes: u64::from(size) });
@@ -185,10 +237,6 @@ impl ConsumerRing {
         }
         while let Some(lease_owner) = self.rotation.pop_front() {
             let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
-            if self.reservation.lease_owner() == Some(lease_owner) {
-                slot.position = SlotPosition::Parked;
-                continue;
-            }
             if slot.fits(size) {
                 slot.charge(size);
                 slot.position =
@@ -209,14 +257,11 @@ impl ConsumerRing {
 
     /// Like [`assign`](Self::assign), but restricted to `candidates`.
     pub fn assign_among(&mut self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = match candidates {
-            EligibleConsumers::All => return self.assign(size),
-            EligibleConsumers::Active => self.active_consumer()?,
-            EligibleConsumers::Only(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_hold_several_of_group(lease_owner))?
-            }
-        };
-        if self.reservation.lease_owner() == Some(lease_owner) || !self.slots.get(&lease_owner)?.fits(size) {
+        if candidates == EligibleConsumers::All {
+            return self.assign(size);
+        }
+        let lease_owner = self.only_candidate(candidates)?;
+        if !self.slots.get(&lease_owner)?.fits(size) {
             return None;
         }
         // Take the consumer out of `byte_limited` first, because its key there is about to change.
@@ -225,27 +270,48 @@ impl ConsumerRing {
         Some(lease_owner)
     }
 
-    /// Whether one of `candidates` is idle and can take an isolated message. If not, tries to reserve one.
-    pub fn has_idle_or_reserve(&mut self, candidates: EligibleConsumers, now: Timestamp) -> bool {
-        if self.find_idle(candidates).is_some() {
-            return true;
-        }
-        if self.reservation.may_reserve(now) {
-            let first = match candidates {
-                EligibleConsumers::All => {
-                    self.rotation.iter().copied().find(|lease_owner| self.slots.contains_key(lease_owner))
-                }
-                EligibleConsumers::Active => self.active_consumer(),
-                EligibleConsumers::Only(lease_owner) => Some(lease_owner),
-            };
-            if let Some(lease_owner) = first {
-                self.reservation.reserve(lease_owner, now);
+    /// The consumer that `candidates` stands for, unless that is [`EligibleConsumers::All`].
+    fn only_candidate(&self, candidates: EligibleConsumers) -> Option<LeaseOwnerId> {
+        match candidates {
+            EligibleConsumers::All => None,
+            EligibleConsumers::Active => self.active_consumer(),
+            EligibleConsumers::Only(lease_owner) => {
+                Some(lease_owner).filter(|&lease_owner| self.may_hold_several_of_group(lease_owner))
             }
         }
-        false
     }
 
-    /// Ends the suspensions and the reservation that have expired by `now`.
+    /// Finds one of `candidates` that holds no suspect and has credit for `size` bytes.
+    fn find_for_suspect(&self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
+        let holds_none = |lease_owner: &LeaseOwnerId| !self.suspects.contains_key(lease_owner);
+        let fits =
+            |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(|slot| slot.fits(size));
+        if candidates == EligibleConsumers::All {
+            let byte_limited = self.byte_limited.last().map(|&(_, lease_owner)| lease_owner);
+            let consumers = self.rotation.iter().copied().filter(holds_none).take(SUSPECT_SCAN_MAX);
+            return consumers.chain(byte_limited.filter(holds_none)).find(fits);
+        }
+        self.only_candidate(candidates).filter(holds_none).filter(fits)
+    }
+
+    /// Assigns a suspect to one of `candidates` that holds no other.
+    fn assign_suspect(
+        &mut self,
+        candidates: EligibleConsumers,
+        sequence: Sequence,
+        size: u32,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = self.find_for_suspect(candidates, size)?;
+        self.readmit(lease_owner);
+        self.slots.get_mut(&lease_owner)?.charge(size);
+        self.suspects.insert(lease_owner, vec![sequence]);
+        // Let the next search begin after this consumer.
+        let index = self.rotation.iter().position(|&other| other == lease_owner)?;
+        self.rotation.rotate_left(index + 1);
+        Some(lease_owner)
+    }
+
+    /// Ends the suspensions that are over by `now`.
     pub fn fire_timers(&mut self, now: Timestamp) {
         while let Some(lease_owner) = self.probation.pop_ended(now) {
             if let Some(slot) = self.slots.get_mut(&lease_owner)
@@ -255,85 +321,48 @@ impl ConsumerRing {
                 self.readmit(lease_owner);
             }
         }
-        if let Some(lease_owner) = self.reservation.take_expired(now) {
-            self.readmit(lease_owner);
-        }
     }
 
-    #[must_use]
-    pub fn has_idle_consumer(&self) -> bool {
-        self.find_idle(EligibleConsumers::All).is_some()
-    }
-
-    /// Whether a suspension or a reservation is waiting to expire.
+    /// Whether a suspension is waiting to end.
     #[must_use]
     pub fn has_timers(&self) -> bool {
-        self.reservation.lease_owner().is_some() || !self.probation.is_empty()
-    }
-
-    /// Assigns an isolated message to an idle consumer in `candidates`.
-    pub fn assign_isolated(&mut self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.find_idle(candidates)?;
-        if let Some(reserved) = self.reservation.cancel() {
-            self.readmit(reserved);
-        }
-        self.readmit(lease_owner);
-        let slot = self.slots.get_mut(&lease_owner)?;
-        slot.charge(size);
-        slot.has_isolated = true;
-        Some(lease_owner)
-    }
-
-    /// Finds a consumer that has no leases and no unsent deliveries.
-    fn find_idle(&self, candidates: EligibleConsumers) -> Option<LeaseOwnerId> {
-        let is_idle =
-            |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(ConsumerSlot::is_idle);
-        match candidates {
-            EligibleConsumers::All => {
-                let reserved = self.reservation.lease_owner().filter(is_idle);
-                reserved.or_else(|| self.rotation.iter().take(IDLE_SCAN_MAX).copied().find(is_idle))
-            }
-            EligibleConsumers::Active => self.active_consumer().filter(is_idle),
-            EligibleConsumers::Only(lease_owner) => Some(lease_owner).filter(is_idle),
-        }
+        !self.probation.is_empty()
     }
 
     /// Whether any of `candidates` may have credit for another message.
     #[must_use]
     pub fn has_credit(&self, candidates: EligibleConsumers) -> bool {
-        let lease_owner = match candidates {
-            EligibleConsumers::All => return !self.rotation.is_empty() || !self.byte_limited.is_empty(),
-            EligibleConsumers::Active => self.active_consumer(),
-            EligibleConsumers::Only(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_hold_several_of_group(lease_owner))
-            }
-        };
-        let slot = lease_owner.and_then(|lease_owner| self.slots.get(&lease_owner));
+        if candidates == EligibleConsumers::All {
+            return !self.rotation.is_empty() || !self.byte_limited.is_empty();
+        }
+        let slot = self.only_candidate(candidates).and_then(|lease_owner| self.slots.get(&lease_owner));
         slot.is_some_and(|slot| slot.has_message_credit() && slot.unsent.fits(slot.limit, 0))
     }
 
     /// Whether the consumer may hold several messages of one ordering group.
     fn may_hold_several_of_group(&self, lease_owner: LeaseOwnerId) -> bool {
-        self.slots.get(&lease_owner).is_some_and(|slot| !slot.is_concurrent)
+        !self.limits_prefetch && self.slots.get(&lease_owner).is_some_and(|slot| slot.concurrency == 0)
     }
 
-    /// Keeps the session that holds leases (`session_owner`) as the single active consumer, even if others
-    /// connect first.
-    pub fn keep_session_active(
-        &mut self,
-        session_owner: Option<(Epoch, LeaseOwnerId)>,
-        current_epoch: Epoch,
-    ) {
-        let connected = session_owner
+    /// Updates the single active consumer, given the stream that holds the queue's leases. That stream keeps
+    /// the role, even while it is disconnected. A consumer that let a lease run out gives the role up as soon
+    /// as it holds none.
+    pub fn update_active(&mut self, holder: Option<(Epoch, LeaseOwnerId)>, current_epoch: Epoch) {
+        let connected = holder
             .filter(|(epoch, lease_owner)| *epoch == current_epoch && self.slots.contains_key(lease_owner));
-        self.awaits_active_session = connected != session_owner;
-        self.active = connected.map(|(_, lease_owner)| lease_owner).or(self.active);
+        self.awaits_active_session = connected != holder;
+        let keeps_role = |active: &LeaseOwnerId| self.slots.get(active).is_some_and(|slot| !slot.is_stalled);
+        self.active = connected.map(|(_, lease_owner)| lease_owner).or(self.active.filter(keeps_role));
     }
 
-    /// The single active consumer; `None` while the active session is disconnected.
+    /// The single active consumer; `None` while the active session is disconnected, or while a stalled
+    /// consumer that must give up the role still holds leases.
     fn active_consumer(&self) -> Option<LeaseOwnerId> {
-        let active = self.active.filter(|lease_owner| self.slots.contains_key(lease_owner));
-        active.or_else(|| self.by_join_order.values().next().copied()).filter(|_| !self.awaits_active_session)
+        let first = self.by_join_order.values().next().copied().filter(|_| !self.awaits_active_session)?;
+        match self.active.and_then(|active| Some((active, self.slots.get(&active)?))) {
+            Some((active, slot)) => (!slot.is_stalled || active == first).then_some(active),
+            None => Some(first),
+        }
     }
 
     /// The unused message credit of all consumers together. Takes time linear in their number.
@@ -364,13 +393,15 @@ impl ConsumerRing {
 #[derive(Debug)]
 struct ConsumerSlot {
     limit: Credit,
+    /// The consumer's own limit on messages. `limit` is lower while prefetching is limited.
+    requested_messages: u32,
+    /// How many messages the consumer processes concurrently; 0 if undeclared.
+    concurrency: u32,
     held: Credit,
     unsent: Arc<UnsentCounters>,
     probation_state: ProbationState,
-    /// The consumer holds an isolated message.
-    has_isolated: bool,
-    /// The consumer processes messages concurrently.
-    is_concurrent: bool,
+    /// A lease has expired or timed out, and the consumer has settled nothing since.
+    is_stalled: bool,
     position: SlotPosition,
     join_index: u64,
 }
@@ -401,12 +432,19 @@ impl ConsumerSlot {
             ProbationState::Suspended => 0,
             ProbationState::Probing => self.limit.messages.min(1),
         };
-        !self.has_isolated && self.held.messages < limit
+        self.held.messages < limit
     }
 
-    /// Whether the consumer can take an isolated message.
-    fn is_idle(&self) -> bool {
-        self.has_message_credit() && self.held.messages == 0 && self.unsent.is_empty()
+    fn messages_without_prefetch(&self) -> u32 {
+        if self.concurrency == 0 {
+            self.requested_messages
+        } else {
+            self.requested_messages.min(self.concurrency)
+        }
+    }
+
+    fn set_healthy(&mut self) {
+        (self.probation_state, self.is_stalled) = (ProbationState::Healthy, false);
     }
 
     fn has_byte_credit(&self, size: u32) -> bool {
@@ -473,46 +511,6 @@ impl Probation {
     }
 }
 
-/// How long a consumer stays reserved for an isolated message.
-const RESERVATION_DURATION: Duration = Duration::seconds(30);
-/// The pause before the next reservation after one has expired unused.
-const RESERVATION_COOLDOWN: Duration = Duration::seconds(270);
-
-/// The consumer that gets no new messages, so that it becomes idle and can take an isolated one.
-#[derive(Debug, Default)]
-struct Reservation {
-    /// The reserved consumer, and when its reservation expires.
-    lease_owner: Option<(LeaseOwnerId, Timestamp)>,
-    /// The earliest time for the next reservation.
-    not_before: Timestamp,
-}
-
-impl Reservation {
-    fn lease_owner(&self) -> Option<LeaseOwnerId> {
-        self.lease_owner.map(|(lease_owner, _)| lease_owner)
-    }
-
-    fn may_reserve(&self, now: Timestamp) -> bool {
-        self.lease_owner.is_none() && now >= self.not_before
-    }
-
-    fn reserve(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.lease_owner = Some((lease_owner, now.after(RESERVATION_DURATION)));
-    }
-
-    /// Cancels the reservation and returns the consumer.
-    fn cancel(&mut self) -> Option<LeaseOwnerId> {
-        self.lease_owner.take().map(|(lease_owner, _)| lease_owner)
-    }
-
-    /// Cancels the reservation if it has expired, and returns the consumer.
-    fn take_expired(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        let (lease_owner, _) = self.lease_owner.take_if(|(_, until)| *until <= now)?;
-        self.not_before = now.after(RESERVATION_COOLDOWN);
-        Some(lease_owner)
-    }
-}
-
 /// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumerSelector {
@@ -553,14 +551,24 @@ impl ConsumerSelector {
             && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
     }
 
-    /// See [`ConsumerRing::has_idle_or_reserve`].
-    pub fn has_idle_or_reserve(&self, ring: &mut ConsumerRing, now: Timestamp) -> bool {
-        self.candidates.is_some_and(|candidates| ring.has_idle_or_reserve(candidates, now))
+    /// Whether an eligible consumer can take a suspect of `size` bytes.
+    #[must_use]
+    pub fn can_assign_suspect(&self, ring: &ConsumerRing, size: u32) -> bool {
+        self.candidates.is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
     }
 
-    /// Assigns an isolated message of `size` bytes to an idle consumer.
-    pub fn assign_isolated(&self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        ring.assign_isolated(self.candidates?, size)
+    /// Assigns a suspect of `size` bytes to an eligible consumer. In a FIFO queue, nothing may follow it.
+    pub fn assign_suspect(
+        &mut self,
+        ring: &mut ConsumerRing,
+        sequence: Sequence,
+        size: u32,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = ring.assign_suspect(self.candidates?, sequence, size)?;
+        if self.is_fifo {
+            self.candidates = None;
+        }
+        Some(lease_owner)
     }
 
     /// Assigns the next message, of `size` bytes, to an eligible consumer.
@@ -588,7 +596,18 @@ impl ConsumerSelector {
 
 #[cfg(test)]
 mod tests {
+    use bbq_types::{Attempt, QueueId, Receipt};
+
     use super::*;
+
+    fn end_lease(ring: &mut ConsumerRing, id: u64, sequence: u64, end: LeaseEnd) {
+        let receipt =
+            Receipt { queue: QueueId(0), sequence: Sequence(sequence), attempt: Attempt(1), epoch: Epoch(1) };
+        ring.on_lease_ended(
+            &EndedLease { receipt, lease_owner: LeaseOwnerId(id), end, size: 1 },
+            Timestamp(0),
+        );
+    }
 
     fn credit(messages: u32, bytes: u64) -> Credit {
         Credit { messages, bytes }
@@ -596,7 +615,7 @@ mod tests {
 
     fn join(ring: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<UnsentCounters> {
         let unsent = Arc::new(UnsentCounters::default());
-        ring.join(LeaseOwnerId(id), credit, Credit::default(), Arc::clone(&unsent));
+        ring.join(LeaseOwnerId(id), NewConsumer::new(credit, 0), Arc::clone(&unsent));
         unsent
     }
 
@@ -613,7 +632,7 @@ mod tests {
         let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).map(|lease_owner| lease_owner.0).collect();
         assert_eq!(order, [1, 2, 3, 1, 2, 3]);
         assert!(!ring.has_credit(EligibleConsumers::All));
-        ring.unassign(LeaseOwnerId(2), 1);
+        ring.unassign(LeaseOwnerId(2), Sequence(1), 1);
         assert_eq!(ring.assign(1), Some(LeaseOwnerId(2)));
     }
 
@@ -626,7 +645,7 @@ mod tests {
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
         assert_eq!(ring.assign(50), None);
-        ring.unassign(LeaseOwnerId(1), 50);
+        ring.unassign(LeaseOwnerId(1), Sequence(1), 50);
         assert_eq!(ring.assign(50), Some(LeaseOwnerId(1)));
     }
 
@@ -636,32 +655,45 @@ mod tests {
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
         let _ = unsent.subtract_sent(credit(3, 3));
-        (0..3)
-            .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
+        (0..3).for_each(|sequence| end_lease(&mut ring, 1, sequence, LeaseEnd::Expired));
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0 - 1));
         assert_eq!(ring.assign(1), None, "the consumer is suspended");
-        assert!(ring.has_timers() && !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
+        assert!(ring.has_timers());
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
         assert_eq!((ring.assign(1), ring.assign(1)), (Some(LeaseOwnerId(1)), None));
         let _ = unsent.subtract_sent(credit(1, 1));
-        ring.on_settled(LeaseOwnerId(1), 1);
+        end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
         let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).collect();
         assert_eq!(order.len(), 3);
     }
 
     #[test]
+    fn a_restored_suspect_does_not_hide_the_one_that_the_consumer_got_meanwhile() {
+        let (mut ring, lease_owner, all) = (ConsumerRing::default(), LeaseOwnerId(1), EligibleConsumers::All);
+        ring.join(lease_owner, NewConsumer::new(credit(9, 100), 0), Arc::default());
+        assert_eq!(ring.assign_suspect(all, Sequence(2), 1), Some(lease_owner));
+        let (queue, sequence) = (bbq_types::QueueId(1), Sequence(1));
+        ring.on_lease_restored(&RestoredLease { queue, sequence, lease_owner, size: 1, is_suspect: true });
+        ring.forget_suspect(lease_owner, sequence);
+        assert_eq!(ring.assign_suspect(all, Sequence(3), 1), None);
+        ring.forget_suspect(lease_owner, Sequence(2));
+        assert_eq!(ring.assign_suspect(all, Sequence(3), 1), Some(lease_owner));
+    }
+
+    #[test]
     fn a_consumer_with_zero_credit_gets_nothing_even_after_settling() {
         let mut ring = ConsumerRing::default();
-        ring.join(LeaseOwnerId(1), credit(0, 0), credit(2, 2), Arc::default());
-        ring.on_settled(LeaseOwnerId(1), 1);
-        ring.on_lease_timeout(LeaseOwnerId(1), Sequence(9), 1, Timestamp(0));
+        let closing = NewConsumer { held: credit(2, 2), ..NewConsumer::new(credit(0, 0), 0) };
+        ring.join(LeaseOwnerId(1), closing, Arc::default());
+        end_lease(&mut ring, 1, 1, LeaseEnd::Settled);
+        end_lease(&mut ring, 1, 9, LeaseEnd::Expired);
         ring.fire_timers(Timestamp(SUSPENSION_DURATION.0));
         for candidates in
             [EligibleConsumers::All, EligibleConsumers::Active, EligibleConsumers::Only(LeaseOwnerId(1))]
         {
-            assert!(!ring.has_credit(candidates) && !ring.has_idle_or_reserve(candidates, Timestamp(0)));
+            assert!(!ring.has_credit(candidates));
             assert_eq!(ring.assign_among(candidates, 1), None);
-            assert_eq!(ring.assign_isolated(candidates, 1), None);
+            assert_eq!(ring.assign_suspect(candidates, Sequence(1), 1), None);
         }
         assert_eq!(ring.unused_message_credit(), 0);
     }
@@ -689,7 +721,7 @@ mod tests {
             !ring.has_credit(EligibleConsumers::Active)
                 && ring.has_credit(EligibleConsumers::Only(LeaseOwnerId(5)))
         );
-        ring.unassign(LeaseOwnerId(7), 1);
+        ring.unassign(LeaseOwnerId(7), Sequence(1), 1);
         assert_eq!(take(&mut ring), Some(7));
         ring.leave(LeaseOwnerId(7));
         assert_eq!(take(&mut ring), Some(3));
@@ -741,42 +773,21 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_with_an_isolated_message_gets_nothing_else_until_it_settles() {
+    fn a_consumer_holds_one_suspect_beside_its_other_messages() {
         let mut ring = ConsumerRing::default();
-        let unsent = join(&mut ring, 1, credit(3, 100));
-        join(&mut ring, 2, credit(3, 100));
+        join(&mut ring, 1, credit(9, 100));
+        join(&mut ring, 2, credit(9, 100));
+        let suspect = |ring: &mut ConsumerRing, sequence| {
+            ring.assign_suspect(EligibleConsumers::All, Sequence(sequence), 1)
+                .map(|lease_owner| lease_owner.0)
+        };
         assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
-        assert!(
-            !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)),
-            "both are busy, so the first is reserved"
-        );
-        let others: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).collect();
-        assert_eq!(others, [2, 2]);
-        let _ = unsent.subtract_sent(credit(1, 1));
-        ring.on_settled(LeaseOwnerId(1), 1);
-        assert_eq!(assign(&mut ring, 1), None, "the consumer is reserved");
-        assert!(ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
-        assert_eq!(ring.assign_isolated(EligibleConsumers::All, 1), Some(LeaseOwnerId(1)));
-        assert_eq!(assign(&mut ring, 1), None, "the consumer holds an isolated message");
-        let _ = unsent.subtract_sent(credit(1, 1));
-        ring.on_settled(LeaseOwnerId(1), 1);
-        assert_eq!(assign(&mut ring, 1), Some(1));
-    }
-
-    #[test]
-    fn a_reservation_expires_if_the_consumer_stays_busy() {
-        let mut ring = ConsumerRing::default();
-        join(&mut ring, 1, credit(3, 100));
-        assert_eq!(assign(&mut ring, 1), Some(1));
-        assert!(!ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(0)));
-        ring.fire_timers(Timestamp(RESERVATION_DURATION.0 - 1));
-        assert_eq!(assign(&mut ring, 1), None);
-        ring.fire_timers(Timestamp(RESERVATION_DURATION.0));
-        assert!(
-            !ring.has_idle_or_reserve(EligibleConsumers::All, Timestamp(RESERVATION_DURATION.0)),
-            "no new reservation during the cooldown"
-        );
-        assert_eq!(assign(&mut ring, 1), Some(1));
+        assert_eq!([7, 8, 9].map(|sequence| suspect(&mut ring, sequence)), [Some(1), Some(2), None]);
+        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
+        end_lease(&mut ring, 2, 2, LeaseEnd::Settled);
+        assert_eq!(suspect(&mut ring, 9), None, "that was not its suspect");
+        end_lease(&mut ring, 2, 8, LeaseEnd::Settled);
+        assert_eq!(suspect(&mut ring, 9), Some(2));
     }
 
     #[test]
@@ -785,11 +796,10 @@ mod tests {
         let unsent = join(&mut ring, 1, credit(3, 100));
         while ring.assign(1).is_some() {}
         let _ = unsent.subtract_sent(credit(3, 3));
-        (0..3)
-            .for_each(|sequence| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(sequence), 1, Timestamp(0)));
-        assert_eq!(ring.on_ack(Sequence(7)), None);
+        (0..3).for_each(|sequence| end_lease(&mut ring, 1, sequence, LeaseEnd::Expired));
+        assert!(!ring.on_ack(Sequence(7)));
         assert_eq!(ring.assign(1), None);
-        assert_eq!(ring.on_ack(Sequence(1)), Some(LeaseOwnerId(1)));
+        assert!(ring.on_ack(Sequence(1)));
         assert_eq!(ring.assign(1), Some(LeaseOwnerId(1)));
     }
 
@@ -797,10 +807,11 @@ mod tests {
     fn a_concurrent_consumer_gets_one_message_per_ordering_group() {
         let mut ring = ConsumerRing::default();
         for (id, concurrent) in [(1, false), (2, true)] {
-            join(&mut ring, id, credit(3, 100));
-            if concurrent {
-                ring.set_concurrent(LeaseOwnerId(id));
-            }
+            ring.join(
+                LeaseOwnerId(id),
+                NewConsumer::new(credit(3, 100), u32::from(concurrent)),
+                Arc::default(),
+            );
             let candidates = EligibleConsumers::Only(LeaseOwnerId(id));
             assert_eq!(ring.has_credit(candidates), !concurrent);
             assert_eq!(ring.assign_among(candidates, 1).is_some(), !concurrent);

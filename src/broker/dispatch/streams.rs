@@ -1,27 +1,28 @@
 //! The life cycle of consumers: connecting, resuming a session, disconnecting, and draining at shutdown.
 //!
-//! If the client cancels or its connection breaks, its messages are requeued immediately. A consumer may name
-//! a *session*, an id under which a later stream can take over its leases. If the *server* closes the stream
-//! of such a consumer, the stream is *detached*: its leases are kept for `broker.session_grace_ms`.
-//! Large requeues are split into chunks over several log entries.
+//! When a stream without a session ends, its messages are requeued immediately. A *session* is an id under
+//! which a later stream can take over the leases, so those are only *detached*: they last for a time that
+//! depends on how the stream ended (see [`Disconnect`]). Either is split into chunks over several log
+//! entries.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bbq_engine::{Outcome, Queue, Resumed};
 use bbq_types::{
-    Attempt, Command, Consumer, CountedAttempts, Credit, Duration, LeaseOwner, LeaseOwnerId, LeaseTerms,
-    QueueId, QueueName, Retry, Sequence, Timestamp,
+    Command, Duration, LEASE_MAX, LeaseOwner, LeaseOwnerId, LeaseTerms, QueueId, QueueName, Retry, StreamEnd,
+    Timestamp,
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::consumers::{ConnectedConsumer, DeliveryChannel, UnsettledDeliveries, WithdrawnDeliveries};
+use super::consumers::{ConnectedConsumer, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream, UnsentShares};
+use super::ring::NewConsumer;
 use crate::broker::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::leases::ParsedReceipts;
 use crate::broker::state::State;
-use crate::broker::types::{ConsumerOptions, FailedReceipt, Reply};
+use crate::broker::types::{ConsumerOptions, Disconnect, FailedReceipt, Reply};
 use crate::limits::CallerName;
 
 /// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most
@@ -31,30 +32,21 @@ const WITHDRAW_CHECKS_MAX: usize = 8192;
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
     unsent_shares: UnsentShares,
-    detached: DetachedSessions,
-    /// The unsettled deliveries of disconnected streams, kept until their leases are released.
-    unsettled: HashMap<LeaseOwnerId, UnsettledDeliveries>,
-    /// Disconnected consumers whose leases are not all released yet.
-    releases: VecDeque<PendingRelease>,
+    /// How each stream ended whose unsent deliveries are still being withdrawn.
+    withdrawing: HashMap<LeaseOwnerId, Disconnect>,
+    /// Disconnected consumers whose leases are not all released or detached yet.
+    releases: VecDeque<(LeaseOwnerId, Disconnect)>,
     /// Whether the broker is draining, in which case new consumers are refused.
     draining: bool,
     /// The callers of `drain`, which are notified once draining is complete.
     drain_waiters: Vec<oneshot::Sender<()>>,
 }
 
-/// A disconnected consumer that still has leases.
-struct PendingRelease {
-    queue: QueueId,
-    lease_owner: LeaseOwnerId,
-    counted: CountedAttempts,
-}
-
 impl Streams {
     pub(crate) fn new(unsent_bytes_max: u64) -> Self {
         Self {
             unsent_shares: UnsentShares::new(unsent_bytes_max),
-            detached: DetachedSessions::default(),
-            unsettled: HashMap::new(),
+            withdrawing: HashMap::new(),
             releases: VecDeque::new(),
             draining: false,
             drain_waiters: Vec::new(),
@@ -81,11 +73,14 @@ impl Streams {
         options: &ConsumerOptions,
     ) -> Result<OpenedStream, BrokerError> {
         let queue = self.resolve_queue_unless_draining(state, name)?;
-        let mut resumed = resume_session(state, batch, queue, lease_owner, options);
-        let failures = std::mem::take(&mut resumed.failures);
+        let mut slot = NewConsumer::new(options.credit, options.concurrency);
+        let failures = resume_session(state, batch, queue, lease_owner, options, &mut slot);
         let (channel, receiver) = mpsc::unbounded_channel();
-        let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Stream(channel));
-        register(state, lease_owner, options.credit, consumer, resumed);
+        // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
+        if options.credit.messages > 0 || !options.receipts.is_empty() {
+            let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Stream(channel));
+            register(state, lease_owner, slot, consumer);
+        }
         Ok(OpenedStream { receiver, failures })
     }
 
@@ -104,7 +99,7 @@ impl Streams {
             Err(error) => return Some(prepare_response(reply, Err(error))),
         };
         let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Receive { reply });
-        register(state, lease_owner, options.credit, consumer, ResumedLeases::default());
+        register(state, lease_owner, NewConsumer::new(options.credit, 0), consumer);
         None
     }
 
@@ -126,114 +121,62 @@ impl Streams {
             lease_duration: options.lease_duration,
             identity: Arc::clone(&options.consumer),
             unsent: self.unsent_shares.new_counters(caller),
-            unsettled: UnsettledDeliveries::new(options.concurrency),
             channel,
         }
     }
 
-    /// Handles a consumer that cancelled its call or lost its connection.
-    pub(crate) fn on_disconnect(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
-        if self.detached.contains(lease_owner) {
-            // If the server closed this stream and its grace period is still running, keep its leases.
-            return;
-        }
-        if let Some(consumer) = state.consumers_mut().unregister(lease_owner) {
-            state.reschedule_if_single_consumer(consumer.queue);
-            self.unsettled.insert(lease_owner, consumer.unsettled);
-        }
-        if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
-            self.withdraw_unsent(state, batch);
-        } else {
-            self.release_leases(state, batch, lease_owner, true);
-        }
-    }
-
-    /// Handles a stream that the server closed.
-    pub(crate) fn on_detach(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
-        let Some(consumer) = state.consumers_mut().unregister(lease_owner) else { return };
-        state.reschedule_if_single_consumer(consumer.queue);
-        state.consumers_mut().unsent_batches.withdraw_all(lease_owner);
-        self.release_or_detach(state, batch, lease_owner, has_grace_period(state, &consumer.identity));
-    }
-
-    /// For a stream that the server closed: starts the grace period if `has_grace_period`, or else releases
-    /// its leases.
-    fn release_or_detach(
+    /// Handles a stream that has ended, or a Receive call that ended before its response was sent.
+    pub(crate) fn on_disconnect(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
         lease_owner: LeaseOwnerId,
-        has_grace_period: bool,
+        mut disconnect: Disconnect,
     ) {
-        if has_grace_period {
-            self.detached.insert(lease_owner, batch.now.after(Duration(state.settings().session_grace_ms)));
+        match state.consumers_mut().unregister(lease_owner) {
+            Some(consumer) => state.reschedule_if_single_consumer(consumer.queue),
+            // The broker had already closed the stream or completed the call.
+            None => disconnect = Disconnect::Server,
+        }
+        if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
+            self.withdrawing.insert(lease_owner, disconnect);
+            self.withdraw_unsent(state, batch);
         } else {
-            self.release_leases(state, batch, lease_owner, false);
+            self.release_leases(state, batch, lease_owner, disconnect);
         }
     }
 
-    /// Closes all consumers and refuses new ones. `done` is notified once their messages have been requeued.
+    /// Closes all consumers and refuses new ones. `done` is notified once their leases are released or
+    /// detached.
     pub(crate) fn drain(&mut self, state: &mut State, batch: &mut Batch, done: oneshot::Sender<()>) {
         self.draining = true;
         for lease_owner in state.consumers().ids() {
-            let identity = state.consumers().consumer(lease_owner).map(|consumer| &consumer.identity);
-            let has_grace = identity.is_some_and(|identity| has_grace_period(state, identity));
             state.consumers_mut().close(batch, lease_owner, BrokerError::Draining);
-            self.release_or_detach(state, batch, lease_owner, has_grace);
+            self.release_leases(state, batch, lease_owner, Disconnect::Server);
         }
         self.drain_waiters.push(done);
     }
 
-    /// Releases a disconnected consumer's leases. `count_attempts` says whether a stream's started attempts
-    /// count towards `max_attempts`. The attempts of a Receive call never count, because its leases are
-    /// released only if its response was not sent.
+    /// Handles the first chunk of a disconnected consumer's leases now if the batch has budget left, and
+    /// leaves the rest for later.
     fn release_leases(
         &mut self,
         state: &mut State,
         batch: &mut Batch,
         lease_owner: LeaseOwnerId,
-        count_attempts: bool,
+        disconnect: Disconnect,
     ) {
-        let unsettled = self.unsettled.remove(&lease_owner).unwrap_or_default();
-        let Some((queue, kind)) = state.engine().find_lease_owner(lease_owner) else { return };
-        let counted = match kind {
-            LeaseOwner::Stream(_) if count_attempts => {
-                unsettled.started_attempts(state.engine(), queue, lease_owner)
-            }
-            LeaseOwner::Stream(_) | LeaseOwner::Receive(_) => CountedAttempts::None,
-        };
-        self.schedule_release(state, batch, queue, lease_owner, counted);
-    }
-
-    /// Releases the first chunk of leases now if the batch has budget left, and leaves the rest for later.
-    fn schedule_release(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        queue: QueueId,
-        lease_owner: LeaseOwnerId,
-        counted: CountedAttempts,
-    ) {
-        if batch.has_budget() {
-            self.release_chunk(state, batch, PendingRelease { queue, lease_owner, counted });
-        } else {
-            self.releases.push_back(PendingRelease { queue, lease_owner, counted });
+        if !batch.has_budget() || release_chunk(state, batch, lease_owner, disconnect) {
+            self.releases.push_back((lease_owner, disconnect));
         }
     }
 
-    fn release_chunk(&mut self, state: &mut State, batch: &mut Batch, release: PendingRelease) {
-        let PendingRelease { queue, lease_owner, counted } = &release;
-        let (queue, lease_owner, counted) = (*queue, *lease_owner, counted.clone());
-        state.apply(batch, Command::Release { queue, lease_owner, counted, limit: CHUNK_MESSAGES });
-        if state.engine().find_lease_owner(lease_owner).is_some() {
-            self.releases.push_back(release);
-        }
-    }
-
-    /// Releases one pending chunk. Returns `false` if there was none.
+    /// Releases or detaches one pending chunk. Returns `false` if there was none.
     pub(crate) fn release_next_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
-        let Some(release) = self.releases.pop_front() else { return false };
-        self.release_chunk(state, batch, release);
+        let Some((lease_owner, disconnect)) = self.releases.pop_front() else { return false };
+        if release_chunk(state, batch, lease_owner, disconnect) {
+            self.releases.push_back((lease_owner, disconnect));
+        }
         true
     }
 
@@ -264,133 +207,93 @@ impl Streams {
                 let (retry, reason) = (Retry::Unstarted, "".into());
                 state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
-            if let Some(lease_owner) = disconnected {
-                self.release_leases(state, batch, lease_owner, true);
+            if let Some((lease_owner, disconnect)) =
+                disconnected.and_then(|id| self.withdrawing.remove_entry(&id))
+            {
+                self.release_leases(state, batch, lease_owner, disconnect);
             }
         }
         state.consumers().unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
     }
+}
 
-    /// When the next grace period ends or the next unsent batch is overdue.
-    pub(crate) fn next_deadline(&self, state: &State) -> Option<Timestamp> {
-        let engine = state.engine();
-        let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
-        [
-            self.detached.next_deadline(),
-            old_sessions_deadline,
-            state.consumers().unsent_batches.next_deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+/// Releases or detaches one chunk of a disconnected consumer's leases. Returns whether more may remain.
+fn release_chunk(
+    state: &mut State,
+    batch: &mut Batch,
+    lease_owner: LeaseOwnerId,
+    disconnect: Disconnect,
+) -> bool {
+    let Some((queue, _)) = state.engine().find_lease_owner(lease_owner) else { return false };
+    let (ended_by, wait) = match disconnect {
+        Disconnect::Closed => (StreamEnd::Consumer, Duration(state.settings().session_reconnect_ms)),
+        Disconnect::Silent => (StreamEnd::Consumer, LEASE_MAX),
+        Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
+    };
+    let limit = CHUNK_MESSAGES;
+    if state.engine().is_session_owner(queue, lease_owner) {
+        let outcome = state.apply(batch, Command::Detach { queue, lease_owner, ended_by, wait, limit });
+        return outcome == Outcome::Detached { messages: limit.into() };
     }
+    state.apply(batch, Command::Release { queue, lease_owner, ended_by, limit });
+    state.engine().find_lease_owner(lease_owner).is_some()
+}
 
-    /// Releases the leases of sessions whose grace period has ended.
-    pub(crate) fn expire_detached(&mut self, state: &mut State, batch: &mut Batch) {
-        while batch.has_budget()
-            && let Some(lease_owner) = self.detached.pop_expired(batch.now)
-        {
-            self.release_leases(state, batch, lease_owner, false);
-        }
-        let is_grace_over = state.engine().record().sessions_until <= batch.now;
-        if is_grace_over && batch.has_budget() && state.engine().has_old_sessions() {
-            state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: true });
-        }
+/// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue.
+pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
+    let engine = state.engine();
+    let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
+    old_sessions_deadline.into_iter().chain(state.consumers().unsent_batches.next_deadline()).min()
+}
+
+/// Releases one chunk of the leases of sessions that did not return after a restart or leader change.
+pub(crate) fn release_old_sessions(state: &mut State, batch: &mut Batch) {
+    let is_grace_over = state.engine().record().sessions_until <= batch.now;
+    if is_grace_over && batch.has_budget() && state.engine().has_old_sessions() {
+        state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: true });
     }
 }
 
-/// Registers a consumer with the leases that it resumed, and schedules its queue.
-fn register(
-    state: &mut State,
-    id: LeaseOwnerId,
-    credit: Credit,
-    mut consumer: ConnectedConsumer,
-    resumed: ResumedLeases,
-) {
+/// Registers a consumer and schedules its queue.
+fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
     let queue = consumer.queue;
-    consumer.unsettled.add(state.engine().queue(queue), id, resumed.messages);
-    state.consumers_mut().register(id, credit, resumed.held, consumer);
+    state.consumers_mut().register(id, slot, consumer);
     state.schedule_mut().schedule_dispatch(queue);
 }
 
-/// Streams that the server closed and whose leases are kept during the grace period.
-#[derive(Debug, Default)]
-struct DetachedSessions {
-    deadlines: BTreeSet<(Timestamp, LeaseOwnerId)>,
-    lease_owners: HashSet<LeaseOwnerId>,
-}
-
-impl DetachedSessions {
-    fn contains(&self, lease_owner: LeaseOwnerId) -> bool {
-        self.lease_owners.contains(&lease_owner)
-    }
-
-    /// Starts a grace period that ends at `until`.
-    fn insert(&mut self, lease_owner: LeaseOwnerId, until: Timestamp) {
-        if self.lease_owners.insert(lease_owner) {
-            self.deadlines.insert((until, lease_owner));
-        }
-    }
-
-    /// When the next grace period ends.
-    fn next_deadline(&self) -> Option<Timestamp> {
-        self.deadlines.first().map(|&(at, _)| at)
-    }
-
-    /// Removes a stream whose grace period has ended.
-    fn pop_expired(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        let (at, lease_owner) = *self.deadlines.first().filter(|&&(at, _)| at <= now)?;
-        self.deadlines.remove(&(at, lease_owner));
-        self.lease_owners.remove(&lease_owner);
-        Some(lease_owner)
-    }
-}
-
-/// The leases that a new stream took over from its session.
-#[derive(Debug, Default)]
-struct ResumedLeases {
-    held: Credit,
-    messages: Vec<(Sequence, Attempt)>,
-    failures: Vec<FailedReceipt>,
-}
-
-/// Resumes a session: transfers its leases to the new stream, provided that the consumer presented their
-/// receipts. Closes the session's previous stream if that is still connected.
+/// Resumes a session: transfers to the new stream the leases whose receipts the consumer presented, and
+/// records them in `slot`. Closes the session's previous stream if that is still connected. Returns the
+/// receipts whose leases are lost.
 fn resume_session(
     state: &mut State,
     batch: &mut Batch,
     queue: QueueId,
     lease_owner: LeaseOwnerId,
     options: &ConsumerOptions,
-) -> ResumedLeases {
-    let Some(session) = options.consumer.session else { return ResumedLeases::default() };
+    slot: &mut NewConsumer,
+) -> Vec<FailedReceipt> {
+    let Some(session) = options.consumer.session else { return Vec::new() };
     if let Some(previous_stream) = state.consumers().stream_of_session(queue, session) {
         state.consumers_mut().close(batch, previous_stream, BrokerError::SessionTaken);
+        state.reschedule_if_single_consumer(queue);
     }
     let parsed = ParsedReceipts::new(queue, &options.receipts);
-    let Some(settings) = state.engine().queue(queue).map(Queue::settings) else {
-        return ResumedLeases::default();
-    };
+    let Some(settings) = state.engine().queue(queue).map(Queue::settings) else { return Vec::new() };
     if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
-        return ResumedLeases { failures: parsed.into_failures(Vec::new()), ..ResumedLeases::default() };
+        return parsed.into_failures(Vec::new());
     }
-    let duration = options.lease_duration.unwrap_or(settings.lease_duration);
     let terms = LeaseTerms {
         lease_owner: LeaseOwner::Stream(lease_owner),
-        duration,
+        duration: options.lease_duration.unwrap_or(settings.lease_duration),
         consumer: options.consumer.clone(),
     };
     let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
-    let Outcome::Resumed(Resumed { kept_credit, kept, failures: rejected }) = state.apply(batch, command)
-    else {
-        return ResumedLeases::default();
+    let Outcome::Resumed(Resumed { kept_credit, kept, failures }) = state.apply(batch, command) else {
+        return Vec::new();
     };
-    let kept = kept.into_iter().filter_map(|index| parsed.lease_refs.get(index));
-    let messages = kept.map(|lease_ref| (lease_ref.sequence, lease_ref.attempt)).collect();
-    ResumedLeases { held: kept_credit, messages, failures: parsed.into_failures(rejected) }
-}
-
-/// Whether a consumer gets a grace period when the server closes its stream.
-fn has_grace_period(state: &State, identity: &Consumer) -> bool {
-    identity.session.is_some() && state.settings().session_grace_ms > 0
+    let kept = kept.into_iter().filter_map(|index| parsed.lease_refs.get(index)).map(|kept| kept.sequence);
+    let queue = state.engine().queue(queue);
+    slot.held = kept_credit;
+    slot.suspects = kept.filter(|&sequence| queue.is_some_and(|queue| queue.is_suspect(sequence))).collect();
+    parsed.into_failures(failures)
 }

@@ -3,45 +3,50 @@
 //! A message *dies* when it runs out of attempts, expires, or is rejected by a consumer. If it is in memory,
 //! it normally moves in the same log entry. If it is only on disk, it is read first.
 //!
-//! Invariants: at most one read is in flight across all queues. If the dead-letter queue does not exist,
-//! dead messages stay in their own queue until the dead-letter queue is created.
+//! Invariants:
+//! - At most one read is in flight across all queues.
+//! - Dead letters that cannot move stay in their own queue, with a warning; see `stalled`.
+//! - A move obeys the limits of the dead-letter queue. It ignores the namespace's quota of messages and
+//!   bytes, because it adds no message to the namespace. Creating `NAME.dead` obeys all quotas and fair
+//!   shares.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bbq_engine::{Outcome, Queue};
+use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, Command, Content, DeliveryState, DeliveryStatus, Envelope, MoveEntry, MoveKind, MoveTarget,
-    QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Attributes, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure, LimitExceeded,
+    MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, REASON_TIME_TO_LIVE, Sequence,
+    StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
+use super::stalled::Obstacle;
+use crate::broker::admin::check_new_queue;
 use crate::broker::batch::Batch;
-use crate::broker::error::Stopped;
+use crate::broker::error::{BrokerError, Stopped};
 use crate::broker::events::{BrokerEvent, DiskRead, ReadRequest, ReadResult};
+use crate::broker::overflow::Incoming;
+use crate::broker::removals::{RemovalReason, WarningLimiter};
 use crate::broker::schedule::RoundRobinSet;
 use crate::broker::state::State;
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
-/// The attribute that names the queue in which the message died.
-pub(crate) const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
 /// The maximum number of messages that one read fetches.
 const READ_MESSAGES_MAX: usize = 256;
 /// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
 
-/// Tracks the queues whose dead messages wait for a disk read or for a missing dead-letter queue.
+/// Moves dead messages, and tracks the queues that wait for a disk read.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetters {
     /// Queues with dead messages that must be read from disk.
     awaiting_read: RoundRobinSet,
     /// Whether a read is in flight.
     is_read_in_flight: bool,
-    /// Queues whose dead-letter queue is missing, with the name that was last logged for it.
-    missing_targets: BTreeMap<QueueId, Option<QueueName>>,
+    warnings: WarningLimiter,
 }
 
 impl DeadLetters {
@@ -63,32 +68,38 @@ impl DeadLetters {
 
     /// Moves a queue's in-memory dead messages, and reschedules the queue if any remain.
     fn move_dead_letters_of(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        let Some(queue) = state.engine().queue(id).filter(|queue| queue.dead().next().is_some()) else {
-            return;
-        };
-        let Some(target) = dead_letter_queue_id(state, queue) else {
-            return self.warn_missing_target(state, id);
-        };
+        state.stalled_mut().remove(id);
+        let Some(target_id) = self.prepare_target(state, batch, id) else { return };
+        let engine = state.engine();
+        let (Some(queue), Some(target)) = (engine.queue(id), engine.queue(target_id)) else { return };
         let (mut moves, mut cold_count, mut bytes) = (Vec::new(), 0, batch.bytes());
-        let mut has_more = false;
+        let (mut incoming, mut has_more, mut full) = (Incoming::default(), false, None);
         for sequence in queue.dead() {
             if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX {
                 has_more = true;
                 break;
             }
             let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
-            match state.store().lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
-                Lookup::Hot(message) => {
-                    bytes += usize::try_from(delivery_state.size).unwrap_or(0);
-                    moves.push(dead_letter_move(queue, &message, target));
-                }
+            let entry = match state.store().lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
+                Lookup::Hot(message) => Some(dead_letter_move(state, queue, &message, target_id)),
                 Lookup::Cold if cold_count == READ_MESSAGES_MAX => break,
-                Lookup::Cold => cold_count += 1,
+                Lookup::Cold => None,
                 Lookup::Gone => unreachable!("a dead message must be in the store"),
+            };
+            // A message on disk reserves its room, so that later ones do not take it.
+            full = admit(&mut incoming, target, entry.as_ref().map_or(delivery_state.size, moved_size)).err();
+            match entry {
+                _ if full.is_some() => break,
+                Some(entry) => {
+                    bytes += usize::try_from(delivery_state.size).unwrap_or(0);
+                    moves.push(entry);
+                }
+                None => cold_count += 1,
             }
         }
-        if !moves.is_empty() {
-            self.apply_moves(state, batch, id, moves);
+        apply_moves(state, batch, id, MoveKind::Dead, moves);
+        if let Some(full) = full {
+            self.await_room(state, batch.now, id, target_id, full);
         }
         if has_more {
             state.schedule_mut().schedule_dead_lettering(id);
@@ -96,6 +107,47 @@ impl DeadLetters {
         if cold_count > 0 {
             self.awaiting_read.insert(id);
         }
+    }
+
+    /// Returns the queue to move the dead messages of `id` to, and creates it if necessary. If there is none,
+    /// discards them or stalls the queue.
+    fn prepare_target(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> Option<QueueId> {
+        let queue = state.engine().queue(id).filter(|queue| queue.dead().next().is_some())?;
+        if queue.settings().discard_dead_letters {
+            discard(state, batch, id);
+            return None;
+        }
+        find_or_create_target(state, batch, id).unwrap_or_else(|obstacle| {
+            self.stall(state, batch.now, id, obstacle);
+            None
+        })
+    }
+
+    /// Stalls queue `id` until a message leaves its full dead-letter queue `target`.
+    fn await_room(
+        &mut self,
+        state: &mut State,
+        now: Timestamp,
+        id: QueueId,
+        target: QueueId,
+        full: LimitExceeded,
+    ) {
+        let Some(name) = state.engine().queue(target).map(|queue| queue.record().name.clone()) else {
+            return;
+        };
+        state.stalled_mut().await_room(id, target);
+        self.stall(state, now, id, Obstacle::Full(name, full.unit));
+    }
+
+    fn stall(&mut self, state: &mut State, now: Timestamp, id: QueueId, obstacle: Obstacle) {
+        let Some(queue) = state.engine().queue(id) else { return };
+        let name = &queue.record().name;
+        if self.warnings.allows(now, "stalled", name.as_str()) {
+            let (cause, remedy) = (obstacle.cause(), obstacle.remedy(name));
+            let dead = queue.depth().dead;
+            tracing::warn!(queue = %name, dead, "dead letters cannot move: {cause}. {remedy}");
+        }
+        state.stalled_mut().insert(id, obstacle);
     }
 
     /// Requests the next read of dead messages, unless one is in flight or the store is under pressure.
@@ -112,25 +164,6 @@ impl DeadLetters {
                     event: BrokerEvent::DeadLettersRead,
                 });
             }
-        }
-    }
-
-    fn apply_moves(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        queue: QueueId,
-        messages: Vec<MoveEntry>,
-    ) {
-        self.missing_targets.remove(&queue);
-        let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Dead, messages });
-        if let Outcome::Moved { messages } = outcome {
-            metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
-            state.activity_mut(queue).dead_lettered += messages;
-        }
-        if state.engine().queue(queue).is_some_and(Queue::may_expire) {
-            // Expiry pauses while too many messages are dead, so check the queue again.
-            state.schedule_mut().schedule_dispatch(queue);
         }
     }
 
@@ -158,35 +191,164 @@ impl DeadLetters {
                 format!("message {first} of queue {} is missing from the state files", id.0).into(),
             ));
         }
-        if let Some(target) = dead_letter_queue_id(state, queue) {
-            let dead = messages.iter().filter(|message| is_dead(message.sequence));
-            let moves: Vec<_> = dead.map(|message| dead_letter_move(queue, message, target)).collect();
-            if !moves.is_empty() {
-                self.apply_moves(state, batch, id, moves);
+        if let DeadLetterTarget::Queue(target_id) = state.engine().dead_letter_target(queue)
+            && let Some(target) = state.engine().queue(target_id)
+        {
+            let (mut incoming, mut moves, mut full) = (Incoming::default(), Vec::new(), None);
+            for message in messages.iter().filter(|message| is_dead(message.sequence)) {
+                let entry = dead_letter_move(state, queue, message, target_id);
+                full = admit(&mut incoming, target, moved_size(&entry)).err();
+                if full.is_some() {
+                    break;
+                }
+                moves.push(entry);
+            }
+            apply_moves(state, batch, id, MoveKind::Dead, moves);
+            if let Some(full) = full {
+                self.await_room(state, batch.now, id, target_id, full);
+                return Ok(());
             }
         }
         state.schedule_mut().schedule_dead_lettering(id);
         Ok(())
     }
+}
 
-    fn warn_missing_target(&mut self, state: &State, id: QueueId) {
-        let Some(queue) = state.engine().queue(id) else { return };
-        let target = &queue.settings().dead_letter_queue;
-        if self.missing_targets.insert(id, target.clone()).as_ref() == Some(target) {
-            return;
-        }
-        let (name, dead) = (&queue.record().name, queue.depth().dead);
-        match target {
-            Some(target) => tracing::warn!(
-                queue = %name, dead_letter_queue = %target, dead,
-                "the dead-letter queue does not exist; create it so that dead messages can move"
-            ),
-            None => tracing::warn!(
-                queue = %name, dead,
-                "dead messages have no dead-letter queue to move to; set one, or purge the queue"
-            ),
-        }
+/// The dead-letter queue of queue `id`. `None` if it discards its dead letters.
+fn find_or_create_target(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+) -> Result<Option<QueueId>, Obstacle> {
+    let Some(queue) = state.engine().queue(id) else { return Ok(None) };
+    match state.engine().dead_letter_target(queue) {
+        DeadLetterTarget::Queue(target) => Ok(Some(target)),
+        DeadLetterTarget::Discard => Ok(None),
+        DeadLetterTarget::ToCreate(name) => create_default(state, batch, id, &name)
+            .map_err(|error| Obstacle::NotCreated(name, Box::new(error))),
+        DeadLetterTarget::Missing(name) => Err(Obstacle::Missing(name)),
+        DeadLetterTarget::NameTaken(name) => Err(Obstacle::NameTaken(name)),
+        DeadLetterTarget::NoDefault => Err(Obstacle::NoDefault),
     }
+}
+
+/// Creates `name` if it is the missing default dead-letter queue of a queue that uses it.
+pub(crate) fn ensure_default(
+    state: &mut State,
+    batch: &mut Batch,
+    name: &QueueName,
+) -> Result<(), BrokerError> {
+    let source = name.without_dead_letter_suffix().and_then(|source| source.parse::<QueueName>().ok());
+    let Some(source) = source.and_then(|source| state.engine().queue_by_name(&source)) else { return Ok(()) };
+    let (id, target) = (source.record().id, state.engine().dead_letter_target(source));
+    if let DeadLetterTarget::ToCreate(name) = target {
+        create_default(state, batch, id, &name)?;
+        state.retry_stalled_dead_letters();
+    }
+    Ok(())
+}
+
+/// Creates `name`, the default dead-letter queue of queue `id`.
+fn create_default(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    name: &QueueName,
+) -> Result<Option<QueueId>, BrokerError> {
+    let creator = state.usage().creator_of(id);
+    check_new_queue(state, &creator, name)?;
+    let outcome = state.apply(batch, Command::CreateDeadLetterQueue { queue: id });
+    let Outcome::Created(Created::New(target)) = outcome else { return Ok(None) };
+    let (engine, usage) = state.engine_and_usage();
+    usage.add_queue(engine, target, name, &creator);
+    tracing::info!(queue = %name, "created a default dead-letter queue");
+    Ok(Some(target))
+}
+
+/// Moves the first of the expired `messages` as far as the dead-letter queue and the entry have room. Returns
+/// how many moved, and what keeps the next one from moving. They are untracked and stand behind a live
+/// message, so they cannot wait as dead messages.
+pub(super) fn move_expired(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    messages: &[(MessageRef, &StoredMessage)],
+) -> (usize, Option<Obstacle>) {
+    if state.check_disk_space().is_err() {
+        return (0, Some(Obstacle::DiskLow));
+    }
+    let target = match find_or_create_target(state, batch, id) {
+        Ok(target) => target.and_then(|target| state.engine().queue(target)),
+        Err(obstacle) => return (0, Some(obstacle)),
+    };
+    let Some((queue, target)) = state.engine().queue(id).zip(target) else { return (0, None) };
+    let (mut incoming, mut moves, mut bytes) = (Incoming::default(), Vec::new(), batch.bytes());
+    let mut obstacle = None;
+    for &(MessageRef { priority, .. }, message) in messages {
+        if bytes >= state.settings().entry_bytes {
+            break;
+        }
+        let entry = MoveEntry { priority, ..dead_letter_move(state, queue, message, target.record().id) };
+        if let Err(full) = admit(&mut incoming, target, moved_size(&entry)) {
+            obstacle = Some(Obstacle::Full(target.record().name.clone(), full.unit));
+            break;
+        }
+        bytes += message.content.0.len();
+        moves.push(entry);
+    }
+    let moved = moves.len();
+    apply_moves(state, batch, id, MoveKind::Selected, moves);
+    (moved, obstacle)
+}
+
+/// Checks that `target` accepts one more dead letter of `size` bytes.
+fn admit(incoming: &mut Incoming, target: &Queue, size: u32) -> Result<(), LimitExceeded> {
+    match target.settings().overflow {
+        Overflow::Reject => incoming.try_add(target, size),
+        Overflow::DropOldest => Ok(()),
+    }
+}
+
+/// The size of a moved message in its target.
+fn moved_size(entry: &MoveEntry) -> u32 {
+    entry.target.as_ref().map_or(entry.size, |target| target.content.size())
+}
+
+fn apply_moves(
+    state: &mut State,
+    batch: &mut Batch,
+    queue: QueueId,
+    kind: MoveKind,
+    messages: Vec<MoveEntry>,
+) {
+    if messages.is_empty() {
+        return;
+    }
+    let outcome = state.apply(batch, Command::Move { queue, kind, messages });
+    if let Outcome::Moved { messages } = outcome {
+        metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
+        state.activity_mut(queue).dead_lettered += messages;
+    }
+    if state.engine().queue(queue).is_some_and(Queue::may_expire) {
+        // Expiry pauses while too many messages are dead, so check the queue again.
+        state.schedule_mut().schedule_dispatch(queue);
+    }
+}
+
+/// Deletes dead messages that were already waiting when the queue got `discard_dead_letters`.
+fn discard(state: &mut State, batch: &mut Batch, id: QueueId) {
+    let Some(queue) = state.engine().queue(id) else { return };
+    let message_ref = |sequence| {
+        let DeliveryState { size, sub_queue, .. } = queue.delivery_state(sequence)?;
+        Some(MessageRef { sequence, size: *size, priority: sub_queue.priority() })
+    };
+    let candidates = queue.dead().take(MOVE_MESSAGES_MAX).filter_map(message_ref).collect();
+    if let Outcome::Dropped { messages } =
+        state.apply(batch, Command::DeleteMessages { queue: id, candidates })
+    {
+        state.record_removal(batch.now, id, RemovalReason::Discarded, messages);
+    }
+    state.schedule_mut().schedule_dead_lettering(id);
 }
 
 /// The first dead messages of a queue that are only on disk, all from one sub-queue.
@@ -210,21 +372,16 @@ fn dead_messages_on_disk(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequenc
     (sub_queue.unwrap_or_default(), sequences)
 }
 
-/// The id of the queue's dead-letter queue, if one is set and exists.
-fn dead_letter_queue_id(state: &State, queue: &Queue) -> Option<QueueId> {
-    let name = queue.settings().dead_letter_queue.as_ref()?;
-    state.engine().queue_by_name(name).map(|target| target.record().id)
-}
-
 /// Builds the move of a dead message to `target`, with attributes that record why it died.
-fn dead_letter_move(queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
+fn dead_letter_move(state: &State, queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
     let StoredMessage { sequence, content, .. } = message;
     let delivery_state = queue.delivery_state(*sequence);
     let attempts = delivery_state
         .map_or(0, |delivery_state| delivery_state.attempt.0.saturating_sub(delivery_state.uncounted));
     let reason = match delivery_state.map(|delivery_state| &delivery_state.status) {
         Some(DeliveryStatus::Dead { reason }) => reason.to_string(),
-        Some(_) | None => String::new(),
+        // A message that moves without having been marked dead has expired; see `move_expired`.
+        Some(_) | None => REASON_TIME_TO_LIVE.to_owned(),
     };
     let attributes = [
         ("queue", queue.record().name.to_string()),
@@ -232,24 +389,42 @@ fn dead_letter_move(queue: &Queue, message: &StoredMessage, target: QueueId) -> 
         ("attempts", attempts.to_string()),
         ("sequence", sequence.to_string()),
     ];
-    let attributes = attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value));
-    let to = MoveTarget { queue: target, content: content_for_move(content, attributes.into()) };
+    let failure =
+        delivery_state.and_then(DeliveryState::last_failure).map(|Failure { error, consumer, at }| {
+            let at = std::time::Duration::from_millis(state.engine().record().clock_offset.wall(*at).0);
+            [
+                ("error", error.to_string()),
+                ("consumer", consumer.name.clone()),
+                ("peer", consumer.peer.clone()),
+                ("failed-at", prost_types::Timestamp::from(std::time::UNIX_EPOCH + at).to_string()),
+            ]
+        });
+    let failure = failure.into_iter().flatten().filter(|(_, value)| !value.is_empty());
+    let attributes = attributes.into_iter().chain(failure);
+    let attributes = attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value)).collect();
+    let to = MoveTarget { queue: target, content: content_for_move(message, attributes) };
     let priority =
         delivery_state.map(|delivery_state| delivery_state.sub_queue.priority()).unwrap_or_default();
     MoveEntry { sequence: *sequence, size: content.size(), priority, key: None, target: Some(to) }
 }
 
-/// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and clears
-/// all of its envelope except the ordering key.
-pub(crate) fn content_for_move(content: &Content, attributes: Attributes) -> Content {
-    let key = content.envelope().and_then(|envelope| envelope.key);
-    let message = replace_attributes(&content.message(), ATTRIBUTE_PREFIX, attributes);
-    Content::new(&Envelope { key, ..Envelope::default() }, &message)
+/// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and reduces
+/// its envelope to the ordering key and the first publish time.
+pub(crate) fn content_for_move(message: &StoredMessage, attributes: Attributes) -> Content {
+    let key = message.content.envelope().and_then(|envelope| envelope.key);
+    let envelope =
+        Envelope { key, first_published_at: Some(message.first_published_at()), ..Envelope::default() };
+    Content::new(&envelope, &replace_attributes(&message.content.message(), ATTRIBUTE_PREFIX, attributes))
+}
+
+/// The value of the attribute `bbq-dead-letter-KEY`.
+pub(crate) fn dead_letter_attribute(content: &Content, key: &str) -> Option<String> {
+    attribute_value(&content.message(), &format!("{ATTRIBUTE_PREFIX}{key}"))
 }
 
 /// The queue in which a dead letter died; `None` for other messages.
 pub(crate) fn dead_letter_source(content: &Content) -> Option<QueueName> {
-    attribute_value(&content.message(), SOURCE_ATTRIBUTE)?.parse().ok()
+    dead_letter_attribute(content, "queue")?.parse().ok()
 }
 
 // Field numbers of `bbq.v1.Message`.
@@ -327,7 +502,7 @@ mod tests {
         #[prost(bytes = "vec", tag = "1")]
         body: Vec<u8>,
         #[prost(btree_map = "string, string", tag = "2")]
-        attributes: BTreeMap<String, String>,
+        attributes: Attributes,
         #[prost(message, optional, tag = "5")]
         delay: Option<prost_types::Duration>,
         #[prost(message, optional, tag = "6")]

@@ -5,6 +5,7 @@
 
 pub(super) mod dead_letters;
 pub(super) mod expiry;
+pub(super) mod stalled;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

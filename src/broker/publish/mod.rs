@@ -3,31 +3,26 @@
 //! Invariants:
 //! - A call is applied atomically as one `Command::Publish`, or not at all.
 //! - A repeated call with the same idempotency key gets the original result.
-//! - If a queue with the DROP_OLDEST overflow policy must first be *trimmed* (have its oldest messages
-//!   dropped), the call waits. Later calls to that queue wait behind it.
-
-mod overflow;
-
-use std::collections::{HashMap, VecDeque};
+//! - The response to a publish that overfills a DROP_OLDEST queue waits until the queue has been trimmed; see
+//!   `overflow`. Publishers therefore cannot outrun the trimming.
 
 use bbq_engine::{
     COMPARISONS_MAX, Outcome, PriorResult, PublishError, Queue, Removals, RouteBudget, RouteError, StaleAck,
 };
 use bbq_store::DiskSpace;
 use bbq_types::{
-    Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, Overflow, Priority,
-    Publication, Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
+    Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, Priority, Publication,
+    Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
 };
 
-use self::overflow::{DropPlan, SizeCache, drop_oldest, plan_drops, start_trim_or_read};
-use super::batch::{Batch, prepare_response};
-use super::error::{BrokerError, Stopped};
-use super::events::SizesRead;
+use super::batch::{Batch, Outgoing, prepare_response};
+use super::error::BrokerError;
 use super::inbox::SharedInbox;
 use super::leases;
+use super::overflow::estimate_drops;
 use super::state::State;
 use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
-use crate::limits::{CallerName, MemtableUsage, NamespaceChange};
+use crate::limits::{CallerName, MemtableUsage, NamespaceChange, Permit};
 
 /// The number of message copies above which a publish counts as large. A large publish is deferred; see
 /// [`Publisher::admit_next`].
@@ -41,6 +36,16 @@ struct LargePublish {
     after_index: u64,
 }
 
+/// The response to a publish that was applied, and that overfilled DROP_OLDEST queues.
+struct HeldResponse {
+    /// The queues that have yet to be trimmed.
+    queues: Vec<QueueId>,
+    response: Outgoing,
+    durability: Durability,
+    /// Keeps the call counted in the inbox.
+    _permit: Permit<CallerName>,
+}
+
 /// Admits publishes from the inbox and applies them. Holds those that have to wait.
 #[derive(Default)]
 pub(crate) struct Publisher {
@@ -48,17 +53,13 @@ pub(crate) struct Publisher {
     deferred_large: Option<LargePublish>,
     /// The bytes that each caller has added to the memtable.
     memtable_usage: MemtableUsage,
-    /// Publishes that wait for a queue to be trimmed, by queue.
-    waiting: HashMap<QueueId, VecDeque<PublishCall>>,
-    /// The number of calls in `waiting`.
-    waiting_count: usize,
-    sizes: SizeCache,
+    held_responses: Vec<HeldResponse>,
 }
 
 impl Publisher {
     /// Whether no admitted publish is waiting.
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting_count == 0 && self.deferred_large.is_none()
+        self.held_responses.is_empty() && self.deferred_large.is_none()
     }
 
     /// Whether `caller` may publish now. Once the memtable is half full, a caller must wait for a checkpoint
@@ -68,7 +69,6 @@ impl Publisher {
         let free = limit.saturating_sub(state.store().memtable_bytes());
         let is_half_full = free < limit / 2;
         self.deferred_large.is_none()
-            && self.waiting_count < state.settings().inbox_calls
             && free > 0
             && state.store().disk_space() != DiskSpace::Unknown
             && (!is_half_full || self.memtable_usage.held_by(caller) <= free)
@@ -106,7 +106,7 @@ impl Publisher {
         self.memtable_usage.end_checkpoint();
     }
 
-    /// Applies an admitted call and adds its response to the batch, or queues the call if it has to wait.
+    /// Applies an admitted call and responds, unless the response has to wait for a queue to be trimmed.
     pub(crate) fn submit(
         &mut self,
         state: &mut State,
@@ -114,68 +114,35 @@ impl Publisher {
         caller: &CallerName,
         call: PublishCall,
     ) {
+        if let Err(error) = state.check_preconditions(&call.preconditions) {
+            return send_response(batch, call, Err(error), Durability::Synced);
+        }
         let memtable_before = state.store().memtable_bytes();
-        let Some(call) = respond_if_repeated(state, batch, call) else { return };
-        // Do not overtake calls that are waiting for the same queue.
-        let waiting = match self.find_awaited_target(state, &call) {
-            Some(queue) => Some((queue, call)),
-            None => try_publish(state, &self.sizes, batch, call),
+        let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
+        let (fanouts, published) = match publish(state, batch, &mut call) {
+            Ok(applied) => applied,
+            Err(error) => return send_response(batch, call, Err(error), Durability::Synced),
         };
-        if let Some((queue, call)) = waiting {
-            self.waiting.entry(queue).or_default().push_back(call);
-            self.waiting_count += 1;
-        }
         self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
+        let results = part_results(state, &fanouts, published, &call.targets);
+        record_unroutable(state, batch, &call.targets, &results);
+        let durability = required_durability(state, &call, &fanouts);
+        let queues = fanouts.iter().map(|fanout| fanout.queue);
+        let queues: Vec<_> = queues.filter(|&queue| state.pending_drops().contains(queue)).collect();
+        if queues.is_empty() {
+            return send_response(batch, call, Ok(results), durability);
+        }
+        let response = prepare_response(call.reply, Ok(results));
+        self.held_responses.push(HeldResponse { queues, response, durability, _permit: call.permit });
     }
 
-    /// Finds a target queue of `call` that earlier calls are waiting for.
-    fn find_awaited_target(&self, state: &State, call: &PublishCall) -> Option<QueueId> {
-        if self.waiting_count == 0 {
-            return None;
-        }
-        let queues = route(state, call).ok()?;
-        queues.iter().map(|fanout| fanout.queue).find(|queue| self.waiting.contains_key(queue))
-    }
-
-    /// Caches message sizes that were read from disk, and retries the calls that needed them.
-    pub(crate) fn on_sizes_read(
-        &mut self,
-        state: &mut State,
-        batch: &mut Batch,
-        read: SizesRead,
-    ) -> Result<(), Stopped> {
-        let SizesRead { sub_queue, from, sizes } = read;
-        let sizes = sizes.map_err(|error| Stopped::Store(error.into()))?;
-        let queue = state.engine().queue(sub_queue.queue);
-        if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(sub_queue.sub_queue, from)) {
-            return Err(Stopped::Store(
-                format!("message {from} of queue {} is missing from the state files", sub_queue.queue.0)
-                    .into(),
-            ));
-        }
-        if queue.is_some() {
-            self.sizes.insert(sub_queue, from, sizes);
-        }
-        self.retry_waiting(state, batch, sub_queue.queue);
-        self.sizes.evict_consumed(state.engine());
-        Ok(())
-    }
-
-    /// Retries the calls that wait for a queue, in order, until one has to wait again.
-    pub(crate) fn retry_waiting(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
-        while let Some(call) = self.waiting.get_mut(&id).and_then(VecDeque::pop_front) {
-            // If this call is a client's retry, the original call may have been applied while it waited.
-            let call = respond_if_repeated(state, batch, call);
-            match call.and_then(|call| try_publish(state, &self.sizes, batch, call)) {
-                Some((queue, call)) if queue == id => {
-                    return self.waiting.entry(id).or_default().push_front(call);
-                }
-                // The call now waits for a different queue.
-                Some((other, call)) => self.waiting.entry(other).or_default().push_back(call),
-                None => self.waiting_count -= 1,
-            }
-        }
-        self.waiting.remove(&id);
+    /// Sends the responses whose queues have been trimmed.
+    pub(crate) fn release_responses(&mut self, state: &State, batch: &mut Batch) {
+        let released = self.held_responses.extract_if(.., |held| {
+            held.queues.retain(|&queue| state.pending_drops().contains(queue));
+            held.queues.is_empty()
+        });
+        released.for_each(|held| send_when_durable(batch, held.response, held.durability));
     }
 }
 
@@ -198,23 +165,14 @@ fn respond_if_repeated(state: &State, batch: &mut Batch, call: PublishCall) -> O
     None
 }
 
-/// Applies a call and responds. If the call must wait, returns it with the queue that it waits for.
-fn try_publish(
-    state: &mut State,
-    sizes: &SizeCache,
-    batch: &mut Batch,
-    mut call: PublishCall,
-) -> Option<(QueueId, PublishCall)> {
-    let (result, durability) = match publish(state, sizes, batch, &mut call) {
-        Ok((fanouts, published)) => {
-            let results = part_results(state, &fanouts, published, &call.targets);
-            (Ok(results), required_durability(state, &call, &fanouts))
+/// Reports the messages that were published to a topic and matched no binding.
+fn record_unroutable(state: &mut State, batch: &Batch, targets: &[TargetRange], results: &[PartResult]) {
+    for (TargetRange { target, .. }, result) in targets.iter().zip(results) {
+        if let (Target::Topic(topic, _), PartResult::Topic(results)) = (target, result) {
+            let unroutable = results.iter().filter(|result| result.routed.is_empty()).count();
+            state.record_unroutable(batch.now, topic, unroutable as u64);
         }
-        Err(NotApplied::Rejected(error)) => (Err(error), Durability::Synced),
-        Err(NotApplied::Wait(queue)) => return Some((queue, call)),
-    };
-    send_response(batch, call, result, durability);
-    None
+    }
 }
 
 fn send_response(
@@ -223,24 +181,26 @@ fn send_response(
     result: Result<SmallList<PartResult>, BrokerError>,
     durability: Durability,
 ) {
-    let response = prepare_response(call.reply, result);
+    send_when_durable(batch, prepare_response(call.reply, result), durability);
+}
+
+fn send_when_durable(batch: &mut Batch, response: Outgoing, durability: Durability) {
     match durability {
         Durability::Synced => batch.send_after_commit(response),
         Durability::Buffered => batch.send_after_write(response),
     }
 }
 
-/// Validates a call and applies it. If the call has to wait, its messages are left in `call`.
+/// Validates a call and applies it, which takes its messages.
 fn publish(
     state: &mut State,
-    sizes: &SizeCache,
     batch: &mut Batch,
     call: &mut PublishCall,
-) -> Result<(SmallList<Fanout>, SmallList<Published>), NotApplied> {
+) -> Result<(SmallList<Fanout>, SmallList<Published>), BrokerError> {
     let acks = resolve_acks(state, call)?;
     let fanouts = route(state, call)?;
     if let Some(stale) = state.engine().find_stale_ack(&acks) {
-        return Err(stale_receipt_error(&call.acks, stale).into());
+        return Err(stale_receipt_error(&call.acks, stale));
     }
     let is_transaction = matches!(call.id, Some(IdempotencyKey::Transaction(_)));
     if fanouts.is_empty() && acks.is_empty() && !is_transaction {
@@ -248,10 +208,7 @@ fn publish(
     }
     let messages = std::mem::take(&mut call.messages);
     let publication = Publication { id: call.id.clone(), acks, messages, fanouts: fanouts.clone() };
-    if let Err(not_applied) = check_limits(state, sizes, batch, call.permit.owner(), &publication) {
-        call.messages = publication.messages;
-        return Err(not_applied);
-    }
+    check_limits(state, batch, call.permit.owner(), &publication)?;
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
     match state.apply_for_publisher(batch, call.permit.owner(), Command::Publish(publication)) {
@@ -266,7 +223,7 @@ fn publish(
             metrics::counter!("bbq_messages_published_total").increment(stored.sum());
             Ok((fanouts, published))
         }
-        Outcome::PublishFailed(reason) => Err(rejection_error(state, call, reason).into()),
+        Outcome::PublishFailed(reason) => Err(rejection_error(state, call, reason)),
         other => unreachable!("unexpected outcome of a publish: {other:?}"),
     }
 }
@@ -316,7 +273,11 @@ fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<L
     call.acks.iter().enumerate().map(resolve_queue).collect()
 }
 
-/// Rejects a priority, ordering key or deduplication id that would have no effect in this queue.
+/// Rejects a field that would have no effect in this queue, and a message that would expire before it is
+/// ready.
+///
+/// A publish to a topic is not checked, because the publisher does not know the bound queues, and the
+/// settings of one must not keep a message from the others.
 fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
     let name = || queue.record().name.clone();
     for envelope in messages.iter().filter_map(Content::envelope) {
@@ -329,48 +290,38 @@ fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerErro
         if queue.settings().deduplication_window == Duration::default() && envelope.deduplication.is_some() {
             return Err(BrokerError::DeduplicationDisabled(name()));
         }
+        if !queue.supports_delays() && envelope.delay > Duration::default() {
+            return Err(BrokerError::DelayNotSupported(name()));
+        }
+        let (delay, limit) = (envelope.delay, queue.settings().time_to_live);
+        if limit > Duration::default() && delay >= limit {
+            return Err(BrokerError::DelayTooLong { queue: name(), delay, limit });
+        }
+        let delay = queue.settings().delay;
+        if let Some(time_to_live) = envelope.time_to_live.filter(|&time_to_live| time_to_live <= delay) {
+            return Err(BrokerError::TimeToLiveTooShort { queue: name(), time_to_live, delay });
+        }
     }
     Ok(())
 }
 
-/// Why a call was not applied.
-enum NotApplied {
-    /// The call must wait until this queue has been trimmed or its message sizes have been read.
-    Wait(QueueId),
-    Rejected(BrokerError),
-}
-
-impl From<BrokerError> for NotApplied {
-    fn from(error: BrokerError) -> Self {
-        Self::Rejected(error)
-    }
-}
-
-/// Checks disk space, fair shares, quotas and queue limits, counting the call's own acks as freed space.
-///
-/// Drops the oldest messages of DROP_OLDEST queues only if the whole call then fits. A queue that is already
-/// over its limit is trimmed even if the call does not fit.
+/// Checks disk space, fair shares, quotas and queue limits. The call's own acks count as freed space, and for
+/// quotas, so do the messages that DROP_OLDEST queues are going to drop.
 fn check_limits(
-    state: &mut State,
-    sizes: &SizeCache,
-    batch: &mut Batch,
+    state: &State,
+    batch: &Batch,
     caller: &CallerName,
     publication: &Publication,
-) -> Result<(), NotApplied> {
+) -> Result<(), BrokerError> {
     let bytes = publication.fanout_sizes().filter_map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
     let limit = state.settings().routed_bytes;
     if bytes > limit && publication.fanouts.len() > 1 {
-        return Err(BrokerError::TooManyRoutedBytes { bytes, limit }.into());
+        return Err(BrokerError::TooManyRoutedBytes { bytes, limit });
     }
-    let drops_oldest = |fanout: &Fanout| {
-        let queue = state.engine().queue(fanout.queue);
-        queue.is_some_and(|queue| queue.settings().overflow == Overflow::DropOldest)
-    };
-    let is_simple = publication.is_simple() && !publication.fanouts.iter().any(drops_oldest);
     let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
-    if is_simple && !has_quota && state.check_disk_space().is_ok() {
+    if publication.is_simple() && !has_quota && state.check_disk_space().is_ok() {
         // Fast path: only the queue limits can fail, and the engine checks those itself.
-        return Ok(check_result_size(publication, 0)?);
+        return check_result_size(publication, 0);
     }
     let per_queue = state.engine().deduplicate_all(publication, batch.now);
     let per_queue = per_queue.unwrap_or_else(|_| unreachable!("the call was just routed to existing queues"));
@@ -378,7 +329,6 @@ fn check_limits(
         publication,
         per_queue.iter().map(|(_, deduplicated)| deduplicated.duplicates.len()).sum(),
     )?;
-    check_delays(state, publication)?;
     if per_queue.iter().any(|(_, deduplicated)| deduplicated.messages > 0) {
         state.check_disk_space()?;
     }
@@ -388,7 +338,7 @@ fn check_limits(
         per_queue.iter().map(|(queue, deduplicated)| (*queue, deduplicated)),
     )?;
     let freed = state.engine().removed_by_acks(&publication.acks);
-    let (mut drops, no_removals) = (Vec::new(), Removals::default());
+    let no_removals = Removals::default();
     let mut change = NamespaceChange::default();
     freed.values().for_each(|acked| change.remove(acked.messages, acked.bytes));
     for (queue, deduplicated) in per_queue {
@@ -398,35 +348,13 @@ fn check_limits(
         change.add(queue, deduplicated.messages, deduplicated.bytes);
         let record = queue.record();
         let acked = freed.get(&record.id).unwrap_or(&no_removals);
-        let mut plan = DropPlan::None;
-        if record.settings.overflow == Overflow::DropOldest {
-            plan = plan_drops(state, sizes, queue, acked, deduplicated.messages, deduplicated.bytes);
+        if let Some(full) = queue.rejection(acked, deduplicated.messages, deduplicated.bytes) {
+            return Err(BrokerError::Full(record.name.clone(), full));
         }
-        match plan {
-            DropPlan::None => {
-                if let Some(full) = queue.exceeded_limit(acked, deduplicated.messages, deduplicated.bytes) {
-                    return Err(BrokerError::Full(record.name.clone(), full).into());
-                }
-            }
-            DropPlan::DropNow(candidates) => {
-                change.remove(
-                    candidates.len() as u64,
-                    candidates.iter().map(|dropped| u64::from(dropped.size)).sum(),
-                );
-                drops.push((record.id, candidates));
-            }
-            deferred @ (DropPlan::TrimAndRetry(_) | DropPlan::ReadSizes(..)) => {
-                let id = record.id;
-                start_trim_or_read(state, batch, id, deferred);
-                return Err(NotApplied::Wait(id));
-            }
-        }
+        let dropped = estimate_drops(queue, acked, deduplicated.messages, deduplicated.bytes);
+        change.remove(dropped.messages, dropped.bytes);
     }
-    state.usage().check_quota(&change)?;
-    for (queue, candidates) in drops {
-        drop_oldest(state, batch, queue, candidates);
-    }
-    Ok(())
+    state.usage().check_quota(&change)
 }
 
 /// Rejects a transaction whose result is too large to be stored under its id.
@@ -438,24 +366,6 @@ fn check_result_size(publication: &Publication, duplicates: usize) -> Result<(),
     } else {
         Ok(())
     }
-}
-
-/// Rejects a delay in an ordered queue, and a delay that outlasts the queue's TTL.
-fn check_delays(state: &State, publication: &Publication) -> Result<(), BrokerError> {
-    for fanout in &publication.fanouts {
-        let messages = fanout.slice(&publication.messages).unwrap_or_default();
-        let longest = messages.iter().filter_map(Content::envelope).map(|envelope| envelope.delay).max();
-        let Some(delay) = longest.filter(|delay| *delay > Duration::default()) else { continue };
-        let Some(queue) = state.engine().queue(fanout.queue) else { continue };
-        let (name, limit) = (&queue.record().name, queue.settings().time_to_live);
-        if !queue.supports_delays() {
-            return Err(BrokerError::DelayNotSupported(name.clone()));
-        }
-        if limit > Duration::default() && delay >= limit {
-            return Err(BrokerError::DelayTooLong { queue: name.clone(), delay, limit });
-        }
-    }
-    Ok(())
 }
 
 /// The durability that the response must wait for: the strictest among the call's queues.
@@ -505,7 +415,11 @@ fn topic_results<'a>(
         let fanout_results = results.iter_mut().skip(to_usize(fanout.from - first));
         for (result, (sequence, duplicate)) in fanout_results.zip(published.sequences(to_usize(fanout.count)))
         {
-            result.routed.push(Routed { queue: queue.record().name.clone(), sequence });
+            result.routed.push(Routed {
+                queue: queue.record().name.clone(),
+                origin: queue.record().origin,
+                sequence,
+            });
             result.duplicate &= duplicate;
         }
     }

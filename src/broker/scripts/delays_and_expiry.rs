@@ -1,7 +1,7 @@
 //! Publish delays and time to live.
 //!
-//! A message expires when it reaches the front of its sub-queue: either a dispatch pass finds it there, or
-//! the periodic check that the `expire` line stands for.
+//! A dispatch pass expires the messages that it reaches. The `expire` lines stand for the background scan,
+//! which `broker::tests::expiry` covers.
 
 use super::harness::check;
 
@@ -185,7 +185,7 @@ fn delays_apply_to_topic_publishes_and_transactions() {
     );
 }
 
-/// A delay would hold up later messages. The broker rejects it, and the engine ignores it.
+/// A delay would hold up later messages. The broker rejects it, unless it comes through a topic.
 #[test]
 fn an_ordered_queue_ignores_delays() {
     check(
@@ -262,7 +262,7 @@ fn the_shorter_time_to_live_applies() {
 }
 
 #[test]
-fn an_expired_message_is_removed_when_it_reaches_the_front() {
+fn an_expired_message_ends_a_delivery_and_is_removed_before_the_next() {
     check(
         "queue q
          publish q a b^1s c
@@ -295,14 +295,14 @@ fn each_priority_and_the_requeued_messages_expire_independently() {
 fn an_expired_message_is_dead_lettered_with_a_fresh_time_to_live() {
     check(
         "queue d ttl:8s
-         queue q ttl:5s dead:d
+         queue q ttl:5s dead:d dead-expired
          publish q a!3 b^2s
          lease q       -> a#1
          wait 2s
          nack a#1
          expire q      -> b
          reason b      -> time_to_live
-         ack b#1       -> ok
+         ack b#1       -> dead-lettered
          dead-letter q -> b'
          wait 3s
          expire q      -> a
@@ -377,7 +377,7 @@ fn a_changed_time_to_live_applies_to_existing_messages() {
 fn an_at_most_once_message_expires_too() {
     check(
         "queue d
-         queue q at-most-once dead:d ttl:1s
+         queue q at-most-once dead:d ttl:1s dead-expired
          publish q a b~500ms
          advance 1s
          lease q 2     -> none
@@ -391,14 +391,13 @@ fn an_at_most_once_message_expires_too() {
 }
 
 #[test]
-fn expiry_frees_space_but_keeps_the_deduplication_id() {
+fn expiry_frees_space() {
     check(
-        "queue q max:1 dedup:10s ttl:1s
-         publish q a=x
-         publish q b   -> full
+        "queue q max:1 ttl:1s
+         publish q a
+         publish q b -> full
          wait 1s
-         expire q      -> a
-         publish q b=x -> b=a
+         expire q    -> a
          publish q c",
     );
 }
@@ -423,5 +422,63 @@ fn a_dispatch_pass_expires_the_messages_that_it_reaches() {
          publish q a^1s b c^1s d
          wait 1s
          dispatch q -> expired:a s:b#1 expired:c s:d#1",
+    );
+}
+
+#[test]
+fn a_blocked_message_that_has_expired_is_not_delivered() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a^1s a3@a
+         lease q by s   -> a1#1
+         lease q by t   -> none
+         ack a1#1
+         wait 1s
+         lease q 9 by t -> a3#1",
+    );
+}
+
+#[test]
+fn a_message_expires_during_a_backoff_or_snooze_but_not_during_a_lease() {
+    check(
+        "queue q fifo
+         publish q a b c
+         receive q 3    -> a#1 b#1 c#1
+         nack after 60s a#1
+         snooze 60s b#1
+         expire q a b c -> 2 gone
+         ack c#1
+         deadline       -> none
+         publish q d
+         lease q        -> d#1",
+    );
+}
+
+#[test]
+fn a_blocked_message_expires_in_the_middle_of_its_key() {
+    check(
+        "queue d
+         queue q by-key dead:d dead-expired
+         publish q a1@a a2@a a3@a a4@a
+         lease q by s   -> a1#1
+         lease q by t   -> none
+         nack after 60s a1#1
+         expire q a3    -> 1 gone
+         restart        -> 0 released
+         expire q a1    -> 1 gone
+         lease q 9 by t -> a2#1 a4#1
+         dead-letter q  -> a1' a3'",
+    );
+}
+
+#[test]
+fn an_expired_message_is_deleted_although_the_queue_keeps_dead_letters() {
+    check(
+        "queue d
+         queue q dead:d ttl:1s
+         publish q a
+         wait 1s
+         expire q -> a
+         depth q  -> 0 ready 0 leased 0 bytes",
     );
 }

@@ -34,7 +34,7 @@ fn message_credit_is_enforced() {
          extend 9s a#2
          dispatch q -> none
          advance 9s
-         dispatch q -> s:a#3",
+         dispatch q -> s:d#1",
     );
 }
 
@@ -225,9 +225,8 @@ fn overflow_can_drop_from_any_priority() {
     check(
         "queue q max:3 drop-oldest
          publish q a!9 b c!9
-         publish q d -> full
-         drop q b    -> 1 gone
          publish q d
+         drop q b    -> 1 gone
          drop q a    -> 1 gone
          ready q     -> c d",
     );

@@ -70,7 +70,7 @@ fn the_consumer_can_override_the_lease_duration() {
 }
 
 #[test]
-fn a_nacked_message_is_ready_immediately_at_its_old_position() {
+fn without_a_backoff_a_nacked_message_is_ready_immediately() {
     check(
         "queue q
          publish q a b c
@@ -82,7 +82,7 @@ fn a_nacked_message_is_ready_immediately_at_its_old_position() {
          lease q 2 -> a#2 b#1
          nack b#1
          nack a#2
-         lease q 3 -> a#3 b#2 c#1",
+         lease q 3 -> c#1 a#3 b#2",
     );
 }
 
@@ -191,7 +191,7 @@ fn each_lease_increments_the_attempt() {
 }
 
 #[test]
-fn only_attempts_ended_by_the_server_are_uncounted() {
+fn without_a_session_only_attempts_ended_by_the_server_are_uncounted() {
     check(
         "queue q
          publish q a
@@ -292,48 +292,6 @@ fn an_ack_is_accepted_after_a_nack_or_a_release() {
 }
 
 #[test]
-fn a_late_nack_or_extension_fails_as_expired() {
-    check(
-        "queue q
-         publish q a
-         lease q 1s    -> a#1
-         advance 1s
-         nack a#1      -> expired
-         extend 9s a#1 -> expired
-         deadline      -> none
-         ready q       -> a#1",
-    );
-}
-
-#[test]
-fn a_lease_expires_at_its_deadline_even_before_the_timer_fires() {
-    check(
-        "queue q
-         publish q a b
-         lease q 2 1s  -> a#1 b#1
-         wait 1s
-         nack a#1      -> expired
-         extend 9s a#1 -> expired
-         ack a#1
-         timers 9      -> 1 expired
-         ready q       -> b#1",
-    );
-}
-
-#[test]
-fn a_lease_is_valid_one_millisecond_before_its_deadline() {
-    check(
-        "queue q
-         publish q a b
-         lease q 2 1s -> a#1 b#1
-         wait 999ms
-         nack a#1
-         extend 1s b#1
-         deadline     -> 1s",
-    );
-}
-
-#[test]
 fn an_old_receipt_is_superseded_for_every_command() {
     check(
         "queue q
@@ -389,7 +347,7 @@ fn each_receipt_of_a_command_has_its_own_result() {
          nack b#1
          lease q                  -> b#2
          nack a#1 b#1 c#1 d#1 b#2 -> gone superseded ok invalid ok
-         ready q                  -> b#2 c#1 d",
+         ready q                  -> d b#2 c#1",
     );
 }
 

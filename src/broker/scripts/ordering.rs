@@ -113,6 +113,17 @@ fn a_delayed_message_blocks_later_ones() {
 }
 
 #[test]
+fn messages_behind_one_that_dies_of_an_expired_lease_are_not_charged() {
+    check(
+        "queue q fifo attempts:1 keep-dead
+         publish q a b c
+         lease q 3 1s -> a#1 b#1 c#1
+         advance 1s
+         depth q      -> 2 ready 0 leased 3 bytes 1 dead",
+    );
+}
+
+#[test]
 fn a_dead_message_blocks_nothing() {
     check(
         "queue q fifo dead:dead
@@ -376,5 +387,67 @@ fn an_expired_message_is_skipped_within_its_key() {
          wait 1s
          lease q 9 by t -> a3#1
          depth q        -> 0 ready 1 leased 18 bytes",
+    );
+}
+
+#[test]
+fn a_receive_keeps_a_later_lease_when_an_earlier_message_returns() {
+    for ordering in ["fifo", "by-key"] {
+        check(&format!(
+            "queue q {ordering}
+             publish q a1@a a2@a a3@a
+             receive q 2 30s by r -> a1#1 a2#1
+             extend 600s a2#1
+             advance 30s
+             receive q 9 by v     -> none
+             restart              -> 0 released
+             lease q 9            -> none
+             ack a2#1
+             receive q by w       -> a1#2"
+        ));
+    }
+}
+
+#[test]
+fn late_calls_of_a_receive_count_in_any_order_until_its_group_is_leased_again() {
+    for ordering in ["fifo", "by-key"] {
+        check(&format!(
+            "queue q {ordering}
+             publish q a1@a a2@a
+             receive q 2 1s by r -> a1#1 a2#1
+             advance 1s
+             extend 1s a2#1 a1#1
+             advance 1s
+             receive q by v      -> a1#2
+             extend 1s a2#1      -> expired"
+        ));
+    }
+}
+
+#[test]
+fn a_stream_takes_a_lease_back_only_if_it_holds_the_earlier_messages() {
+    check(
+        "queue q fifo
+         publish q a b
+         lease q 9s by s -> a#1
+         lease q 1s by s -> b#1
+         advance 1s
+         extend 1s b#1
+         advance 1s
+         nack a#1
+         extend 1s b#1   -> expired",
+    );
+}
+
+#[test]
+fn a_snooze_keeps_the_order() {
+    check(
+        "queue q fifo attempts:1
+         publish q a b
+         lease q 2 -> a#1 b#1
+         snooze 5s a#1
+         lease q   -> none
+         advance 5s
+         lease q 2 -> a#2 b#3",
     );
 }

@@ -84,7 +84,8 @@ fn a_duplicate_is_accepted_by_a_full_queue() {
          publish q d=y     -> full
          publish q e=x f=y -> full
          ack a#1           -> invalid
-         drop q 1          -> 1 gone
+         lease q           -> a#1
+         ack a#1
          publish q g=x h=y -> g=a",
     );
 }
@@ -101,7 +102,6 @@ fn a_queue_without_a_window_does_not_deduplicate() {
          delete q      -> 1 gone
          queue q dedup:10s
          publish q d=x
-         purge q       -> 1 gone
          publish q e=x -> e=d",
     );
 }
@@ -266,7 +266,7 @@ fn one_stale_receipt_aborts_the_transaction() {
          lease in                                 -> a#2
          transact - ack b#1 ack a#1 publish out x -> stale a#1 superseded
          ready out                                -> none
-         ready in                                 -> b#1 c
+         ready in                                 -> c b#1
          transact - ack c#1 publish out x         -> stale c#1 invalid
          transact - ack b#1 ack a#2 publish out y -> y.out
          transact - ack a#2 publish out z         -> stale a#2 gone

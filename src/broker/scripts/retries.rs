@@ -1,4 +1,4 @@
-//! Reattempts: backoff, attempt limits, dead letters, isolation of suspect messages, and session resume.
+//! Reattempts: backoff, snoozes, attempt limits, dead letters, taking turns, and session resume.
 
 use super::harness::check;
 
@@ -25,24 +25,25 @@ fn a_nack_can_set_the_retry_delay() {
 #[test]
 fn backoff_grows_with_the_counted_attempts() {
     check(
-        "queue q backoff:1s:2000:3s
+        "queue q backoff:1s:2000:4s
          publish q a
          lease q               -> a#1
          nack a#1
-         deadline              -> 1s
-         advance 1s
+         advance 999ms
+         lease q               -> none
+         advance 501ms
          lease q               -> a#2
          release q s uncounted -> 1 released
          lease q               -> a#3
          nack a#3
-         deadline              -> 2s
-         advance 2s
+         advance 1999ms
+         lease q               -> none
+         advance 1001ms
          lease q 1s            -> a#4
-         wait 1s
-         timers 1              -> 1 expired
-         deadline              -> 3s
-         wait 3s
-         timers 1              -> 1 expired
+         advance 1s
+         advance 2666ms
+         lease q               -> none
+         advance 1334ms
          ready q               -> a#4",
     );
 }
@@ -91,7 +92,7 @@ fn a_retry_delay_survives_a_restart() {
 }
 
 #[test]
-fn a_message_is_dropped_after_its_last_attempt() {
+fn a_queue_without_dead_letters_discards_a_message_after_its_last_attempt() {
     check(
         "queue q attempts:2
          publish q a b c
@@ -101,8 +102,8 @@ fn a_message_is_dropped_after_its_last_attempt() {
          nack a#2
          release q s -> 2 released
          depth q     -> 0 ready 0 leased 0 bytes
-         ack a#2     -> ok
-         nack b#2    -> gone",
+         ack a#2     -> dead-lettered
+         nack b#2    -> dead-lettered",
     );
 }
 
@@ -136,15 +137,12 @@ fn failed_messages_go_to_the_dead_letter_queue() {
          reason b      -> nack
          reason c      -> none
          lease q       -> none
-         ack a#1       -> ok
-         nack a#1      -> gone
          restart       -> 1 released
          depth q       -> 1 ready 0 leased 3 bytes 2 dead
          dead-letter q -> a' b'
          dead-letter q -> none
          depth q       -> 1 ready 0 leased 1 bytes
          lease dead 2  -> a'#1 b'#1
-         nack a#1      -> gone
          nack dead a'#1
          depth dead    -> 0 ready 1 leased 1 bytes",
     );
@@ -202,7 +200,7 @@ fn a_redrive_returns_dead_letters_to_their_source() {
          lease dead by s     -> own#1
          redrive dead 1 of q -> b''
          release dead s      -> 1 released
-         ready dead          -> a'#0 own#1 c'
+         ready dead          -> own#1 a'#0 c'
          ready q             -> b''
          redrive dead 9      -> a'' c''
          ready dead          -> own#1
@@ -245,53 +243,6 @@ fn unstarted_messages_are_requeued_in_order() {
          nack unstarted a#1 b#2
          uncounted c -> 1
          ready q     -> a#1 b#2 c#1",
-    );
-}
-
-#[test]
-fn only_started_messages_use_an_attempt() {
-    check(
-        "queue q attempts:2
-         publish q a b c
-         lease q 3   -> a#1 b#1 c#1
-         release q s only a
-         uncounted a -> 0
-         uncounted b -> 1
-         uncounted c -> 1
-         lease q 3   -> b#2 c#2
-         lease q 3   -> a#2
-         release q s only b c a
-         depth q     -> 2 ready 0 leased 2 bytes",
-    );
-}
-
-/// It may be what crashed the consumer, so it must not take other messages down with it.
-#[test]
-fn the_last_attempt_of_a_suspect_message_is_isolated() {
-    check(
-        "queue q attempts:2
-         publish q a b c
-         lease q 2  -> a#1 b#1
-         release q s only a
-         join q t
-         dispatch q -> t:b#2
-         ack b#2
-         dispatch q -> t:a#2
-         dispatch q -> none
-         ack a#2
-         dispatch q -> t:c#1",
-    );
-}
-
-#[test]
-fn a_nacked_message_is_not_isolated() {
-    check(
-        "queue q attempts:2
-         publish q a b
-         lease q    -> a#1
-         nack a#1
-         join q t
-         dispatch q -> t:a#2 t:b#1",
     );
 }
 
@@ -366,5 +317,115 @@ fn a_resume_cannot_keep_a_lease_behind_a_requeued_message_in_order() {
          lease q 3 by s%x     -> a#1 b#1 c#1
          resume q t%x a#1 c#1 -> ok superseded
          ready q              -> b#1 c#2",
+    );
+}
+
+#[test]
+fn by_default_a_failed_message_waits_and_is_kept_after_25_attempts() {
+    let fail =
+        |attempt| format!("advance 3600s\n lease q -> a#{attempt}\n nack a#{attempt}\n lease q -> none\n");
+    let attempts: String = (1..=25).map(fail).collect();
+    for (ordering, reason) in [("unordered", "max_attempts"), ("fifo", "none"), ("by-key", "none")] {
+        check(&format!("queue q {ordering} defaults\n publish q a\n {attempts} reason a -> {reason}"));
+    }
+}
+
+#[test]
+fn a_snooze_is_no_attempt_and_no_failure() {
+    check(
+        "queue q defaults attempts:1
+         publish q a
+         lease q     -> a#1
+         snooze 5s a#1
+         deadline    -> 5s
+         failure a   -> none
+         advance 5s
+         lease q     -> a#2
+         snooze 5s a#2
+         uncounted a -> 2
+         depth q     -> 0 ready 0 leased 1 bytes 1 delayed",
+    );
+}
+
+#[test]
+fn a_retry_can_wait_for_a_day() {
+    check(
+        "queue q 2s attempts:2
+         publish q a
+         lease q -> a#1
+         nack after 86400s a#1
+         advance 86399s
+         lease q -> none
+         advance 1s
+         lease q -> a#2",
+    );
+}
+
+#[test]
+fn the_last_failure_stays_until_the_next_one() {
+    check(
+        "queue q
+         publish q a
+         lease q by s -> a#1
+         nack a#1
+         lease q by t -> a#2
+         snooze 0s a#2
+         restart      -> 0 released
+         failure a    -> s: nacked without a reason
+         lease q by t -> a#3
+         release q t
+         failure a    -> t: the consumer's stream ended",
+    );
+}
+
+#[test]
+fn retries_take_turns_with_new_messages() {
+    for ordering in ["unordered", "by-key"] {
+        check(&format!(
+            "queue q {ordering}
+             publish q bad@x a@a b@b
+             lease q -> bad#1
+             nack bad#1
+             lease q -> bad#2
+             nack bad#2
+             lease q -> a#1
+             lease q -> bad#3
+             nack bad#3
+             lease q -> b#1"
+        ));
+    }
+}
+
+#[test]
+fn retries_are_delivered_in_the_order_in_which_they_became_ready() {
+    check(
+        "queue q
+         publish q a b
+         lease q 2 -> a#1 b#1
+         nack b#1
+         wait 1ms
+         nack a#1
+         lease q   -> b#2",
+    );
+}
+
+#[test]
+fn a_retry_does_not_wait_for_a_backlog_of_delayed_or_blocked_messages() {
+    check(
+        "queue q
+         publish q a b~1s c~1s
+         lease q -> a#1
+         advance 1s
+         nack a#1
+         lease q -> a#2",
+    );
+    check(
+        "queue q by-key
+         publish q a1@a a2@a a3@a b1@b
+         lease q by s -> a1#1
+         lease q by t -> b1#1
+         ack a1#1
+         nack b1#1
+         lease q by t -> b1#2",
     );
 }

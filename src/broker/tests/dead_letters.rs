@@ -1,10 +1,9 @@
-//! Dead-lettering: from memory and from disk, with a missing dead-letter queue, and across restarts.
+//! Dead-lettering: from memory and from disk, to default, missing and full dead-letter queues, and across
+//! restarts.
 
-use bbq_types::Attributes;
-use bbq_types::SettingsField;
+use bbq_types::{NamespaceQuota, QueueOrigin, SettingsField};
 
 use super::*;
-use crate::broker::maintenance::dead_letters::content_for_move;
 
 fn dead() -> QueueName {
     "dead".parse().unwrap()
@@ -58,7 +57,6 @@ async fn a_dead_letter_moves_in_the_same_entry_as_its_nack() {
     let notes = ["queue", "reason", "attempts", "sequence"].map(note);
     assert_eq!(notes.map(Option::unwrap), ["jobs", "nack", "1", "1"]);
     assert_eq!(dead_letter_source(&letters[0]), Some(queue));
-    assert_eq!(content_for_move(&letters[0], Attributes::new()), Content(Bytes::from_static(A.as_bytes())));
     rig.stop().await;
 }
 
@@ -113,10 +111,10 @@ async fn dead_letters_from_before_a_restart_move_to_a_newly_set_queue() {
     rig.stop().await;
 
     let rig = Rig::open(dir.path());
-    let patch = Patch {
-        fields: vec![bbq_types::SettingsField::DeadLetterQueue],
-        settings: QueueSettings { dead_letter_queue: Some(other.clone()), ..QueueSettings::default() },
-    };
+    let patch = Patch::new(
+        vec![bbq_types::SettingsField::DeadLetterQueue],
+        QueueSettings { dead_letter_queue: Some(other.clone()), ..QueueSettings::default() },
+    );
     rig.handle.update(queue.clone(), patch).await.unwrap();
     let mut letters = rig.subscribe(&other, 1).await;
     let got =
@@ -168,10 +166,10 @@ async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
     rig.publish(&few, &[body.as_str(); 2]).await;
     for queue in [&many, &few] {
         // Without a target the messages accumulate, and later become movable all at once.
-        let patch = Patch {
-            fields: vec![SettingsField::DeadLetterQueue],
-            settings: QueueSettings { dead_letter_queue: Some("none".parse().unwrap()), ..settings() },
-        };
+        let patch = Patch::new(
+            vec![SettingsField::DeadLetterQueue],
+            QueueSettings { dead_letter_queue: Some("none".parse().unwrap()), ..settings() },
+        );
         rig.handle.update(queue.clone(), patch).await.unwrap();
     }
     rig.stop().await;
@@ -181,7 +179,7 @@ async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
         rig.reject_all(queue).await;
     }
     for queue in [&many, &few] {
-        let patch = Patch { fields: vec![SettingsField::DeadLetterQueue], settings: settings() };
+        let patch = Patch::new(vec![SettingsField::DeadLetterQueue], settings());
         rig.handle.update(queue.clone(), patch).await.unwrap();
     }
     let mut letters = rig.subscribe(&dead(), 1000).await;
@@ -210,6 +208,7 @@ async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
         let settings = QueueSettings {
             time_to_live: Duration::seconds(1),
             dead_letter_queue: Some(name(number + 1)),
+            dead_letter_expired: true,
             ..QueueSettings::default()
         };
         rig.handle.create(name(number), settings).await.unwrap();
@@ -225,5 +224,235 @@ async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
     let queues = rig.handle.list(window, String::new()).await.unwrap().items;
     let left: u64 = queues.iter().map(|queue| queue.depth.ready + queue.depth.dead).sum();
     assert_eq!(left, 100, "every message is somewhere in the chain");
+    rig.stop().await;
+}
+
+fn default_dead() -> QueueName {
+    "jobs.dead".parse().unwrap()
+}
+
+impl Rig {
+    /// Publishes `count` messages, and rejects them.
+    async fn kill(&self, queue: &QueueName, count: usize) {
+        self.publish(queue, &vec![A; count]).await;
+        let held = self.receive(queue, 1000).await;
+        let receipts: Vec<_> = held.iter().map(|delivery| Ok(delivery.receipt)).collect();
+        assert_eq!(receipts.len(), count);
+        assert_eq!(self.handle.settle(queue.clone(), receipts, nack(Retry::Never)).await, Ok(Vec::new()));
+    }
+
+    async fn obstacle(&self, queue: &QueueName) -> Option<Obstacle> {
+        let explained = self.handle.explain(queue.clone(), None).await.unwrap();
+        let BlockedReason::Failed { reason, .. } = explained else { panic!("no failure: {explained:?}") };
+        match *reason {
+            BlockedReason::Dead { obstacle, .. } => obstacle,
+            other => panic!("no dead letter waits: {other:?}"),
+        }
+    }
+
+    async fn set(&self, queue: &QueueName, field: SettingsField, settings: QueueSettings) {
+        self.handle.update(queue.clone(), Patch::new(vec![field], settings)).await.unwrap();
+    }
+}
+
+/// A broker that keeps all bodies in memory, so that a dead letter moves in the entry in which it dies.
+fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
+    Rig::with(path, &StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() }, settings)
+}
+
+#[tokio::test]
+async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_after_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue = rig.create(QueueSettings::default()).await;
+    assert_eq!(rig.handle.show(default_dead()).await.unwrap_err(), BrokerError::NoQueue(default_dead()));
+    rig.kill(&queue, 2).await;
+    let view = rig.handle.show(default_dead()).await.unwrap();
+    assert_eq!((view.depth.ready, view.record.settings.max_attempts), (2, 0));
+    assert_eq!(rig.handle.delete(default_dead()).await, Ok(2));
+    rig.kill(&queue, 1).await;
+    assert_eq!(rig.depth(&default_dead()).await.ready, 1);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 1).await;
+    rig.handle.delete(queue).await.unwrap();
+    rig.task.abort();
+    let _ = rig.task.await;
+    Rig::open(dir.path()).stop().await;
+
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 1).await;
+    let view = rig.handle.show(default_dead()).await.unwrap();
+    assert_eq!((view.record.origin, view.depth.ready), (QueueOrigin::Server, 2));
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_queue_with_the_longest_name_has_a_default_dead_letter_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue: QueueName = format!("{0}/{0}", "x".repeat(128)).parse().unwrap();
+    rig.handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+    rig.kill(&queue, 1).await;
+    rig.stop().await;
+    let rig = Rig::open(dir.path());
+    assert_eq!(rig.depth(&format!("{queue}.dead").parse().unwrap()).await.ready, 1);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 2).await;
+    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::NameTaken(default_dead())));
+    assert_eq!((rig.depth(&queue).await.dead, rig.depth(&default_dead()).await.ready), (2, 0));
+    let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
+    rig.set(&queue, SettingsField::DeadLetterQueue, named).await;
+    assert_eq!((rig.depth(&queue).await.dead, rig.depth(&default_dead()).await.ready), (0, 2));
+    rig.stop().await;
+}
+
+/// The other queue's dead letters would end up in a queue that the grants for `jobs` cover.
+#[tokio::test]
+async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let other: QueueName = "other".parse().unwrap();
+    let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
+    rig.handle.create(other.clone(), named).await.unwrap();
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 1).await;
+    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::NameTaken(default_dead())));
+    rig.handle.delete(other).await.unwrap();
+    assert_eq!(rig.depth(&default_dead()).await.ready, 1);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_queue() {
+    let quota = NamespaceQuota { queues: Some(2), ..NamespaceQuota::default() };
+    for settings in [
+        BrokerSettings { quotas: [(String::new(), quota)].into(), ..BrokerSettings::default() },
+        BrokerSettings { queues_max: 4, ..BrokerSettings::default() },
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let rig = without_checkpoints(dir.path(), settings);
+        let queue = rig.create(QueueSettings::default()).await;
+        rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
+        rig.kill(&queue, 1).await;
+        assert!(matches!(rig.obstacle(&queue).await, Some(Obstacle::NotCreated(..))));
+        rig.handle.delete(dead()).await.unwrap();
+        assert_eq!(rig.depth(&default_dead()).await.ready, 1);
+        rig.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_default_dead_letter_queue_keeps_its_own_dead_letters_and_cannot_point_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 1).await;
+    rig.reject_all(&default_dead()).await;
+    assert_eq!(rig.obstacle(&default_dead()).await, Some(Obstacle::NoDefault));
+    let back = QueueSettings { dead_letter_queue: Some(queue.clone()), ..QueueSettings::default() };
+    let patch = Patch::new(vec![SettingsField::DeadLetterQueue], back);
+    let cycle = BrokerError::Cycle(vec![default_dead(), queue.clone(), default_dead()]);
+    assert_eq!(rig.handle.update(default_dead(), patch.clone()).await.unwrap_err(), cycle);
+    rig.handle.delete(queue.clone()).await.unwrap();
+    rig.handle.update(default_dead(), patch).await.unwrap();
+    let recreated = rig.handle.create(queue, QueueSettings::default()).await;
+    assert!(matches!(recreated, Err(BrokerError::Cycle(_))), "{recreated:?}");
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn discarded_dead_letters_are_counted_even_if_they_were_already_waiting() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(settings()).await;
+    rig.kill(&queue, 2).await;
+    let discard = QueueSettings { discard_dead_letters: true, ..QueueSettings::default() };
+    let fields = vec![SettingsField::DeadLetterQueue, SettingsField::DiscardDeadLetters];
+    rig.handle.update(queue.clone(), Patch::new(fields, discard)).await.unwrap();
+    rig.kill(&queue, 3).await;
+    assert_eq!((rig.depth(&queue).await.messages(), rig.dropped(&queue).await.discarded), (0, 5));
+    assert!(rig.handle.show(default_dead()).await.is_err());
+    rig.stop().await;
+}
+
+/// After the restart, the waiting dead letters are only on disk.
+#[tokio::test]
+async fn dead_letters_wait_for_room_in_a_full_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    rig.handle.create(dead(), limited(10, 0, Overflow::Reject)).await.unwrap();
+    let queue = rig.create(settings()).await;
+    rig.kill(&queue, 100).await;
+    assert_eq!((rig.depth(&queue).await.dead, rig.depth(&dead()).await.ready), (90, 10));
+    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::Full(dead(), bbq_types::LimitUnit::Messages)));
+    let held = rig.receive(&dead(), 1).await;
+    rig.settle(&dead(), held[0].receipt, Settlement::Ack).await;
+    assert_eq!((rig.depth(&queue).await.dead, rig.depth(&dead()).await.ready), (89, 10));
+    rig.stop().await;
+
+    let rig = Rig::open(dir.path());
+    assert_eq!(rig.handle.purge(dead()).await, Ok(10));
+    rig.wait_for_depth(&dead(), (10, 0)).await;
+    assert_eq!(rig.depth(&queue).await.dead, 79);
+    rig.set(&dead(), SettingsField::MaxMessages, QueueSettings::default()).await;
+    assert_eq!(rig.dead_letters(89).await.len(), 89);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    rig.handle.create(dead(), limited(0, 1000, Overflow::Reject)).await.unwrap();
+    let queue = rig.create(settings()).await;
+    rig.kill(&queue, 20).await;
+    let (source, target) = (rig.depth(&queue).await, rig.depth(&dead()).await);
+    assert!((1..=1000).contains(&target.bytes) && source.dead + target.ready == 20, "{source:?} {target:?}");
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_drop_oldest_dead_letter_queue_keeps_the_newest_and_counts_the_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    rig.handle.create(dead(), limited(10, 0, Overflow::DropOldest)).await.unwrap();
+    let queue = rig.create(settings()).await;
+    rig.kill(&queue, 100).await;
+    assert_eq!((rig.depth(&dead()).await.ready, rig.dropped(&dead()).await.overflow), (10, 90));
+    assert_eq!(rig.depth(&queue).await.messages(), 0);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_precondition_is_checked_against_the_queue_that_exists_when_the_call_is_handled() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.kill(&queue, 1).await;
+    let error = BrokerError::Denied { token: "t".into(), any_of: Vec::new(), queue: default_dead() };
+    let mut handle = rig.handle.clone();
+    let (origin, if_missing) = (QueueOrigin::Server, IfMissing::Pass);
+    handle.require(Precondition { queue: default_dead(), origin, if_missing, error: error.clone() });
+    assert_eq!(handle.delete(default_dead()).await, Ok(1));
+    rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();
+    assert_eq!(handle.purge(default_dead()).await, Err(error.clone()));
+    assert_eq!(handle.publish(default_dead(), vec![Content(A.into())]).await, Err(error.clone()));
+    assert_eq!(handle.receive(default_dead(), consumer_options(1), async {}).await.err(), Some(error));
     rig.stop().await;
 }

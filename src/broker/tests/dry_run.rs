@@ -47,7 +47,7 @@ async fn a_dry_run_returns_the_real_result_and_changes_nothing() {
         ("nobody", SettingsField::DeadLetterQueue, to("jobs")),
     ] {
         let name: QueueName = name.parse().unwrap();
-        let patch = Patch { fields: vec![field], settings };
+        let patch = Patch::new(vec![field], settings);
         let before = all(&rig).await;
         let dry = outcome(rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");

@@ -76,12 +76,10 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
         |parts| Submission { id: None, acks: vec![(queue.clone(), vec![Ok(first.receipt)])], parts };
     let with = submission([one(Target::Queue(queue.clone()))].into());
     assert!(is_low(rig.handle.submit(with).await));
-    let relocation = MessageMove {
-        sequence: Sequence(4),
-        size: 1,
-        sub_queue: SubQueue::default(),
-        to: (dead.clone(), Content(Bytes::from_static(b"d"))),
-    };
+    let content = Content(Bytes::from_static(b"d"));
+    let message =
+        bbq_types::StoredMessage { sequence: Sequence(4), published_at: Default::default(), content };
+    let relocation = MessageMove { message, sub_queue: SubQueue::default(), to: dead.clone() };
     assert!(is_low(rig.handle.move_messages(queue.clone(), vec![relocation]).await));
     assert!(is_low(rig.handle.create("new".parse().unwrap(), QueueSettings::default()).await));
 

@@ -1,4 +1,4 @@
-//! Queue limits with DROP_OLDEST, and the limit on tracked messages.
+//! Queue limits on every way in, and the limit on tracked messages.
 
 use bbq_types::{Attributes, Ordering, RoutingKey, SettingsField, TopicName};
 
@@ -16,10 +16,10 @@ fn submission(part: Part, acks: Vec<Receipts>) -> Submission {
 
 impl Rig {
     async fn limit(&self, queue: &QueueName, messages: u64) {
-        let patch = Patch {
-            fields: vec![SettingsField::MaxMessages, SettingsField::Overflow],
-            settings: limited(messages, 0, Overflow::DropOldest),
-        };
+        let patch = Patch::new(
+            vec![SettingsField::MaxMessages, SettingsField::Overflow],
+            limited(messages, 0, Overflow::DropOldest),
+        );
         self.handle.update(queue.clone(), patch).await.unwrap();
     }
 
@@ -28,39 +28,116 @@ impl Rig {
     }
 }
 
-/// Trims from both memory and disk, triggered by a direct publish and by one through a topic.
+impl Rig {
+    /// The sequence numbers of all messages.
+    async fn sequences(&self, queue: &QueueName) -> Vec<u64> {
+        self.peek_all(queue).await.iter().map(|peeked| peeked.message.sequence.0).collect()
+    }
+
+    pub(super) async fn peek_all(&self, queue: &QueueName) -> Vec<PeekedMessage> {
+        let page_request = PageRequest { from: Sequence(0), count: 1000 };
+        self.handle.peek(queue.clone(), page_request, None, 1 << 20).await.unwrap().items
+    }
+
+    pub(super) async fn dropped(&self, queue: &QueueName) -> Dropped {
+        self.handle.show(queue.clone()).await.unwrap().activity.dropped
+    }
+
+    /// Binds `queue` to a new topic, and returns the topic as a target.
+    async fn topic_for(&self, queue: &QueueName) -> Target {
+        let topic: TopicName = "all".parse().unwrap();
+        self.handle.create_topic(topic.clone()).await.unwrap();
+        let (queue, pattern) = (queue.clone(), "#".parse().unwrap());
+        let binding = NamedBinding { queue, pattern, attributes: Attributes::default() };
+        self.handle.bind(topic.clone(), binding).await.unwrap();
+        Target::Topic(topic, RoutingKey::default())
+    }
+}
+
+/// The sizes of the oldest messages are only on disk.
 #[tokio::test]
-async fn a_queue_far_beyond_its_new_limit_is_trimmed_in_steps() {
-    for to_topic in [false, true] {
+async fn an_overfull_queue_drops_no_more_than_comes_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.publish(&queue, &["a"; 100]).await;
+    rig.stop().await;
+
+    let rig = Rig::open(dir.path());
+    rig.limit(&queue, 10).await;
+    assert_eq!(rig.depth(&queue).await.ready, 100, "lowering the limit deletes nothing");
+    rig.publish(&queue, &["m"; 3]).await;
+    let topic = rig.topic_for(&queue).await;
+    rig.handle.submit(submission(plain(topic, 2), Vec::new())).await.unwrap();
+    assert_eq!(rig.sequences(&queue).await, (6..=105).collect::<Vec<_>>());
+    assert_eq!(rig.dropped(&queue).await, Dropped { overflow: 5, ..Dropped::default() });
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_batch_larger_than_the_limit_leaves_its_newest_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(limited(3, 0, Overflow::DropOldest)).await;
+    rig.publish(&queue, &["a"; 2]).await;
+    rig.publish(&queue, &["m"; 9998]).await;
+    assert_eq!(rig.sequences(&queue).await, [9998, 9999, 10_000]);
+    assert_eq!(rig.dropped(&queue).await.overflow, 9997);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_message_larger_than_max_bytes_is_accepted_until_the_next_one_comes() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(limited(0, 4, Overflow::DropOldest)).await;
+    rig.publish(&queue, &["a", "b", "too large"]).await;
+    assert_eq!(rig.sequences(&queue).await, [3]);
+    rig.publish(&queue, &["c"]).await;
+    assert_eq!(rig.sequences(&queue).await, [4]);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_queue_full_of_leased_or_delayed_messages_keeps_the_newest_one_from_its_topic() {
+    for delay in [Duration(0), Duration::seconds(3600)] {
         let dir = tempfile::tempdir().unwrap();
         let rig = Rig::open(dir.path());
-        let queue = rig.create(QueueSettings::default()).await;
-        rig.publish(&queue, &["a"; 80_000]).await;
-        rig.stop().await;
-
-        let rig = Rig::open(dir.path());
-        rig.publish(&queue, &["b"; 80_000]).await;
-        rig.limit(&queue, 10).await;
-        if to_topic {
-            let topic: TopicName = "all".parse().unwrap();
-            rig.handle.create_topic(topic.clone()).await.unwrap();
-            let binding = NamedBinding {
-                queue: queue.clone(),
-                pattern: "#".parse().unwrap(),
-                attributes: Attributes::default(),
-            };
-            rig.handle.bind(topic.clone(), binding).await.unwrap();
-            let key: RoutingKey = "k".parse().unwrap();
-            let part = plain(Target::Topic(topic, key), 3);
-            let results = rig.handle.submit(submission(part, Vec::new())).await.unwrap();
-            let [PartResult::Topic(results)] = &results[..] else { panic!("{results:?}") };
-            assert_eq!(results.iter().map(|result| result.routed.len()).sum::<usize>(), 3);
-        } else {
-            assert_eq!(rig.publish(&queue, &["m"; 3]).await, Sequence(160_001));
+        let queue = rig.create(limited(1, 0, Overflow::DropOldest)).await;
+        let first = Content::new(&Envelope { delay, ..Envelope::default() }, b"m");
+        rig.handle.publish(queue.clone(), vec![first]).await.unwrap();
+        rig.receive(&queue, 1).await;
+        assert_eq!(rig.depth(&queue).await.ready, 0);
+        let topic = rig.topic_for(&queue).await;
+        for newest in [2, 3] {
+            rig.handle.submit(submission(plain(topic.clone(), 1), Vec::new())).await.unwrap();
+            assert_eq!(rig.sequences(&queue).await, [1, newest]);
         }
-        assert_eq!(rig.depth(&queue).await.ready, 10);
         rig.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(limited(10, 0, Overflow::DropOldest)).await;
+    let dead: QueueName = "dead".parse().unwrap();
+    rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
+    rig.publish(&queue, &["a"; 5]).await;
+    rig.publish(&dead, &["d"; 100]).await;
+    let to_move =
+        |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: queue.clone() };
+    let moves = rig.peek_all(&dead).await.into_iter().map(to_move).collect();
+    let MoveResult { messages, full } = rig.handle.move_messages(dead.clone(), moves).await.unwrap();
+    assert!(
+        matches!((messages, &full), (5, Some(BrokerError::RedriveTargetFull(..)))),
+        "{messages} {full:?}"
+    );
+    assert_eq!((rig.depth(&dead).await.ready, rig.dropped(&queue).await.overflow), (95, 0));
+    rig.publish(&queue, &["m"]).await;
+    assert_eq!((rig.depth(&queue).await.ready, rig.dropped(&queue).await.overflow), (10, 1));
+    rig.stop().await;
 }
 
 /// A queue that is already over its limit drops no more messages than it must.

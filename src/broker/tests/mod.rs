@@ -8,8 +8,8 @@ use std::time::Duration as StdDuration;
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
-    Content, DeliveryMode, Durability, Duration, Envelope, LimitExceeded, LimitUnit, Overflow, Priority,
-    QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
+    Content, DeliveryMode, Durability, Duration, Envelope, Overflow, Priority, QueueName, QueueSettings,
+    Receipt, ReceiptFailure, Retry, Sequence,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -25,6 +25,7 @@ mod dry_run;
 mod expiry;
 mod fair_shares;
 mod full_disk;
+mod life_cycle;
 mod limits;
 mod ordering;
 mod peek;
@@ -288,7 +289,11 @@ async fn a_buffered_queue_confirms_and_delivers() {
 async fn an_expired_lease_is_redelivered() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let settings = QueueSettings { lease_duration: Duration::seconds(1), ..QueueSettings::default() };
+    let settings = QueueSettings {
+        lease_duration: Duration::seconds(1),
+        retry_backoff: None,
+        ..QueueSettings::default()
+    };
     let queue = rig.create(settings).await;
     rig.publish(&queue, &["a"]).await;
     let held = rig.receive(&queue, 1).await.first().unwrap().receipt;
@@ -387,11 +392,7 @@ fn limited(messages: u64, bytes: u64, overflow: Overflow) -> QueueSettings {
     QueueSettings { max_messages: messages, max_bytes: bytes, overflow, ..QueueSettings::default() }
 }
 
-fn full(measure: LimitUnit, held: u64, more: u64, limit: u64) -> LimitExceeded {
-    LimitExceeded { unit: measure, current: held, incoming: more, limit, overflow: Overflow::DropOldest }
-}
-
-/// The messages to drop may be on disk only, so their sizes are read first. Later publishes wait their turn.
+/// The messages to drop may be on disk only, so their sizes are read first.
 #[tokio::test]
 async fn drop_oldest_drops_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -411,27 +412,6 @@ async fn drop_oldest_drops_from_memory_and_from_disk() {
     let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
     assert_eq!((depth.ready, depth.leased, depth.bytes), (99, 1, 991), "leased messages are not dropped");
     assert_eq!(rig.settle(&queue, held[0].receipt, Settlement::Ack).await, None);
-    let too_large = vec![Content(Bytes::from(vec![0; 1001]))];
-    let rejected = rig.handle.publish(queue.clone(), too_large).await;
-    assert_eq!(rejected, Err(BrokerError::Full(queue.clone(), full(LimitUnit::Bytes, 990, 1001, 1000))));
-    assert_eq!(
-        rig.handle.show(queue).await.unwrap().depth.ready,
-        99,
-        "a publish that can't fit drops nothing"
-    );
-    rig.stop().await;
-}
-
-#[tokio::test]
-async fn drop_oldest_does_not_drop_leased_messages() {
-    let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
-    let queue = rig.create(limited(2, 0, Overflow::DropOldest)).await;
-    rig.publish(&queue, &["a", "b"]).await;
-    let mut stream = rig.subscribe(&queue, 10).await;
-    next(&mut stream, 2).await;
-    let rejected = rig.handle.publish(queue.clone(), vec![Content(Bytes::new())]).await;
-    assert_eq!(rejected, Err(BrokerError::Full(queue, full(LimitUnit::Messages, 2, 1, 2))));
     rig.stop().await;
 }
 
@@ -500,7 +480,7 @@ async fn higher_priorities_are_delivered_first_from_memory_and_from_disk() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     publish_prioritized(&rig, &queue, &[("3-hot", 3), ("2-hot", 2), ("0-hot", 0)]).await;
-    assert_eq!(rig.settle(&queue, first[1].receipt, nack(Retry::Backoff)).await, None);
+    assert_eq!(rig.settle(&queue, first[1].receipt, nack(Retry::Unstarted)).await, None);
     let mut stream = rig.subscribe(&queue, 1000).await;
     let got: Vec<_> = next(&mut stream, 302).await;
     let mut expected = vec![("3-hot".to_owned(), 1), ("2-005".to_owned(), 2)];
@@ -529,7 +509,7 @@ async fn drop_oldest_drops_the_lowest_priority_first() {
     let window = PageRequest { from: Sequence(0), count: 10 };
     let page = rig.handle.peek(queue.clone(), window, None, 1 << 20).await.unwrap();
     let bodies: Vec<_> = page.items.iter().map(|peeked| peeked.message.content.message()).collect();
-    assert_eq!(bodies, ["a", "f", "g", "h"]);
+    assert_eq!(bodies, ["a", "c", "f", "h"], "a new message of a low priority displaces no higher one");
     assert_eq!(page.next, None);
     rig.stop().await;
 }

@@ -25,7 +25,9 @@ fn summaries(batch: &[Delivery]) -> Vec<(String, u32)> {
 async fn a_worker_on_a_fifo_queue_gets_one_message_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let queue = rig.create(QueueSettings { ordering: Ordering::Fifo, ..QueueSettings::default() }).await;
+    let queue = rig
+        .create(QueueSettings { ordering: Ordering::Fifo, retry_backoff: None, ..QueueSettings::default() })
+        .await;
     let mut worker = rig.worker(&queue).await;
     rig.publish(&queue, &["a", "b", "c"]).await;
     let first = next_batch(&mut worker).await;

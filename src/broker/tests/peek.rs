@@ -1,4 +1,4 @@
-//! Paging through messages and leases, with a bound on how many one page scans.
+//! Paging through messages and leases, with a bound on how many one page scans; ages; and explanations.
 
 use super::*;
 
@@ -31,7 +31,7 @@ async fn peek_pages_have_no_gaps_or_overlaps() {
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e", "f", "g"]).await;
     let taken = rig.receive(&queue, 4).await;
-    rig.settle(&queue, taken[1].receipt, nack(bbq_types::Retry::Backoff)).await;
+    rig.settle(&queue, taken[1].receipt, nack(Retry::After(Duration(0)))).await;
     rig.settle(&queue, taken[2].receipt, Settlement::Ack).await;
     for count in 1..8 {
         assert_eq!(peeked(&rig, &queue, None, count).await.0, [1, 2, 4, 5, 6, 7]);
@@ -64,5 +64,62 @@ async fn a_scan_of_many_messages_takes_several_pages() {
     let window = PageRequest { from: first.next.unwrap(), count: 100_000 };
     let second = rig.handle.leases(queue.clone(), window).await.unwrap();
     assert_eq!((first.items.len() + second.items.len(), second.next), (20_000, None));
+    rig.stop().await;
+}
+
+const HOUR: Duration = Duration::seconds(3600);
+
+#[tokio::test]
+async fn messages_that_the_queues_delay_holds_back_are_shown_as_delayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings { delay: HOUR, ..QueueSettings::default() }).await;
+    rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
+    assert_eq!(rig.handle.oldest(queue.clone(), Waiting::All).await, Ok(None));
+    let reason = rig.handle.explain(queue.clone(), None).await.unwrap();
+    assert!(matches!(reason, BlockedReason::Delayed { cause: DelayCause::Queue(HOUR), .. }), "{reason:?}");
+    assert_eq!(rig.handle.promote_messages(queue.clone(), vec![Sequence(2)]).await, Ok(2));
+    // In memory, and then on disk.
+    for _ in 0..2 {
+        for count in [1, 2, 9] {
+            assert_eq!(peeked(&rig, &queue, None, count).await.0, [1, 2, 3, 4, 5]);
+            assert_eq!(peeked(&rig, &queue, Some(MessageState::Ready), count).await.0, [1, 2]);
+            assert_eq!(peeked(&rig, &queue, Some(MessageState::Delayed), count).await.0, [3, 4, 5]);
+        }
+        rig.stop().await;
+        rig = Rig::open(dir.path());
+    }
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn the_age_includes_messages_that_came_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let mut held: Vec<Delivery> = Vec::new();
+    for body in ["leased", "in backoff", "requeued", "new"] {
+        while held.last().is_some_and(|last| rig.handle.clock().now() <= last.message.published_at) {
+            tokio::time::sleep(StdDuration::from_millis(1)).await;
+        }
+        rig.publish(&queue, &[body]).await;
+        if body != "new" {
+            held.extend(rig.receive(&queue, 1).await);
+        }
+    }
+    rig.settle(&queue, held[0].receipt, Settlement::Extend(Some(HOUR))).await;
+    rig.settle(&queue, held[1].receipt, nack(Retry::After(HOUR))).await;
+    rig.settle(&queue, held[2].receipt, nack(Retry::After(Duration(0)))).await;
+    let published_at = |index: usize| Some(held[index].message.published_at);
+    let stats = rig.handle.watch().await.unwrap().stats(None).await.unwrap();
+    let oldest = stats.find_by_name(&queue).unwrap().oldest;
+    assert!(oldest == published_at(1) || oldest.is_none(), "unless a checkpoint has moved it to disk");
+    // In memory, and then on disk.
+    for _ in 0..2 {
+        assert_eq!(rig.handle.oldest(queue.clone(), Waiting::All).await, Ok(published_at(1)));
+        assert_eq!(rig.handle.oldest(queue.clone(), Waiting::ForConsumer).await, Ok(published_at(2)));
+        rig.stop().await;
+        rig = Rig::open(dir.path());
+    }
     rig.stop().await;
 }

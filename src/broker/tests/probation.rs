@@ -9,7 +9,7 @@ use super::*;
 async fn a_consumer_that_hangs_uses_up_few_attempts() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let queue = rig.create(QueueSettings::default()).await;
+    let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["m"; 50]).await;
     let lease_duration = Some(Duration::seconds(1));
     let mut hung = rig
@@ -31,7 +31,7 @@ async fn a_consumer_that_hangs_uses_up_few_attempts() {
 async fn a_consumer_that_acks_late_gets_the_next_message_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let queue = rig.create(QueueSettings::default()).await;
+    let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["a", "b"]).await;
     let lease_duration = Some(Duration::seconds(1));
     let mut slow = rig

@@ -33,7 +33,7 @@ impl Rig {
     }
 }
 
-/// With one attempt and no dead-letter queue, a wrongly counted attempt loses the message.
+/// With one attempt, a wrongly counted attempt makes the message a dead letter.
 fn once() -> QueueSettings {
     QueueSettings { max_attempts: 1, ..QueueSettings::default() }
 }

@@ -1,7 +1,8 @@
 //! `bbq bench cancel`: the latency from cancelling a stream to the redelivery of all its leased messages.
 //!
 //! Each round leases messages to one subscription, drops that subscription, and waits for the messages to
-//! arrive on a second connection.
+//! arrive on a second connection. The first subscription has no session, so dropping it only cancels its
+//! stream.
 
 use std::time::Duration;
 
@@ -67,7 +68,8 @@ impl Cancel {
     }
 
     async fn measure_round(&self, first_client: &Client, second_client: &Client) -> Result<Duration> {
-        let mut holder = first_client.subscribe(&self.queue).max_in_flight(self.held).start().await?;
+        let holder = first_client.subscribe(&self.queue).max_in_flight(self.held).without_session();
+        let mut holder = holder.start().await?;
         let messages = (0..self.held).map(|n| Message::new(n.to_string())).collect();
         first_client.publish_all(&self.queue, messages).await?;
         let held = self.receive_all(&mut holder, 1).await?;

@@ -20,7 +20,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,11 +31,13 @@ use tower::service_fn;
 use tower_service::Service;
 
 use super::H2Settings;
+use crate::disconnect::Disconnect;
 use crate::transport::drain::Drain;
 use crate::transport::early_cancels::EarlyCancelLimiter;
 use crate::transport::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use crate::transport::peer::PeerInfo;
 use crate::transport::slots::ConnectionSlot;
+use crate::transport::tcp_liveness::{PingTimer, WatchedSocket};
 use crate::transport::{BoxError, grpc};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
@@ -113,32 +115,32 @@ where
         let slot = Arc::new(slot);
         let call_service = CallService::new(
             service,
-            peer,
+            peer.clone(),
             Arc::clone(&slot),
             alt_svc,
             observer,
             Arc::clone(&cancel_limiter),
         );
         {
-            let builder = connection_builder(&settings, executor.clone());
-            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
+            let builder = connection_builder(&settings, executor.clone(), peer.clone());
+            let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
+            let mut connection = pin!(builder.serve_connection(io, call_service));
+            // `None` if the server ends the connection.
             let result = tokio::select! {
                 biased;
-                () = drain.begun_or(expires_at) => None,
-                () = cancel_limiter.exceeded() => Some(Ok(())),
-                () = slot.evicted() => Some(Ok(())),
-                result = gather_writes(&mut connection) => Some(result),
-            };
-            let result = match result {
-                Some(result) => Some(result),
-                None => {
+                () = drain.begun_or(expires_at) => {
                     // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
                     connection.as_mut().graceful_shutdown();
-                    timeout(Duration::from_millis(settings.drain_ms), connection).await.ok()
+                    timeout(Duration::from_millis(settings.drain_ms), &mut connection).await.ok()
                 }
+                () = cancel_limiter.exceeded() => None,
+                () = slot.evicted() => None,
+                result = gather_writes(&mut connection) => Some(result),
             };
-            if let Some(Err(error)) = result {
-                tracing::debug!(%error, "HTTP/2 connection failed");
+            match result {
+                None => peer.record_disconnect(Disconnect::Server),
+                Some(Err(error)) => tracing::debug!(%error, "HTTP/2 connection failed"),
+                Some(Ok(())) => {}
             }
         }
         executor.shutdown().await;
@@ -149,12 +151,16 @@ where
 ///
 /// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
 /// for the headers of a request that is not yet authenticated.
-fn connection_builder(settings: &H2Settings, executor: CallExecutor) -> http2::Builder<CallExecutor> {
+fn connection_builder(
+    settings: &H2Settings,
+    executor: CallExecutor,
+    peer: PeerInfo,
+) -> http2::Builder<CallExecutor> {
     let mut builder = http2::Builder::new(executor);
     builder
-        .timer(TokioTimer::new())
+        .timer(PingTimer { timeout: Duration::from_millis(settings.keep_alive_timeout_ms), peer })
         .keep_alive_interval(Duration::from_millis(settings.keep_alive_ms.max(1)))
-        .keep_alive_timeout(Duration::from_millis(settings.keep_alive_timeout_ms))
+        .keep_alive_timeout(PingTimer::TIMEOUT_MARKER)
         .initial_stream_window_size(settings.stream_window_bytes)
         .initial_connection_window_size(settings.connection_window_bytes)
         .max_concurrent_streams(settings.streams_max)

@@ -23,7 +23,7 @@ use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use stream::{WatchedSocket, WithPreface, is_preface_start, read_preface};
+use stream::{WithPreface, is_preface_start, read_preface};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -57,9 +57,10 @@ pub struct H2Settings {
     /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
     /// longer.
     pub handshake_timeout_ms: u64,
-    /// How often a connection is pinged. Raising it delays the release of a dead consumer's messages.
+    /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
     pub keep_alive_ms: u64,
-    /// How long to wait for a ping's reply. Raising it delays the release of a dead consumer's messages.
+    /// How long to wait for a ping's reply. After that, a stream without a session loses its messages, and a
+    /// session keeps them until their leases expire. Raising it delays the former.
     pub keep_alive_timeout_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
@@ -154,7 +155,6 @@ where
                         // The node is authenticated by its certificate, so its connection is exempt from
                         // eviction.
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let tls = WatchedSocket::new(tls, peer.node_disconnected.clone());
                             context.with_node_limits().run(tls, peer, slot).await;
                         }
                     }

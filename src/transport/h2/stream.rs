@@ -1,17 +1,14 @@
-//! Wrappers for the byte stream under an HTTP/2 connection.
+//! The connection preface of HTTP/2.
 //!
 //! hyper waits for the client's connection preface (RFC 9113 §3.4) without a timeout, and starts its
 //! keepalive pings only afterwards. So [`read_preface`] reads it under the handshake timeout, and
-//! [`WithPreface`] replays it to hyper. [`WatchedSocket`] detects that a forwarding node has disconnected.
+//! [`WithPreface`] replays it to hyper.
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
-use pin_project_lite::pin_project;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-
-use crate::transport::peer::DisconnectFlag;
 
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -83,61 +80,6 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WithPreface<IO> {
 
     fn is_write_vectored(&self) -> bool {
         self.io.is_write_vectored()
-    }
-}
-
-pin_project! {
-    /// Sets `disconnected` at EOF or on an I/O error, before hyper drops the calls of the connection.
-    pub(super) struct WatchedSocket<IO> {
-        #[pin]
-        io: IO,
-        disconnected: DisconnectFlag,
-    }
-}
-
-impl<IO> WatchedSocket<IO> {
-    pub(super) fn new(io: IO, disconnected: DisconnectFlag) -> Self {
-        Self { io, disconnected }
-    }
-}
-
-impl<IO: AsyncRead> AsyncRead for WatchedSocket<IO> {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.project();
-        let filled_before = buffer.filled().len();
-        let result = ready!(this.io.poll_read(cx, buffer));
-        if result.is_err() || buffer.filled().len() == filled_before && buffer.remaining() > 0 {
-            this.disconnected.set();
-        }
-        Poll::Ready(result)
-    }
-}
-
-impl<IO: AsyncWrite> AsyncWrite for WatchedSocket<IO> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let this = self.project();
-        let written = ready!(this.io.poll_write(cx, bytes));
-        if written.is_err() {
-            this.disconnected.set();
-        }
-        Poll::Ready(written)
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = self.project();
-        let flushed = ready!(this.io.poll_flush(cx));
-        if flushed.is_err() {
-            this.disconnected.set();
-        }
-        Poll::Ready(flushed)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.project().io.poll_shutdown(cx)
     }
 }
 

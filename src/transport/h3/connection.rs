@@ -41,14 +41,17 @@ const GRACE_MAX: Duration = Duration::from_secs(1);
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<S>(context: ConnectionContext, service: S, settings: &H3Settings, drain: &Drain)
-where
+pub(super) async fn serve<S>(
+    context: Arc<ConnectionContext>,
+    service: S,
+    settings: &H3Settings,
+    drain: &Drain,
+) where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
     let _connection_guard = OpenConnectionGuard::open(&context.observer, Transport::H3);
-    let context = Arc::new(context);
     let adapter = ControlStreams::new(&context.connection, &context.field_limit);
     // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
     let setup_deadline = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
@@ -62,12 +65,10 @@ where
         close(&context.connection, Code::H3_NO_ERROR, b"no control stream");
         return;
     };
-    let (slot, expires_at) = (Arc::clone(&context.slot), context.peer.expires_at);
-    let connection = context.connection.clone();
     let mut server = ServerConnection {
         h3,
         goaway_id: None,
-        context,
+        context: Arc::clone(&context),
         service,
         calls: TaskTracker::new(),
         next_stream_id: 0,
@@ -75,10 +76,14 @@ where
     let drain_timeout = Duration::from_millis(settings.drain_ms);
     tokio::select! {
         biased;
-        () = drain.begun_or(expires_at) => server.drain(drain_timeout).await,
-        () = slot.evicted() => {
+        () = drain.begun_or(context.peer.expires_at) => {
+            server.drain(drain_timeout).await;
+            context.record_end_by_server();
+        }
+        () = context.slot.evicted() => {
+            context.record_end_by_server();
             let reason = b"evicted for another connection, or the client certificate is no longer trusted";
-            close(&connection, Code::H3_NO_ERROR, reason);
+            close(&context.connection, Code::H3_NO_ERROR, reason);
         }
         () = server.accept_all() => {}
     }

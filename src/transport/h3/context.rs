@@ -10,8 +10,10 @@ use std::time::Duration;
 use bbq_http3::{FieldLimit, close};
 use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
-use super::H3Settings;
+use super::{H3Settings, Liveness};
+use crate::disconnect::Disconnect;
 use crate::transport::early_cancels::EarlyCancelLimiter;
 use crate::transport::observer::{OpenStreamGuard, TransportObserver};
 use crate::transport::peer::{PeerInfo, Transport};
@@ -29,6 +31,8 @@ pub(super) struct ConnectionContext {
     pub(super) early_cancels: EarlyCancelLimiter,
     pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
+    /// Cancelled once `peer` says why the connection ended.
+    end_recorded: CancellationToken,
 }
 
 impl ConnectionContext {
@@ -52,12 +56,39 @@ impl ConnectionContext {
             ),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer,
+            end_recorded: CancellationToken::new(),
+        }
+    }
+
+    /// Waits for the end of the connection and records its cause. Closes the connection of a dead client.
+    pub(super) async fn record_end(&self, liveness: &Liveness) {
+        let _notify_calls = self.end_recorded.drop_guard_ref();
+        self.peer.record_disconnect(liveness.until_lost(&self.connection).await);
+        if self.connection.close_reason().is_none() {
+            close(&self.connection, Code::H3_NO_ERROR, b"the client's port is unreachable");
+        }
+    }
+
+    /// Records that the server is about to close the connection, unless it has ended already.
+    pub(super) fn record_end_by_server(&self) {
+        if self.connection.close_reason().is_none() {
+            self.peer.record_disconnect(Disconnect::Server);
+        }
+    }
+
+    /// If the connection has ended, waits until the cause is recorded. A call must do so before it drops its
+    /// response.
+    pub(super) async fn wait_for_cause(&self) {
+        if self.connection.close_reason().is_some() {
+            // Boxed to keep the future of every call small.
+            Box::pin(self.end_recorded.cancelled()).await;
         }
     }
 
     /// Records an early cancel, and closes the connection if the client has exceeded its rate.
     pub(super) fn record_cancel(&self, opened_at: Instant) {
         if self.early_cancels.record(opened_at, Instant::now()).is_err() {
+            self.record_end_by_server();
             close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
         }
     }

@@ -9,6 +9,7 @@
 
 mod connection;
 mod context;
+mod liveness;
 mod request;
 mod upload;
 
@@ -21,10 +22,11 @@ use bbq_http3::quic_code;
 use context::ConnectionContext;
 use h3::error::Code;
 use http::{Request, Response};
+pub(super) use liveness::Liveness;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
@@ -32,6 +34,7 @@ use crate::transport::BoxError;
 use crate::transport::drain::Drain;
 use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
+use crate::transport::quic::Endpoint;
 use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
 use crate::transport::tls::ServerIdentity;
 
@@ -83,7 +86,7 @@ impl Default for H3Settings {
 /// Serves `service` on `endpoint` until the drain has ended every connection. Dropping the future stops
 /// accepting, but leaves open connections running.
 pub fn serve<S>(
-    endpoint: quinn::Endpoint,
+    endpoint: Endpoint,
     identity: ServerIdentity,
     service: S,
     settings: H3Settings,
@@ -96,9 +99,17 @@ where
     S::Error: Into<BoxError>,
 {
     let slots = ConnectionSlots::new(settings.connections_max, "http3.connections_max");
-    let server =
-        Arc::new(H3Server { identity, settings, drain, observer, slots, half_open: AtomicUsize::new(0) });
-    accept_connections(endpoint, service, server)
+    let server = Arc::new(H3Server {
+        identity,
+        settings,
+        drain,
+        observer,
+        slots,
+        half_open: AtomicUsize::new(0),
+        liveness: endpoint.liveness,
+        _error_reader: endpoint.error_reader,
+    });
+    accept_connections(endpoint.quinn, service, server)
 }
 
 struct H3Server {
@@ -108,6 +119,8 @@ struct H3Server {
     observer: Arc<dyn TransportObserver>,
     slots: ConnectionSlots,
     half_open: AtomicUsize,
+    liveness: Liveness,
+    _error_reader: AbortOnDropHandle<()>,
 }
 
 async fn accept_connections<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)
@@ -207,5 +220,9 @@ async fn handshake_and_serve<S>(
         chain.and_then(|chain| server.identity.watch_client_certificate(&chain, &mut peer, &slot));
     let context =
         ConnectionContext::new(connection, peer, slot, &server.settings, Arc::clone(&server.observer));
-    connection::serve(context, service, &server.settings, &server.drain).await;
+    let context = Arc::new(context);
+    tokio::join!(
+        connection::serve(Arc::clone(&context), service, &server.settings, &server.drain),
+        context.record_end(&server.liveness),
+    );
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - When the client stops or resets the stream, or the connection ends, the handler's future and the
-//!   response body are dropped immediately. That is what releases a consumer's leases.
+//!   response body are dropped as soon as the cause is known. That is what ends a consumer's stream.
 //! - A response is either complete or reset, never silently truncated.
 //! - A panic in the handler ends only its own call.
 
@@ -77,7 +77,7 @@ pub(super) async fn run<S>(
     // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
     // exit.
     let response = Box::pin(grpc::call(service, request));
-    let result = respond_unless_cancelled(response, &context.field_limit, &mut writer, &upload).await;
+    let result = respond_unless_cancelled(response, &context, &mut writer, &upload).await;
     drop(stream_guard);
     match result {
         Ok(stream) => {
@@ -120,19 +120,24 @@ async fn read_request(
 /// Writes the response unless the call is cancelled first. On success, returns the finished stream.
 async fn respond_unless_cancelled(
     response: impl Future<Output = Response<Body>>,
-    field_limit: &FieldLimit,
+    context: &ConnectionContext,
     writer: &mut FrameWriter,
     upload: &Upload,
 ) -> Result<quinn::SendStream, Abort> {
+    let field_limit = &context.field_limit;
     let mut stopped = pin!(writer.stopped());
     let race_result = {
-        let write = AssertUnwindSafe(write_response(response, field_limit, writer)).catch_unwind();
-        tokio::select! {
+        let mut write = pin!(AssertUnwindSafe(write_response(response, context, writer)).catch_unwind());
+        let race_result = tokio::select! {
             biased;
-            result = write => Ok(result),
+            result = &mut write => Ok(result),
             _ = &mut stopped => Err(CANCELLED),
             failure = poll_fn(|cx| upload.poll_cancelled(cx)) => Err(failure),
+        };
+        if race_result.is_err() {
+            context.wait_for_cause().await;
         }
+        race_result
     };
     match race_result {
         Err(ReadError::Reset(_) | ReadError::ConnectionLost) => Err(Abort::Cancelled),
@@ -148,9 +153,10 @@ async fn respond_unless_cancelled(
 
 async fn write_response(
     response: impl Future<Output = Response<Body>>,
-    field_limit: &FieldLimit,
+    context: &ConnectionContext,
     writer: &mut FrameWriter,
 ) -> Result<quinn::SendStream, Abort> {
+    let field_limit = &context.field_limit;
     let (body, mut trailers) = {
         let (mut parts, body) = response.await.into_parts();
         let trailers = take_status(&mut parts.headers);
@@ -166,13 +172,13 @@ async fn write_response(
             polled => polled.map(Some),
         });
         match polled.await {
-            None => writer.flush().await.map_err(|_| Abort::Cancelled)?,
+            None => flush(writer, context).await?,
             Some(None) => break,
             Some(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
                     writer.push_data(data);
                     if writer.queued_bytes() >= FLUSH_THRESHOLD {
-                        writer.flush().await.map_err(|_| Abort::Cancelled)?;
+                        flush(writer, context).await?;
                     }
                 }
                 Err(frame) => trailers = frame.into_trailers().ok().or(trailers),
@@ -184,6 +190,14 @@ async fn write_response(
         }
     }
     finish_response(trailers, field_limit, writer).await
+}
+
+async fn flush(writer: &mut FrameWriter, context: &ConnectionContext) -> Result<(), Abort> {
+    if writer.flush().await.is_err() {
+        context.wait_for_cause().await;
+        return Err(Abort::Cancelled);
+    }
+    Ok(())
 }
 
 /// Replaces anything queued with a response that has only a status. The caller must not have flushed yet.

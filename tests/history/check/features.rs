@@ -17,8 +17,6 @@ pub(super) struct Features {
     present: HashMap<Queue, HashSet<u64>>,
     /// The start and end of each pause, in client time.
     pauses: HashMap<Queue, Vec<(u64, Option<u64>)>>,
-    /// The server times of each call's first and last lease.
-    consumers: HashMap<Queue, HashMap<CallId, (u64, u64)>>,
 }
 
 impl Features {
@@ -83,26 +81,44 @@ impl Checker {
         if options.not_before.is_some_and(|not_before| observed.granted + CLOCK_SLACK < not_before) {
             self.report(Anomaly::DeliveredEarly, queue, sequence, index);
         }
-        if model.single_active_consumer {
-            let calls = self.features.consumers.entry(queue).or_default();
-            let (first, last) = calls.entry(observed.call).or_insert((observed.granted, observed.granted));
-            (*first, *last) = ((*first).min(observed.granted), (*last).max(observed.granted));
-        }
     }
 
     /// Reports consumers whose active periods overlap. Leases of the same millisecond have no order.
     pub(super) fn check_single_consumer(&mut self, end: usize) {
-        for (queue, calls) in std::mem::take(&mut self.features.consumers) {
-            let mut spans: Vec<_> = calls.into_values().collect();
-            spans.sort_unstable();
+        let single = self.models.iter().filter(|(_, model)| model.single_active_consumer);
+        for queue in single.map(|(queue, _)| *queue).collect::<Vec<_>>() {
             let mut before = 0;
-            for (first, last) in spans {
+            for (first, last) in self.active_periods(queue) {
                 if first < before {
                     self.report(Anomaly::ConcurrentConsumers, queue, 0, end);
                 }
                 before = before.max(last);
             }
         }
+    }
+
+    /// The periods in which some call certainly was the active consumer, sorted. Each lasts from one of its
+    /// leases to the next, unless the call may have yielded in between because a lease ran out.
+    fn active_periods(&self, queue: Queue) -> Vec<(u64, u64)> {
+        let mut by_call: HashMap<CallId, Vec<&ObservedLease>> = HashMap::new();
+        let messages = self.messages.range((queue, 0)..=(queue, u64::MAX));
+        for observed in messages.flat_map(|(_, message)| &message.observed) {
+            by_call.entry(observed.call).or_default().push(observed);
+        }
+        let mut periods = Vec::new();
+        for (call, mut leases) in by_call {
+            leases.sort_unstable_by_key(|observed| observed.granted);
+            periods.push((leases[0].granted, leases[0].granted));
+            for next in 1..leases.len() {
+                let (from, until) = (leases[next - 1].granted, leases[next].granted);
+                // In a long gap, a lease that the consumer never saw may have run out.
+                let may_have_yielded = until - from >= self.calls.get(call).lease
+                    || leases[..next].iter().any(|observed| observed.may_have_run_out(until));
+                periods.push((if may_have_yielded { until } else { from }, until));
+            }
+        }
+        periods.sort_unstable();
+        periods
     }
 
     /// Whether a message was dead-lettered with attempts or time left. Other reasons come from consumers,

@@ -5,6 +5,7 @@
 
 use super::super::{Anomaly, CallId, CallKind, Delivered, Durability, Lease, Queue};
 use super::calls::CallSpan;
+use super::ordering::Group;
 use super::{CLOCK_SLACK, Checker};
 
 /// A lease that a consumer observed.
@@ -18,6 +19,8 @@ pub(super) struct ObservedLease {
     /// The earliest possible deadline: in server time, or in client time once `extended`.
     pub(super) until: u64,
     pub(super) extended: bool,
+    /// A deadline that may have passed before a late extension restored the lease.
+    lapsed: Option<u64>,
     pub(super) index: usize,
     /// The event from which on a nack may have taken effect.
     pub(super) nacked: Option<usize>,
@@ -38,6 +41,7 @@ impl ObservedLease {
             granted: until.saturating_sub(open.lease),
             until,
             extended: false,
+            lapsed: None,
             index,
             nacked: None,
             requeued: None,
@@ -51,14 +55,29 @@ impl ObservedLease {
         self.extended = true;
     }
 
+    /// The extension to `until` was confirmed at client time `at`.
+    pub(super) fn extended(&mut self, until: u64, at: u64) {
+        if at + CLOCK_SLACK >= self.until {
+            self.lapsed.get_or_insert(self.until);
+        }
+        self.until = until;
+    }
+
+    fn may_have_lapsed(&self, by: u64) -> bool {
+        self.lapsed.is_some_and(|lapsed| by + CLOCK_SLACK >= lapsed)
+    }
+
+    /// Whether the lease may have reached a deadline by server time `by`, even if it was restored afterwards.
+    pub(super) fn may_have_run_out(&self, by: u64) -> bool {
+        let settled_by = self.acked_by.or(self.nacked_by);
+        let was_settled_in_time = settled_by.is_some_and(|time| time + CLOCK_SLACK < self.until);
+        self.may_have_lapsed(by) || self.may_have_expired(by) && !was_settled_in_time
+    }
+
     /// Whether the lease may have expired by server time `by`.
     pub(super) fn may_have_expired(&self, by: u64) -> bool {
         let slack = if self.extended { CLOCK_SLACK } else { 0 };
         by + slack >= self.until
-    }
-
-    fn was_settled_in_time(&self) -> bool {
-        self.acked_by.is_some_and(|time| time + CLOCK_SLACK < self.until)
     }
 
     /// Whether the lease had certainly ended before server time `by`.
@@ -94,10 +113,12 @@ impl Checker {
         let overtaken =
             message.observed.iter().any(|observed| observed.attempt > attempt && observed.index < opened);
         // An unobserved attempt went to a call that ended, or expired in transit. In an ordered queue, a
-        // revocation can add one more for each call.
+        // revocation can add one more for each call, and a client skips deliveries that a nack revoked.
         let unobserved = attempt - 1 - earlier.as_ref().map_or(0, |earlier| earlier.attempt);
         let since = earlier.as_ref().map_or(sent, |earlier| sent.max(self.calls.get(earlier.call).index));
-        let limit = || 2 * self.calls.count_active(queue, since, index);
+        let group = message.id.and_then(|id| self.group(queue, id));
+        let nacks = || group.map_or(0, |group| self.ordering.count_nacks_before(group, sequence, since));
+        let limit = || 2 * (self.calls.count_active(queue, since, index) + nacks());
         if overtaken
             || unobserved > 0 && usize::try_from(unobserved).is_ok_and(|unobserved| unobserved > limit())
         {
@@ -138,11 +159,9 @@ impl Checker {
     ) -> bool {
         let nacked = |observed: &ObservedLease| observed.nacked.is_some_and(|nacked| nacked < before);
         let may_have_revoked = |first: &ObservedLease| {
-            let expired = first.may_have_expired(by) && !first.was_settled_in_time();
-            !first.had_certainly_ended(observed.granted) && (nacked(first) || expired)
+            !first.had_certainly_ended(observed.granted) && (nacked(first) || first.may_have_run_out(by))
         };
-        let id = self.messages.get(&(queue, sequence)).and_then(|message| message.id);
-        let group = id.and_then(|id| self.group(queue, id));
+        let group = self.revocation_group((queue, sequence), observed);
         let predecessors = group.map_or(&[][..], |group| self.ordering.delivered_to(group, observed.call));
         let mut predecessors = predecessors.iter().filter(|(first, _)| *first < sequence);
         nacked(observed)
@@ -152,6 +171,12 @@ impl Checker {
                 let all = &self.messages[&(queue, *first)].observed;
                 all.iter().any(|observed| observed.attempt == *attempt && may_have_revoked(observed))
             })
+    }
+
+    /// The group in which a requeue revokes `observed`. The leases of a Receive call are never revoked.
+    fn revocation_group(&self, (queue, sequence): (Queue, u64), observed: &ObservedLease) -> Option<Group> {
+        let id = self.messages.get(&(queue, sequence))?.id?;
+        self.group(queue, id).filter(|_| self.calls.get(observed.call).kind == CallKind::Stream)
     }
 
     /// Whether a rejected settlement had a valid receipt. Any other attempt's ack may have invalidated it.
@@ -175,18 +200,20 @@ impl Checker {
     /// call, was requeued. Each such requeue revokes at most one lease of each later message.
     fn may_be_revoked(&mut self, lease: Lease, observed: &ObservedLease, later: &ObservedLease) -> bool {
         let Lease { queue, sequence, .. } = lease;
-        let id = self.messages.get(&(queue, sequence)).and_then(|message| message.id);
-        let Some(group) = id.and_then(|id| self.group(queue, id)) else { return false };
+        let Some(group) = self.revocation_group((queue, sequence), observed) else { return false };
         let before = self.ordering.delivered_to(group, observed.call).to_vec();
         before.into_iter().filter(|(before, _)| *before < sequence).any(|(before, attempt)| {
             let message = &self.messages[&(queue, before)];
             let Some(first) = message.observed.iter().find(|observed| observed.attempt == attempt) else {
                 return false;
             };
-            let expired = first.may_have_expired(later.granted) && !first.was_settled_in_time();
+            let ran_out = first.may_have_run_out(later.granted);
+            // A lease that an extension has restored can end a second time.
+            let ends = 1 + usize::from(ran_out && first.extended);
+            let revoked = (sequence, observed.attempt);
             first.index < observed.index
-                && (first.nacked.is_some() || expired)
-                && self.ordering.attribute_revocation(queue, (before, attempt), (sequence, observed.attempt))
+                && (first.nacked.is_some() || ran_out)
+                && self.ordering.attribute_revocation(queue, (before, attempt), ends, revoked)
         })
     }
 }

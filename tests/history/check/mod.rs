@@ -13,6 +13,7 @@ mod purges;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use bbq_types::DeadLetterLog;
 use calls::Calls;
 use completeness::Completeness;
 use features::Features;
@@ -44,6 +45,8 @@ pub(super) struct Checker {
     /// Publishes confirmed before this event are durable: all queues share one journal, and a later publish
     /// to a synced queue was confirmed.
     durable_before: usize,
+    /// See [`Event::TrackingLimited`].
+    is_tracking_limited: bool,
     completeness: Completeness,
     features: Features,
     priorities: Priorities,
@@ -139,7 +142,9 @@ impl Checker {
             Event::Extending { lease, until } => {
                 self.update_lease(*lease, |observed| observed.extending(*until));
             }
-            Event::Extended { lease, until } => self.update_lease(*lease, |observed| observed.until = *until),
+            Event::Extended { lease, until, at } => {
+                self.update_lease(*lease, |observed| observed.extended(*until, *at));
+            }
             Event::Draining { queue, depth } => {
                 if self.models[queue].reject_at.is_some_and(|limit| *depth > limit) {
                     self.report(Anomaly::CapacityExceeded, queue, 0, index);
@@ -157,6 +162,7 @@ impl Checker {
             Event::BackingUp { .. } | Event::BackedUp { .. } => {}
             Event::Killing { process } => self.calls.end_all_of(index, *process),
             Event::LeaderChanged => self.calls.end_all(index),
+            Event::TrackingLimited => self.is_tracking_limited = true,
             Event::Down => self.down(index),
             Event::PowerCut => {
                 self.down(index);
@@ -168,6 +174,7 @@ impl Checker {
     fn down(&mut self, index: usize) {
         self.calls.finish_all(index);
         self.purges.down(index);
+        self.is_tracking_limited = false;
     }
 
     fn report(&mut self, anomaly: Anomaly, queue: Queue, sequence: u64, index: usize) {
@@ -214,7 +221,12 @@ impl Checker {
 
     /// Links a message id to its sequence, and checks that the mapping is one-to-one within the queue.
     fn identify(&mut self, index: usize, queue: Queue, id: Id, sequence: u64) {
-        if *self.sequences.entry((queue, id)).or_insert(sequence) != sequence {
+        // The server forgets the deduplication id of a message that it deletes unprocessed.
+        let may_be_forgotten = self.sent.get(&(queue, id)).is_some_and(|sent| {
+            let may_expire = sent.options.expires.is_some() && !self.has_downstream_queue(queue);
+            may_expire || self.purges.any_between(queue, sent.index, index)
+        });
+        if *self.sequences.entry((queue, id)).or_insert(sequence) != sequence && !may_be_forgotten {
             self.report(Anomaly::DuplicatePublish, queue, sequence, index);
         }
         let message = self.messages.entry((queue, sequence)).or_default();
@@ -285,7 +297,10 @@ impl Checker {
                 self.features.forget(lease.queue, lease.sequence);
                 self.leave_group(lease);
             }
-            Verdict::Nack => self.update_lease(lease, |observed| observed.nacked = Some(index)),
+            Verdict::Nack => {
+                self.update_lease(lease, |observed| observed.nacked = Some(index));
+                self.record_group_nack(index, lease);
+            }
         }
     }
 
@@ -304,7 +319,9 @@ impl Checker {
                 if first {
                     self.completeness.acked(lease.queue);
                 }
-                if stale && !later_ack && !self.may_vanish_without_ack(lease) {
+                if self.is_known_dead_letter(lease) {
+                    self.report(Anomaly::AckedDeadLetter, lease.queue, lease.sequence, index);
+                } else if stale && !later_ack && !self.may_vanish_without_ack(lease) {
                     self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);
                 }
             }
@@ -338,6 +355,15 @@ impl Checker {
 
     fn has_downstream_queue(&self, queue: Queue) -> bool {
         has_downstream_queue(&self.models, queue)
+    }
+
+    /// Whether a message becomes a dead letter at any time, and is recent enough for the server to know that.
+    fn is_known_dead_letter(&self, Lease { queue, sequence, .. }: Lease) -> bool {
+        let id = self.messages.get(&(queue, sequence)).and_then(|message| message.id);
+        let later = self.messages.range((queue, sequence)..=(queue, u64::MAX));
+        self.models.values().any(|model| model.dead_letters_of == Some(queue))
+            && id.is_some_and(|id| self.moved.contains_key(&(queue, id)))
+            && later.count() < DeadLetterLog::RANGES_MAX
     }
 
     /// Whether a message may be removed without an ack. An ack then succeeds with any receipt.

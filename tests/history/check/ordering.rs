@@ -21,8 +21,10 @@ pub(super) struct Groups {
     unsettled: HashMap<Group, BTreeSet<u64>>,
     /// The deliveries of each group to each call, in order.
     by_call: HashMap<(Group, CallId), Vec<Attempt>>,
-    /// For a requeued attempt and a later message: the attempt of that message which was revoked.
-    revoked: HashMap<(Queue, Attempt, u64), u32>,
+    /// For a requeued attempt and a later message: the attempts of that message which were revoked.
+    revoked: HashMap<(Queue, Attempt, u64), BTreeSet<u32>>,
+    /// The event index and the sequence of each nack.
+    nacks: HashMap<Group, Vec<(usize, u64)>>,
     deliveries: Vec<Delivery>,
 }
 
@@ -59,15 +61,23 @@ impl Groups {
         self.by_call.get(&(group, call)).map_or(&[], Vec::as_slice)
     }
 
-    /// Attributes the revocation of `attempt` to `first`. Returns false if `first` already explains the
-    /// revocation of another attempt of the same message.
+    /// Counts the nacks of the messages before `sequence`, from event `since` on.
+    pub(super) fn count_nacks_before(&self, group: Group, sequence: u64, since: usize) -> usize {
+        let nacks = self.nacks.get(&group).into_iter().flatten().rev();
+        nacks.take_while(|(index, _)| *index >= since).filter(|(_, nacked)| *nacked < sequence).count()
+    }
+
+    /// Attributes the revocation of `attempt` to `first`, whose lease may have ended `ends` times. Returns
+    /// false if `first` already explains that many revocations of the same message.
     pub(super) fn attribute_revocation(
         &mut self,
         queue: Queue,
         first: Attempt,
+        ends: usize,
         (sequence, attempt): Attempt,
     ) -> bool {
-        *self.revoked.entry((queue, first, sequence)).or_insert(attempt) == attempt
+        let revoked = self.revoked.entry((queue, first, sequence)).or_default();
+        revoked.contains(&attempt) || revoked.len() < ends && revoked.insert(attempt)
     }
 }
 
@@ -92,6 +102,12 @@ impl Checker {
     pub(super) fn leave_group(&mut self, lease: Lease) {
         if let Some(group) = self.group_of(lease) {
             self.ordering.remove(group, lease.sequence);
+        }
+    }
+
+    pub(super) fn record_group_nack(&mut self, index: usize, lease: Lease) {
+        if let Some(group) = self.group_of(lease) {
+            self.ordering.nacks.entry(group).or_default().push((index, lease.sequence));
         }
     }
 

@@ -34,7 +34,7 @@ impl Checker {
         options: &MessageOptions,
     ) {
         let Lease { queue, sequence, attempt } = lease;
-        if self.models[queue].durability == Durability::Buffered {
+        if self.models[queue].durability == Durability::Buffered || self.is_tracking_limited && attempt > 1 {
             return;
         }
         let (priority, granted, opened) =

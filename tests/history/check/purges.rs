@@ -1,6 +1,7 @@
 //! Checks of purges: a purge removes all messages that are not leased, and no others.
 //!
-//! A purge without a response may take effect at any time until the server goes down.
+//! It also removes the deduplication ids. A purge without a response may take effect at any time until the
+//! server goes down.
 
 use std::collections::HashMap;
 
@@ -45,14 +46,25 @@ impl Purges {
     pub(super) fn any(&self, queue: Queue) -> bool {
         !self.for_queue(queue).is_empty()
     }
+
+    /// Whether a purge may have taken effect between the events `from` and `until`.
+    pub(super) fn any_between(&self, queue: Queue, from: usize, until: usize) -> bool {
+        self.for_queue(queue).iter().any(|purge| purge.may_be_between(from, until))
+    }
+}
+
+impl Purge {
+    fn may_be_between(&self, from: usize, until: usize) -> bool {
+        self.started < until && self.finished.is_none_or(|finished| from < finished)
+    }
 }
 
 impl Checker {
     /// Whether a message published at event `sent` may have been purged before event `before`.
     pub(super) fn may_be_purged(&self, queue: Queue, sequence: u64, sent: usize, before: usize) -> bool {
-        self.purges.for_queue(queue).iter().any(|purge| {
-            let concurrent = purge.started < before && purge.finished.is_none_or(|finished| sent < finished);
-            concurrent && !self.is_held_throughout(queue, sequence, purge)
+        let mut purges = self.purges.for_queue(queue).iter();
+        purges.any(|purge| {
+            purge.may_be_between(sent, before) && !self.is_held_throughout(queue, sequence, purge)
         })
     }
 

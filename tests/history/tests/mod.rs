@@ -375,7 +375,7 @@ fn confirmed_extension_prolongs_the_lease() {
             })
             .acked(2)
     };
-    let extended = |until| extending(until).event(Event::Extended { lease: lease(1, 1), until });
+    let extended = |until| extending(until).event(Event::Extended { lease: lease(1, 1), until, at: 0 });
     consume(extended(3 * MINUTE)).assert_only(Anomaly::OverlappingLeases);
     // The new deadline is in client time, so the clock slack applies.
     consume(extended(2 * MINUTE + CLOCK_SLACK + 1)).assert_only(Anomaly::OverlappingLeases);
@@ -496,11 +496,7 @@ fn dead_letter_is_only_in_the_dead_letter_queue() {
     moved().consume(2, DEAD, 1).assert_valid();
     moved().deliver(2, DEAD, 1).assert_only(Anomaly::Lost);
     let ended = || moved().event(Event::Ended { call: CallId(1) });
-    ended()
-        .consume(2, DEAD, 1)
-        .deliver_attempt(3, RETRIED, 1, 2)
-        .ack(RETRIED, 1, 2)
-        .assert_only(Anomaly::DeliveredAfterMove);
+    ended().consume(2, DEAD, 1).deliver_attempt(3, RETRIED, 1, 2).assert_only(Anomaly::DeliveredAfterMove);
     scenario()
         .published()
         .stream(1)
@@ -508,9 +504,8 @@ fn dead_letter_is_only_in_the_dead_letter_queue() {
         .acked(1)
         .consume(2, DEAD, 7)
         .assert_only(Anomaly::Unexpected);
-    // Acking a dead-lettered message succeeds with any receipt.
-    let again = ended().deliver_attempt(2, RETRIED, 1, 2);
-    again.consume(3, DEAD, 1).ack(RETRIED, 1, 1).assert_valid();
+    ended().consume(2, DEAD, 1).ack(RETRIED, 1, 1).assert_only(Anomaly::AckedDeadLetter);
+    ended().ack(RETRIED, 1, 1).consume(2, DEAD, 1).assert_only(Anomaly::AckedDeadLetter);
 }
 
 #[test]
@@ -642,6 +637,10 @@ fn single_active_consumers_do_not_overlap() {
     acked(three([1, 1, 2])).assert_valid();
     acked(three([1, 2, 2])).assert_valid();
     acked(three([1, 2, 1])).assert_only(Anomaly::ConcurrentConsumers);
+    // Call 1 lets its first lease expire, yields to call 2, and becomes active again.
+    let stalled = deliver_at(deliver_at(filled(SINGLE, 3), 1, SINGLE, 1, 1, 0), 1, SINGLE, 2, 1, MINUTE / 2);
+    let replaced = deliver_at(stalled.ack(SINGLE, 2, 1), 2, SINGLE, 1, 2, MINUTE).ack(SINGLE, 1, 2);
+    deliver_at(replaced, 1, SINGLE, 3, 1, MINUTE + 1).ack(SINGLE, 3, 1).assert_valid();
 }
 
 #[test]
@@ -814,11 +813,7 @@ fn redriven_message_is_only_in_the_target_queue() {
         .deliver_attempt(3, DEAD, 1, 2)
         .ack(DEAD, 1, 2)
         .assert_only(Anomaly::DeliveredAfterMove);
-    left()
-        .consume(2, REDRIVEN, 1)
-        .deliver_attempt(3, RETRIED, 1, 1)
-        .ack(RETRIED, 1, 1)
-        .assert_only(Anomaly::DeliveredAfterMove);
+    left().consume(2, REDRIVEN, 1).deliver_attempt(3, RETRIED, 1, 1).assert_only(Anomaly::DeliveredAfterMove);
     // The message was never published to the original queue.
     scenario().publishing(DEAD, 1).consume(2, REDRIVEN, 1).assert_only(Anomaly::Unexpected);
 }

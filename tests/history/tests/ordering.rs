@@ -91,6 +91,26 @@ fn lease_expiry_revokes_later_leases() {
     settled.ack(FIFO, 2, 2).assert_only(Anomaly::OverlappingLeases);
 }
 
+#[test]
+fn late_extension_does_not_undo_a_revocation() {
+    let extended = |at| {
+        let (lease, until) = (Lease { queue: FIFO, sequence: 1, attempt: 1 }, 3 * MINUTE);
+        let held = deliver_at(deliver_at(filled(FIFO, 2), 1, FIFO, 1, 1, 0), 1, FIFO, 2, 1, MINUTE / 2);
+        let held = held.event(Event::Extending { lease, until }).event(Event::Extended { lease, until, at });
+        deliver_at(held, 1, FIFO, 2, 3, MINUTE + 1).ack(FIFO, 1, 1).ack(FIFO, 2, 3)
+    };
+    extended(MINUTE).assert_valid();
+    extended(MINUTE / 2).assert_only(Anomaly::OverlappingLeases);
+}
+
+#[test]
+fn requeue_does_not_revoke_the_leases_of_a_receive_call() {
+    let receive = Event::Opened { call: CallId(3), queue: FIFO, kind: CallKind::Receive, lease: MINUTE };
+    let requeued = filled(FIFO, 2).event(receive).deliver(3, FIFO, 1).deliver(3, FIFO, 2).nack(FIFO, 1, 1);
+    let again = requeued.deliver_attempt(2, FIFO, 1, 2).deliver_attempt(2, FIFO, 2, 2);
+    again.ack(FIFO, 1, 2).ack(FIFO, 2, 2).assert_only(Anomaly::OverlappingLeases);
+}
+
 /// Having held the predecessor earlier is not enough.
 #[test]
 fn call_must_hold_the_predecessor_at_the_time_of_delivery() {

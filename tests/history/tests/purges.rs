@@ -24,6 +24,20 @@ fn purge_removes_only_messages_that_were_stored() {
     other.assert_only(Anomaly::Lost);
 }
 
+#[test]
+fn purge_forgets_deduplication_ids() {
+    let stored_again = Event::Confirmed { queue: JOBS, id: Id(1), sequence: 2 };
+    purged(purging(scenario().published()), 0).event(stored_again.clone()).assert_valid();
+    purged(purging(scenario()), 0).published().event(stored_again).assert_includes(Anomaly::DuplicatePublish);
+}
+
+#[test]
+fn expiry_forgets_a_deduplication_id() {
+    let options = MessageOptions { expires: Some(0), ..MessageOptions::default() };
+    let expired = scenario().publishing_with(JOBS, 1, options).confirmed(JOBS, 1);
+    expired.event(Event::Confirmed { queue: JOBS, id: Id(1), sequence: 2 }).assert_valid();
+}
+
 /// Call 1 holds the only message from server time 0 on.
 fn held() -> Scenario {
     deliver_at(filled(JOBS, 1), 1, JOBS, 1, 1, 0)

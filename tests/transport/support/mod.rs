@@ -83,7 +83,6 @@ pub struct Server {
     pub drain: Drain,
     pub counts: Arc<Counts>,
     pub probe: Probe,
-    pub endpoint: quinn::Endpoint,
     pub served: JoinHandle<()>,
     pub directory: TempDir,
 }
@@ -113,14 +112,8 @@ impl Server {
         let (probe, events) = Probe::new();
         let drain = Drain::new();
         let counts = Arc::new(Counts::default());
-        let over_h3 = h3::serve(
-            endpoint.clone(),
-            identity.clone(),
-            probe.clone(),
-            setup.h3,
-            drain.clone(),
-            counts.clone(),
-        );
+        let over_h3 =
+            h3::serve(endpoint, identity.clone(), probe.clone(), setup.h3, drain.clone(), counts.clone());
         let over_h2 = h2::serve_tls(
             pair.tcp,
             (&identity, None),
@@ -135,7 +128,7 @@ impl Server {
             tokio::join!(over_h3, over_h2);
         });
         let ca = ca_of(directory.path());
-        let server = Self { address, ca, files, identity, drain, counts, probe, endpoint, served, directory };
+        let server = Self { address, ca, files, identity, drain, counts, probe, served, directory };
         (server, events)
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | /t/Echo | sends the upload back |
 //! | /t/Idle | sends response headers, then nothing |
+//! | /t/Disconnect | like /t/Idle, and reports why it is dropped |
 //! | /t/Hang | never responds |
 //! | /t/Wait | responds once the test adds a permit to `Probe::gate` |
 //! | /t/WaitLong | like /t/Wait, with `LONG_RESPONSE` bytes |
@@ -23,6 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq::disconnect::{Disconnect, DisconnectCause};
 use bbq::transport::PeerInfo;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -44,6 +46,8 @@ pub enum Event {
     FutureDropped(String),
     /// Its response body was dropped.
     BodyDropped(String),
+    /// The response body of /t/Disconnect was dropped.
+    Disconnected(Disconnect),
     /// The request body ended cleanly; holds its length.
     Uploaded(usize),
     /// The upload ended with an error.
@@ -63,6 +67,33 @@ pub async fn next(events: &mut Events) -> Event {
 pub async fn until(events: &mut Events, wanted: &Event) {
     super::within(&format!("{wanted:?}"), async { while events.recv().await.as_ref() != Some(wanted) {} })
         .await;
+}
+
+/// Skips events until a call to /t/Disconnect ends, and returns why it did.
+pub async fn disconnect(events: &mut Events) -> Disconnect {
+    loop {
+        if let Event::Disconnected(disconnect) = next(events).await {
+            return disconnect;
+        }
+    }
+}
+
+/// A body that never has a frame, and reports its call's cause when it is dropped.
+struct DisconnectBody(mpsc::UnboundedSender<Event>, DisconnectCause);
+
+impl http_body::Body for DisconnectBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Poll::Pending
+    }
+}
+
+impl Drop for DisconnectBody {
+    fn drop(&mut self) {
+        let _ = self.0.send(Event::Disconnected(self.1.get()));
+    }
 }
 
 #[derive(Clone)]
@@ -99,6 +130,10 @@ impl Probe {
         let response = match path.as_str() {
             "/t/Echo" => self.echo(request).await,
             "/t/Idle" => grpc(self.body(&path, Vec::new(), End::Never)),
+            "/t/Disconnect" => {
+                let cause = request.extensions().get::<PeerInfo>().unwrap().disconnect.clone();
+                grpc(Body::new(DisconnectBody(self.events.clone(), cause)))
+            }
             "/t/Hang" => pending().await,
             "/t/Wait" => {
                 self.gate.acquire().await.unwrap().forget();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::net::UdpSocket;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 pub struct Relay {
@@ -17,6 +18,7 @@ pub struct Relay {
 #[derive(Default)]
 struct Path {
     mute: AtomicBool,
+    rebind: Notify,
     mtu: AtomicUsize,
     clients: AtomicUsize,
     largest_up: AtomicUsize,
@@ -38,6 +40,11 @@ impl Relay {
     /// Drops all further packets from the client, including acknowledgements.
     pub fn mute_client(&self) {
         self.path.mute.store(true, Ordering::SeqCst);
+    }
+
+    /// Moves to another port on the server's side and closes the old one, as a NAT may.
+    pub fn rebind(&self) {
+        self.path.rebind.notify_one();
     }
 
     /// Silently drops all further packets larger than `bytes`, in both directions.
@@ -73,11 +80,16 @@ impl Drop for Relay {
     }
 }
 
-async fn forward(front: UdpSocket, back: UdpSocket, path: Arc<Path>) {
+async fn forward(front: UdpSocket, mut back: UdpSocket, path: Arc<Path>) {
     let mut client = None;
     let (mut up, mut down) = (vec![0; 65_536], vec![0; 65_536]);
     loop {
         tokio::select! {
+            () = path.rebind.notified() => {
+                let server = back.peer_addr().unwrap();
+                back = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+                back.connect(server).await.unwrap();
+            }
             Ok((length, from)) = front.recv_from(&mut up) => {
                 if client.replace(from) != Some(from) {
                     path.clients.fetch_add(1, Ordering::SeqCst);

@@ -15,6 +15,7 @@ from .profile import Profile
 from .publisher import AsyncPublisher
 from .settings import RetryBackoff
 from .subscription import AsyncSubscription
+from .worker import Permanent, RetryAfter, Snooze
 
 __all__ = [
     "DEADLINE",
@@ -26,10 +27,13 @@ __all__ = [
     "Delivery",
     "Message",
     "Nack",
+    "Permanent",
     "Profile",
     "Published",
     "Publisher",
+    "RetryAfter",
     "RetryBackoff",
+    "Snooze",
     "Subscription",
     "proto",
     *_errors,

@@ -3,7 +3,8 @@
 It frames gRPC messages, applies flow control and detects dead connections. Retries are left to `_rpc`.
 
 Invariants:
-- A stream that is closed early is cancelled immediately, which makes the server requeue its leases.
+- A stream that is closed early is cancelled immediately.
+- A silent connection is abandoned without a close, which would make the server end its leases early.
 - After a GOAWAY no call starts on that connection, and the calls that it excludes fail as unprocessed.
 """
 
@@ -47,6 +48,8 @@ CONNECT_TIMEOUT = 5.0
 IDLE_TIMEOUT = 10.0
 # The connection is dropped after this many silent ping intervals. A false alarm only costs a reconnect.
 SILENT_INTERVALS_MAX = 4
+# Seconds that an abandoned connection keeps its socket, because an ICMP error would count as a close.
+LINGER = 2 * IDLE_TIMEOUT
 # In seconds.
 PING_INTERVAL = 1.0
 # Shorter in a cluster, where the client can fail over.
@@ -195,6 +198,11 @@ class _Quic(QuicConnection):
         self.blocked: set[int] = set()
         # `_Connection` decides when to acknowledge.
         self._ack_delay = 0
+        self.is_abandoned = False
+
+    def datagrams_to_send(self, now: float) -> list[tuple[bytes, Any]]:
+        datagrams = super().datagrams_to_send(now)
+        return [] if self.is_abandoned else datagrams
 
     def must_transmit(self) -> bool:
         """Whether the handshake, a close or a request waits to be sent."""
@@ -258,8 +266,7 @@ class _Connection(QuicConnectionProtocol):
                 self._connected_waiter.add_done_callback(lambda waiter: waiter.exception())
 
     def datagram_received(self, data: bytes | str, addr: Any) -> None:
-        self._silent_intervals = 0
-        now = self._loop.time()
+        now, idle_deadline = self._loop.time(), self._quic._close_at
         assert isinstance(data, bytes)
         self._quic.receive_datagram(data, addr, now=now)
         # asyncio reads only one datagram per loop iteration.
@@ -269,6 +276,9 @@ class _Connection(QuicConnectionProtocol):
             except OSError:
                 break
             self._quic.receive_datagram(data, addr, now=now)
+        # Only an authentic packet moves the deadline. A stateless reset is no sign of life.
+        if self._quic._close_at != idle_deadline:
+            self._silent_intervals = 0
         self._process_events()
         if certificate_error := self.certificate_error():
             self._end(certificate_error)
@@ -283,14 +293,12 @@ class _Connection(QuicConnectionProtocol):
         """Counts intervals instead of measuring time, so a suspended process does not blame the server."""
         if self._quic.is_closing():
             return
-        if self._silent_intervals >= SILENT_INTERVALS_MAX:
-            self._end(
-                Unavailable(
-                    f"the server has been silent for {SILENT_INTERVALS_MAX * self._ping_interval:g} s"
-                )
-            )
-            self.close()
-            return
+        # After a pause of this process beyond the idle timeout, the server has dropped the connection.
+        was_paused = self._loop.time() > self._keepalive_timer.when() + IDLE_TIMEOUT
+        if was_paused or self._silent_intervals >= SILENT_INTERVALS_MAX:
+            self._quic.is_abandoned = True
+            self._end(Unavailable("the connection has been silent for too long"))
+            return self.close()
         if self._silent_intervals:
             self._quic.send_ping(0)
             self._transmit_soon()
@@ -531,6 +539,7 @@ class Http3:
             if not opened.done():
                 opened.set_result(connection)
             await connection.wait_closed()
+            await asyncio.sleep(LINGER if connection._quic.is_abandoned else 0)
         except OSError as error:
             if not opened.done():
                 alert = connection.alert if connection else None

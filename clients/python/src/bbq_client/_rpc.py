@@ -53,11 +53,11 @@ ATTEMPT_TIME_MIN = 0.05
 class Backoff:
     """Exponential backoff with full jitter, as docs/protocol.md specifies.
 
-    The bound doubles from 0.1 s to 2 s. The server's `retry_after` is added to each delay.
+    The bound doubles from 0.1 s to 2 s; `first` is that of the first delay. `retry_after` is added to each.
     """
 
-    def __init__(self) -> None:
-        self._bound = 0.1
+    def __init__(self, first: float = 0.1) -> None:
+        self._bound = first
 
     def delay_within(self, left: float, error: BbqError) -> float | None:
         """Like `delay`, but leaves time for a retry within `left` seconds; None if there is too little."""
@@ -65,10 +65,10 @@ class Backoff:
         delay = min(self.delay(error), (left + retry_after) / 2)
         return delay if left - retry_after > ATTEMPT_TIME_MIN else None
 
-    def delay(self, error: BbqError) -> float:
+    def delay(self, error: BbqError, jitter_max: float = math.inf) -> float:
         """The seconds to wait before retrying after `error`."""
-        jittered = random.uniform(0, self._bound)
-        self._bound = min(self._bound * 2, 2.0)
+        jittered = random.uniform(0, min(self._bound, jitter_max))
+        self._bound = min(self._bound * 2 or 0.1, 2.0)
         return (error.retry_after or 0) + jittered
 
 

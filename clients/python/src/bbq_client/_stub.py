@@ -78,6 +78,7 @@ class QueueStub:
                 dead_letter=nack.dead_letter,
                 reason=nack.reason,
                 unstarted=nack.unstarted,
+                snooze=nack.snooze,
             )
 
         return self._in_chunks(receipts, request)

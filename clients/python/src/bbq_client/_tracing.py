@@ -119,16 +119,13 @@ def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = F
     return sending
 
 
-def receive(queue: str) -> Span:
-    """Starts the span of a Receive call."""
+def call(kind: str, name: str, queue: str, count: int | None = None) -> Span:
+    """Starts the span of a Receive call, or of an ack or nack by receipts."""
     if not _is_enabled():
         return _NO_SPAN
-    attributes = _attributes("receive", "receive", queue)
-    return Span(
-        trace.set_span_in_context(
-            _tracer.start_span(f"receive {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
-        )
-    )
+    attributes = _attributes(kind, name, queue, count)
+    span = _tracer.start_span(f"{name} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
+    return Span(trace.set_span_in_context(span))
 
 
 def record_receive(delivery: Received) -> None:
@@ -150,18 +147,6 @@ def settle(operation: str, delivery: Received) -> Span:
         _message_span(delivery, "settle", operation, trace.SpanKind.CLIENT)
         if _is_enabled() and delivery.receipt
         else _NO_SPAN
-    )
-
-
-def settle_all(operation: str, queue: str, count: int) -> Span:
-    """Starts the span of an ack or nack by receipts."""
-    if not _is_enabled():
-        return _NO_SPAN
-    attributes = _attributes("settle", operation, queue, count)
-    return Span(
-        trace.set_span_in_context(
-            _tracer.start_span(f"{operation} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
-        )
     )
 
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import copy
 import os
+import sys
 import threading
 from collections import deque
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
-from types import TracebackType
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
@@ -79,21 +80,19 @@ class Client:
         return self._with(self._client.with_consumer_name(name))
 
     def _with(self, other: AsyncClient) -> Client:
-        client = Client.__new__(Client)
-        client._loop, client._thread, client._closing, client._client = (
-            self._loop,
-            self._thread,
-            self._closing,
-            other,
-        )
+        client = copy.copy(self)
+        client._client = other
         return client
 
     def close(self) -> None:
         """See `AsyncClient.close`."""
+        self._close(sys.exception())
+
+    def _close(self, cause: BaseException | None) -> None:
         with self._closing:
             if self._thread.is_alive():
                 try:
-                    self._run(self._client.close())
+                    self._run(self._client._close(cause))
                 finally:
                     self._stop()
 
@@ -107,10 +106,8 @@ class Client:
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._close(error)
 
     def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
         """Makes any unary call of the API."""
@@ -118,7 +115,9 @@ class Client:
 
     def stream(self, request: StreamRequest[Response]) -> Iterator[Response]:
         """Makes any server-streaming call of the API."""
-        stream = self._client.stream(request)
+        return self._iterate(self._client.stream(request))
+
+    def _iterate(self, stream: AsyncIterator[Result]) -> Iterator[Result]:
         try:
             while (response := self._run(_next(stream))) is not None:
                 yield response
@@ -227,12 +226,7 @@ class Client:
         self, queue: str = "", *, prefix: str = "", interval: Seconds | None = None
     ) -> Iterator[proto.WatchStatsResponse]:
         """Yields reports of queue depths and rates until the iterator is closed."""
-        reports = self._client.watch_stats(queue, prefix=prefix, interval=interval)
-        try:
-            while (report := self._run(_next(reports))) is not None:
-                yield report
-        finally:
-            self._run(reports.aclose())  # type: ignore[attr-defined]
+        return self._iterate(self._client.watch_stats(queue, prefix=prefix, interval=interval))
 
 
 class Publisher:
@@ -297,9 +291,7 @@ class Publisher:
     def __enter__(self) -> Publisher:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
 
 
@@ -320,15 +312,13 @@ class Subscription:
 
     def close(self) -> None:
         """See `AsyncSubscription.close`."""
-        self._client._run(self._subscription.close())
+        self._client._run(self._subscription._close(sys.exception()))
 
     def __enter__(self) -> Subscription:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._client._run(self._subscription._close(error))
 
 
 async def _connect(profile: Profile | str | os.PathLike[str] | None, wait: float) -> AsyncClient:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
+import sys
 import weakref
 from collections.abc import AsyncIterator, Generator, Sequence
-from types import TracebackType
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
@@ -91,16 +91,18 @@ class AsyncClient:
     async def close(self) -> None:
         """Shuts down this client and all clients that share its connection.
 
-        Stops workers as SIGTERM does, then waits up to 2 s for settlements and 10 s for publishers. The
-        server requeues the messages that are still leased to subscriptions. Later calls raise Closed.
-        Raises the first error of a message that was still pending in a publisher.
+        Stops workers as SIGTERM does, closes subscriptions, and waits up to 2 s for settlements and 10 s for
+        publishers. Later calls raise Closed. Raises the first error of a message pending in a publisher.
         """
+        await self._close(sys.exception())
+
+    async def _close(self, cause: BaseException | None) -> None:
         await asyncio.gather(*(worker.stop_and_wait() for worker in self._workers))
         publishing = [asyncio.ensure_future(publisher._drain()) for publisher in self._publishers]
-        await self._stub.flush_all_settlements()
+        leaving = [subscription._close(cause) for subscription in self._subscriptions]
+        await asyncio.gather(self._stub.flush_all_settlements(), *leaving)
         if publishing:
             await asyncio.wait(publishing, timeout=PUBLISHER_FLUSH_TIMEOUT)
-        await asyncio.gather(*(subscription._end() for subscription in list(self._subscriptions)))
         await self._rpc.channel.close()
         # Closing the channel has failed all messages that were still pending.
         for outcome in await asyncio.gather(*publishing, return_exceptions=True):
@@ -110,10 +112,8 @@ class AsyncClient:
     async def __aenter__(self) -> AsyncClient:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._close(error)
 
     async def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
         """Makes any unary call of the API: `await client.call(proto.GetQueueRequest(name="jobs"))`."""
@@ -207,11 +207,13 @@ class AsyncClient:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
 
         The message is acked once the handler has returned and any awaitable or future that it returned has
-        finished. It is nacked if either raises; see `Permanent` and `RetryAfter`. A handler that is not a
-        coroutine function runs in a thread and gets a blocking `Delivery`.
+        finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
+        not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
-        Async work is cancelled when its lease is lost. At shutdown, handlers have `grace` seconds to finish
-        before their messages are requeued. Lost connections and server restarts do not stop the worker.
+        A handler is cancelled when its lease is lost, and `grace` seconds after the worker was stopped. A
+        thread sees that in `is_lost`. From then on, it does not count towards `concurrency`, returning or
+        raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
+        stop the worker.
         """
         await self._run(Worker(self.subscribe, queue, handler, concurrency, grace, options))
 
@@ -236,7 +238,7 @@ class AsyncClient:
             lease_duration=duration(lease),
             consumer_name=self._consumer_name,
         )
-        with _tracing.receive(queue) as span:
+        with _tracing.call("receive", "receive", queue) as span:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
             deliveries = [AsyncDelivery(queue, wire, self._stub, None) for wire in response.deliveries]
             span.record_deliveries(deliveries)
@@ -244,12 +246,12 @@ class AsyncClient:
 
     async def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
         """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with _tracing.settle_all("ack", queue, len(receipts)):
+        with _tracing.call("settle", "ack", queue, len(receipts)):
             return await self._stub.ack(queue, receipts)
 
     async def nack(self, queue: str, receipts: Sequence[str], how: Nack = Nack()) -> list[ReceiptError]:
         """Nacks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with _tracing.settle_all("nack", queue, len(receipts)):
+        with _tracing.call("settle", "nack", queue, len(receipts)):
             return await self._stub.nack(queue, receipts, how)
 
     async def extend(
@@ -320,8 +322,6 @@ class Connecting:
     async def __aenter__(self) -> AsyncClient:
         return await self._connect()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._client is not None:
-            await self._client.close()
+            await self._client._close(error)

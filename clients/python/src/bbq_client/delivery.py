@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Protocol
 
 from . import _tracing, proto
 from ._stub import QueueStub
@@ -19,35 +19,37 @@ from .errors import BbqError, Closed, FailedPrecondition, ReceiptError
 from .message import Message, Nack, Received, Seconds, seconds, to_wire
 
 _log = logging.getLogger("bbq_client")
+# The range to which the server clamps a lease, in seconds.
+LEASE_MIN, LEASE_MAX = 1.0, 12 * 3600.0
+
+
+class LeaseHolder(Protocol):
+    """The subscription's record of its leases."""
+
+    def renew(self, delivery: AsyncDelivery, sent_at: float, length: float) -> None: ...
+
+    def release(self, delivery: AsyncDelivery) -> None: ...
 
 
 class AsyncDelivery(Received):
     """A message that is leased to this consumer until it is settled or the lease expires.
 
     A subscription extends the lease until the delivery is settled, unless `auto_extend` is False.
-    `is_lost` turns True when this consumer no longer holds the lease, so another may get the message.
+    `is_lost` turns True when work on the message should stop, because another consumer may get it.
     """
 
-    __slots__ = ("_cancel", "_pause", "_release", "_settlement", "_stub", "_expires_at", "_nack", "is_lost")
-
-    def __init__(
-        self,
-        queue: str,
-        wire: proto.Delivery,
-        stub: QueueStub,
-        release: Callable[[AsyncDelivery], None] | None,
-    ) -> None:
+    def __init__(self, queue: str, wire: proto.Delivery, stub: QueueStub, holder: LeaseHolder | None) -> None:
         super().__init__(queue, wire)
-        self._stub, self._release = stub, release
+        self._stub, self._holder = stub, holder
         self._settlement: asyncio.Future[None] | None = None
         self._nack: Nack | None = None
         # When the lease expires, by the loop's clock.
         self._expires_at = 0.0
-        self.is_lost = False
-        # Pauses the subscription until the given settlement completes.
-        self._pause: Callable[[asyncio.Future[None]], None] | None = None
-        # Cancels the handler that is working on this delivery.
-        self._cancel: Callable[[], object] | None = None
+        # Whether it arrived late, and no Extend has confirmed its lease yet.
+        self._is_stale = False
+        self._is_started = self.is_lost = False
+        # Cancels the handler that is working on this delivery, and takes the reason.
+        self._on_cancel: Callable[[str], None] | None = None
 
     @property
     def is_settled(self) -> bool:
@@ -55,7 +57,7 @@ class AsyncDelivery(Received):
         return self._settlement is not None
 
     async def ack(self) -> None:
-        """Removes the message from the queue. Raises ReceiptError if another consumer has received it since.
+        """Removes the message from the queue. Raises ReceiptError if it was redelivered or dead-lettered.
 
         Only the first settlement counts: a later ack or nack has the same outcome. If it failed with an
         error other than ReceiptError, calling the same method with the same arguments retries it.
@@ -71,23 +73,25 @@ class AsyncDelivery(Received):
         self._settle_later(None)
 
     async def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
-        """Requeues the message after `delay` seconds, by default the queue's backoff. See `ack`.
-
-        Raises ReceiptError if the lease has ended.
-        """
+        """Requeues the message after `delay` seconds, by default the queue's backoff. See `ack`."""
         await self._settle(Nack(delay, reason=reason))
+
+    async def snooze(self, delay: Seconds) -> None:
+        """Requeues the message after `delay` seconds, without counting the attempt. See `ack`."""
+        await self._settle(Nack(delay, snooze=True))
 
     async def dead_letter(self, reason: str = "") -> None:
         """Dead-letters the message immediately, without further attempts. See `ack`."""
         await self._settle(Nack(dead_letter=True, reason=reason))
 
     async def extend(self, lease: Seconds) -> None:
-        """Extends the lease to `lease` seconds from now. Raises ReceiptError if the lease has ended."""
+        """Extends the lease to `lease` seconds from now. Raises ReceiptError if it is lost."""
         if self.receipt:
             now = asyncio.get_running_loop().time()
             for failed in await self._stub.extend(self.queue, [self.receipt], lease):
                 raise failed
-            self._expires_at = now + seconds(lease)
+            if self._holder is not None:
+                self._holder.renew(self, now, min(max(seconds(lease), LEASE_MIN), LEASE_MAX))
 
     async def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> None:
         """Atomically acks this message and publishes to `queue`. On failure the delivery stays unsettled."""
@@ -137,18 +141,21 @@ class AsyncDelivery(Received):
             span.end_with(settlement)
             # The subscription keeps extending the lease until the settlement completes.
             settlement.add_done_callback(self._on_settled)
-            if self._pause is not None and (self.attempt > 1 or self.last_attempt):
-                self._pause(settlement)
         return settlement
 
     def _on_settled(self, settlement: asyncio.Future[None]) -> None:
-        if self._release is not None:
-            self._release(self)
+        if self._holder is not None:
+            self._holder.release(self)
 
-    def _mark_lost(self) -> None:
-        self.is_lost = True
-        if self._cancel is not None and self._settlement is None:
-            self._cancel()
+    def _lose(self, why: str) -> None:
+        # A settlement ends the lease itself, and reports its own failure.
+        if self._settlement is None:
+            self._cancel(why)
+
+    def _cancel(self, why: str) -> None:
+        was_lost, self.is_lost = self.is_lost, True
+        if self._on_cancel is not None and not was_lost:
+            self._on_cancel(why)
 
 
 def _log_unsettled(delivery: Received, error: BaseException) -> None:
@@ -183,7 +190,7 @@ class Delivery(Received):
 
     @property
     def is_lost(self) -> bool:
-        """Whether this consumer no longer holds the lease. A long-running handler can check it and stop."""
+        """Whether the handler is cancelled. Returning or raising then settles nothing."""
         return self._delivery.is_lost
 
     def _run(self, call: Coroutine[Any, Any, None]) -> None:
@@ -204,6 +211,10 @@ class Delivery(Received):
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """See `AsyncDelivery.nack`."""
         return self._run(self._delivery.nack(delay=delay, reason=reason))
+
+    def snooze(self, delay: Seconds) -> None:
+        """See `AsyncDelivery.snooze`."""
+        return self._run(self._delivery.snooze(delay))
 
     def dead_letter(self, reason: str = "") -> None:
         """See `AsyncDelivery.dead_letter`."""

@@ -1,4 +1,4 @@
-"""The client's exceptions: one class per gRPC status code, and two that handlers raise.
+"""The client's exceptions: one class per gRPC status code.
 
 This module also converts gRPC statuses and connection failures into those exceptions.
 """
@@ -26,12 +26,10 @@ __all__ = [
     "Internal",
     "InvalidArgument",
     "NotFound",
-    "Permanent",
     "PermissionDenied",
     "ProfileError",
     "ReceiptError",
     "ResourceExhausted",
-    "RetryAfter",
     "Unauthenticated",
     "Unavailable",
     "Unimplemented",
@@ -42,20 +40,6 @@ __all__ = [
 LEADER_HEADER = "bbq-leader"
 # The response header that lists the addresses of all nodes.
 NODES_HEADER = "bbq-nodes"
-
-
-class Permanent(Exception):
-    """Raise this in a handler to dead-letter the message immediately, without further attempts."""
-
-
-class RetryAfter(Exception):
-    """Raise this in a handler to retry the message after `delay` seconds instead of the queue's backoff."""
-
-    def __init__(self, delay: float, reason: str = "") -> None:
-        super().__init__(reason or f"retry in {delay:g} s")
-        self.delay = delay
-
-
 # The reasons with which UNAVAILABLE means that the server did not process the call.
 _UNPROCESSED_REASONS = frozenset({"DRAINING", "NO_LEADER"})
 
@@ -209,7 +193,7 @@ class ProfileError(BbqError):
 
 
 class ReceiptError(BbqError):
-    """The server rejected a receipt. `why` is SUPERSEDED, EXPIRED, GONE or INVALID."""
+    """The server rejected a receipt. `why` names a `proto.ReceiptFailureReason`, such as SUPERSEDED."""
 
     code = "none"
     _implies_unprocessed = True

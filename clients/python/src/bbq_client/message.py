@@ -5,6 +5,7 @@ Arguments are type-checked here, before anything is sent. The server checks limi
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
@@ -17,6 +18,9 @@ from .errors import InvalidArgument
 # A duration.
 Seconds = float | timedelta
 
+# The server's limits on a nack's delay, in seconds, and on its reason.
+DELAY_MAX = 30 * 86_400
+REASON_BYTES_MAX = 1024
 _BYTES = (bytes, bytearray, memoryview)
 _SERIALIZE = "serialize it first, for example with json.dumps(value)"
 
@@ -40,12 +44,20 @@ def seconds(time: Seconds | Duration) -> float:
     return time
 
 
+def describe(error: BaseException) -> str:
+    """An exception as the reason of a nack. Works even if its `__str__` raises."""
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return type(error).__name__
+
+
 @dataclass(slots=True)
 class Message:
     """A message to publish. Plain `bytes` or `str` (sent as UTF-8) stand for a message with only a body.
 
     Attributes:
-        body: The payload, opaque to the server. At most 4 MiB by default.
+        body: The payload, opaque to the server. A `str` is sent as UTF-8. At most 4 MiB by default.
         attributes: Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved.
         ordering_key: In a `by_key` queue, messages with the same key keep their order. At most 256 bytes.
         priority: 0 to 9; higher is delivered first.
@@ -54,7 +66,7 @@ class Message:
         deduplication_id: Messages with the same id are stored once within the queue's deduplication window.
     """
 
-    body: bytes
+    body: bytes | str
     attributes: dict[str, str] = field(default_factory=dict)
     ordering_key: str = ""
     priority: int = 0
@@ -72,7 +84,7 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
             return proto.Message(body=bytes(given))
         _check(given)
         return proto.Message(
-            body=bytes(given.body),
+            body=given.body.encode() if isinstance(given.body, str) else bytes(given.body),
             attributes=given.attributes,
             ordering_key=given.ordering_key,
             priority=given.priority,
@@ -88,8 +100,8 @@ def _check(message: object) -> None:
     """Checks the types, because protobuf treats None as absent and would send an empty message."""
     if not isinstance(message, Message):
         raise TypeError(f"expected str, bytes or Message, got {_type_name(message)}; {_SERIALIZE}")
-    if not isinstance(message.body, _BYTES):
-        raise TypeError(f"body must be bytes, got {_type_name(message.body)}; {_SERIALIZE}.encode()")
+    if not isinstance(message.body, (str, *_BYTES)):
+        raise TypeError(f"body must be str or bytes, got {_type_name(message.body)}; {_SERIALIZE}")
     if not isinstance(message.attributes, Mapping):
         raise TypeError(f"attributes must be a dict, got {_type_name(message.attributes)}")
     for key, value in message.attributes.items():
@@ -131,16 +143,25 @@ class Nack:
     """Options of a nack.
 
     Attributes:
-        delay: The time before the next attempt. None: the queue's backoff.
+        delay: The time before the next delivery, clamped to 0 to 30 days. None or NaN: the queue's backoff.
         dead_letter: Dead-letter the message instead of retrying it.
-        reason: Kept with a dead-lettered message. At most 1 KiB.
+        reason: Kept as the message's last failure, and with a dead letter. Cut to 1 KiB.
         unstarted: Work never started: the message is ready at once, and the attempt does not count.
+        snooze: Nothing failed: the message returns after `delay` (None: 1 s), and the attempt does not count.
     """
 
     delay: Seconds | None = None
     dead_letter: bool = False
     reason: str = ""
     unstarted: bool = False
+    snooze: bool = False
+
+    def __post_init__(self) -> None:
+        reason = str(self.reason).encode("utf-8", "replace")[:REASON_BYTES_MAX].decode("utf-8", "ignore")
+        object.__setattr__(self, "reason", reason)
+        if self.delay is not None:
+            delay = min(max(seconds(self.delay), 0), DELAY_MAX)
+            object.__setattr__(self, "delay", None if math.isnan(delay) else delay)
 
 
 class Received:
@@ -165,7 +186,7 @@ class Received:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, from 1. Deliveries on which work never started do not count."""
+        """The attempt number, from 1. A snooze, a shutdown and an unstarted delivery do not count."""
         return self._wire.attempt
 
     @property

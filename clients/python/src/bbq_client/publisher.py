@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from types import TracebackType
 from typing import TypeVar
 
 from . import _tracing, proto
@@ -119,9 +118,7 @@ class AsyncPublisher:
     async def __aenter__(self) -> AsyncPublisher:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self.close()
 
     def _on_result(self, future: asyncio.Future[Published]) -> None:

@@ -17,11 +17,14 @@ from .message import Seconds, duration
 
 @dataclass(frozen=True)
 class RetryBackoff:
-    """The delay between attempts: `initial` at first, multiplied by `multiplier` each time, up to `max`."""
+    """The delay between attempts: `initial` at first, multiplied by `multiplier` each time, up to `max`.
+
+    An `initial` of 0 means no backoff. The server's defaults for the others are 2 and 1 h.
+    """
 
     initial: Seconds
-    multiplier: float = 1
-    max: Seconds = 12 * 3600
+    multiplier: float = 0
+    max: Seconds | None = None
 
 
 class Settings(TypedDict, total=False):
@@ -42,6 +45,10 @@ class Settings(TypedDict, total=False):
     single_active_consumer: bool
     paused: bool
     description: str
+    processing_timeout: Seconds
+    delay: Seconds
+    discard_dead_letters: bool
+    dead_letter_expired: bool
 
 
 _ENUMS = {
@@ -50,7 +57,7 @@ _ENUMS = {
     "durability": proto.Durability,
     "overflow": proto.Overflow,
 }
-_DURATIONS = ("lease_duration", "time_to_live", "deduplication_window")
+_DURATIONS = ("lease_duration", "time_to_live", "deduplication_window", "processing_timeout", "delay")
 
 
 def to_wire(settings: Settings) -> proto.QueueSettings:
@@ -66,7 +73,8 @@ def to_wire(settings: Settings) -> proto.QueueSettings:
         elif name in _DURATIONS:
             fields[name] = duration(fields[name])
         elif name == "retry_backoff":
-            backoff = value if isinstance(value, RetryBackoff) else RetryBackoff(fields[name])
+            given = fields[name]
+            backoff = given if isinstance(given, RetryBackoff) else RetryBackoff(given, max=given)
             fields[name] = proto.RetryBackoff(
                 initial=duration(backoff.initial), multiplier=backoff.multiplier, max=duration(backoff.max)
             )
@@ -83,5 +91,12 @@ def _enum_value(setting: str, enum: type[IntEnum], value: str) -> int:
 
 
 def differing(settings: Settings, wanted: proto.QueueSettings, actual: proto.QueueSettings) -> FieldMask:
-    """The given settings whose actual value differs from the wanted one."""
-    return FieldMask(paths=[name for name in settings if getattr(wanted, name) != getattr(actual, name)])
+    """The given settings whose actual value differs. Omitted parts of a backoff are not compared."""
+    return FieldMask(paths=[name for name in settings if not _matches(name, wanted, actual)])
+
+
+def _matches(name: str, wanted: Any, actual: Any) -> bool:
+    wanted, actual = getattr(wanted, name), getattr(actual, name)
+    if isinstance(wanted, proto.RetryBackoff):
+        return all(_matches(part.name, wanted, actual) for part, _ in wanted.ListFields())
+    return bool(wanted == actual)

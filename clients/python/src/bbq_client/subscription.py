@@ -1,9 +1,8 @@
 """Subscriptions: a stream of deliveries that survives reconnects, and the extension of their leases.
 
 Invariants:
-- A delivery that the server has reported as lost is never yielded.
-- No message overtakes an earlier one of the same order.
-- No leased delivery is yielded while the stream is down, because another consumer may have it by now.
+- The subscription's session owns the leases. Only closing gives them up, never a lost connection.
+- Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 - At most `max_in_flight` deliveries are buffered, plus those of one response.
 """
 
@@ -11,35 +10,39 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
+import sys
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
-from types import TracebackType
 from typing import TypedDict
 
 from . import _tracing, proto
 from ._rpc import Backoff
-from ._stub import QueueStub
-from .delivery import AsyncDelivery
-from .errors import BbqError, Unavailable
-from .message import Seconds, duration, seconds
+from ._stub import ITEMS_MAX, QueueStub
+from .delivery import LEASE_MIN, AsyncDelivery
+from .errors import BbqError, ConnectFailed, ReceiptError, Unavailable
+from .message import Nack, Seconds, describe, duration, seconds
 
 _log = logging.getLogger("bbq_client")
 # A stream that lasted this many seconds resets the backoff.
-BACKOFF_RESET_AFTER = 10.0
+BACKOFF_RESET_AFTER = 1.0
+# The server waits 3 s for a session whose stream broke. That long, retries are at most 0.25 s apart.
+SESSION_WAIT, FAST_RETRY = 3.0, 0.25
+# Buffered leases are in doubt once the server has not been heard from for this many seconds.
+DOUBT_AFTER = 1.0
 # Seconds between warnings while a subscription keeps failing.
 WARN_EVERY = 60.0
 # The server's default for a `max_in_flight` of 0.
 IN_FLIGHT_DEFAULT = 100
-# Seconds that `close` waits for the server to requeue the buffered messages.
+# Seconds that `close` waits for the server to end the session.
 CLOSE_TIMEOUT = 2.0
 # A loop that always finds a message buffered never suspends. After this many seconds it yields, so that
 # acks and pings are sent.
 BUSY_MAX = 0.005
 # The number of loop iterations that an ack needs to be sent.
 YIELD_ITERATIONS = 3
-# The shortest lease that the server grants, in seconds.
-LEASE_MIN = 1.0
 
 
 class ConsumerOptions(TypedDict, total=False):
@@ -60,8 +63,8 @@ class SubscribeOptions(ConsumerOptions, total=False):
 
     # Whether leases are extended until their messages are settled. Default: True.
     auto_extend: bool
-    # How many messages the application works on at once. If it dies, only that many attempts count.
-    # Default: 1. With 0 all attempts count, and the server sends several messages of one order ahead.
+    # How many messages the application works on at once. Default: 1. With 0, the server sends several
+    # messages of one order ahead.
     concurrency: int
 
 
@@ -72,69 +75,124 @@ def check_options(options: Iterable[str], known: Iterable[str]) -> None:
             raise TypeError(f"unknown option {name!r}; the options are {', '.join(known)}")
 
 
-class LeaseExtender:
-    """Extends a subscription's leases when half their time has passed, by the monotonic clock.
+class Leases:
+    """A subscription's leases. Extends them together, three times per lease, by the monotonic clock.
 
-    `lose` is called with the receipts that the server refuses to extend.
+    `on_answer` is called with the receipts that the server refused, after each Extend that it answered.
     """
 
     def __init__(
-        self,
-        stub: QueueStub,
-        queue: str,
-        held: dict[int, AsyncDelivery],
-        length: float,
-        lose: Callable[[set[str]], None],
+        self, stub: QueueStub, queue: str, auto_extend: bool, on_answer: Callable[[list[ReceiptError]], None]
     ) -> None:
-        self._stub, self._queue, self._held, self._lose = stub, queue, held, lose
-        # The duration that was requested, or the longest that was delivered, in seconds.
-        self.length = max(length, LEASE_MIN)
-        self._task: asyncio.Task[None] | None = None
+        self._stub, self._queue, self._auto_extend, self._on_answer = stub, queue, auto_extend, on_answer
+        self._loop = asyncio.get_running_loop()
+        # The unsettled deliveries by receipt, buffered or started.
+        self.held: dict[str, AsyncDelivery] = {}
+        # The lease duration of the latest delivery, in seconds.
+        self.length = LEASE_MIN
+        # When the server last answered an Extend or sent a response on the stream.
+        self.heard_at = 0.0
+        self._extend_at = math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._calls: set[asyncio.Task[None]] = set()
 
-    def start(self) -> None:
-        """Starts the background task, which runs until no lease is held."""
-        if self._task is None and self._held:
-            self._task = asyncio.create_task(self._run())
+    def hold(self, delivery: AsyncDelivery) -> None:
+        """Tracks the lease of a delivery that has just arrived."""
+        remaining, expires_at = seconds(delivery._wire.lease_remaining), delivery.lease_expires_at
+        self.held[delivery.receipt] = delivery
+        self.length = max(seconds(delivery._wire.lease_duration), LEASE_MIN)
+        self.renew(delivery, self.heard_at, remaining)
+        # Only the wall clock shows that it waited in a socket buffer. Clock skew merely costs an Extend.
+        if expires_at is not None and expires_at.timestamp() - time.time() < remaining / 2:
+            delivery._is_stale = True
+            self.extend_by(self.heard_at)
 
-    def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+    def renew(self, delivery: AsyncDelivery, sent_at: float, length: float) -> None:
+        """Records that the server reset the lease to `length` seconds, at some time since `sent_at`."""
+        delivery._expires_at = min(max(delivery._expires_at, sent_at + length), self._loop.time() + length)
+        self.extend_by(sent_at + length / 3)
+        self._schedule(delivery._expires_at)
 
-    async def _run(self) -> None:
-        loop = asyncio.get_running_loop()
-        while self._held:
-            # Checking 8 times per lease leaves room to retry a failed extension.
-            await asyncio.sleep(self.length / 8)
-            half = loop.time() + self.length / 2
-            if due := [delivery for delivery in self._held.values() if delivery._expires_at < half]:
-                await self._extend(due)
-        self._task = None
+    def release(self, delivery: AsyncDelivery) -> None:
+        self.held.pop(delivery.receipt, None)
 
-    async def _extend(self, due: list[AsyncDelivery]) -> None:
-        now, length = asyncio.get_running_loop().time(), self.length
+    def confirm(self, delivery: AsyncDelivery) -> bool:
+        """Whether work on a buffered delivery may start. If not, the server is asked about its lease.
+
+        After a silence the lease may have ended unnoticed. Asking also lets acks and a new stream get out
+        before the next handler can block the event loop again.
+        """
+        if delivery._is_stale:
+            return False
+        now = self._loop.time()
+        if now < delivery._expires_at and (now < self.heard_at + DOUBT_AFTER or not self._auto_extend):
+            return True
+        if self._auto_extend and not self._calls:
+            self.extend_by(now)
+        return False
+
+    def extend_by(self, at: float) -> None:
+        """Makes sure that the next Extend is sent by `at`. Without `auto_extend`, only for stale leases."""
+        if at < self._extend_at:
+            self._extend_at = at
+            self._schedule(at)
+
+    def clear(self) -> None:
+        """Gives up all leases."""
+        for delivery in self.held.values():
+            delivery._lose("the subscription was closed")
+        self.held.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+        for call in self._calls:
+            call.cancel()
+
+    def _schedule(self, at: float) -> None:
+        if self._timer is None or at < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(at, self._on_timer)
+
+    def _on_timer(self) -> None:
+        """Cancels the work on expired leases, and starts an Extend if one is due, even if another hangs."""
+        self._timer, now = None, self._loop.time()
+        for delivery in self.held.values():
+            if now < delivery._expires_at:
+                self._schedule(delivery._expires_at)
+            elif delivery._is_started:
+                # It stays held: a late Extend still counts, and the handler may not be interruptible.
+                delivery._lose("its lease could not be extended in time")
+        if self._extend_at <= now:
+            self._extend_at = now + self.length / 3 if self.held else math.inf
+            self._calls.add(call := asyncio.create_task(self._extend(self.length)))
+            call.add_done_callback(self._calls.discard)
+        if self._extend_at < math.inf:
+            self._schedule(self._extend_at)
+
+    async def _extend(self, length: float) -> None:
+        now = self._loop.time()
+        # A lease that the application has extended further must not be shortened.
+        due = {
+            receipt: held
+            for receipt, held in self.held.items()
+            if held._is_stale or (self._auto_extend and held._expires_at <= now + length)
+        }
         try:
-            # A response that arrives after the leases have expired is useless.
-            stub = self._stub.with_deadline(length / 4)
-            failed = await stub.extend(self._queue, [delivery.receipt for delivery in due], length)
+            failed = await self._stub.with_deadline(length).extend(self._queue, list(due), length)
         except BbqError:
-            # The next check retries them.
-            return
-        lost = {failure.receipt for failure in failed}
-        for delivery in due:
-            if delivery.receipt not in lost:
-                # A safe estimate: the server starts counting later than `now`.
-                delivery._expires_at = now + length
-        if lost:
-            self._lose(lost)
+            return self.extend_by(self._loop.time() + DOUBT_AFTER)
+        for delivery in due.values():
+            delivery._is_stale = False
+            self.renew(delivery, now, length)
+        self.heard_at = self._loop.time()
+        self._on_answer(failed)
 
 
 class AsyncSubscription:
     """An async iterator over a queue's deliveries. Create it with `AsyncClient.subscribe`.
 
     After a lost connection or a server restart it reopens its stream and keeps its leases. Any other error
-    is raised by the iterator. Closing it, also by leaving `async with`, requeues the buffered messages.
-    Messages that were already yielded stay leased until they are settled or the client is closed.
+    is raised by the iterator. End it with `close` or `async with`.
     """
 
     def __init__(
@@ -144,48 +202,37 @@ class AsyncSubscription:
         options: SubscribeOptions,
         on_end: Callable[[AsyncSubscription], object],
     ) -> None:
-        """`on_end` is called, possibly more than once, when the stream is no longer needed."""
         check_options(options, SubscribeOptions.__annotations__)
         self._stub, self._queue, self._on_end = stub, queue, on_end
         self._loop = asyncio.get_running_loop()
-        lease = options.get("lease")
+        # Its `closing` is set once the subscription yields no more.
         self._request = proto.SubscribeRequest(
             queue=queue,
             max_in_flight=options.get("max_in_flight", 0),
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
-            lease_duration=duration(lease),
+            lease_duration=duration(options.get("lease")),
             consumer_name=options.get("consumer_name", ""),
             concurrency=options.get("concurrency", 1),
             session=secrets.token_hex(16),
         )
-        # All unsettled deliveries by sequence number, in order of arrival.
-        self._held: dict[int, AsyncDelivery] = {}
+        self._leases = Leases(stub, queue, options.get("auto_extend", True), self._on_answer)
         self._ready: deque[AsyncDelivery] = deque()
         # Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead.
         self._ready_max = options.get("max_in_flight", 0) or IN_FLIGHT_DEFAULT
         self._buffer_has_space = asyncio.Event()
         self._waiters: deque[asyncio.Future[None]] = deque()
-        self._extender = LeaseExtender(stub, queue, self._held, seconds(lease or 0), self._on_extend_rejected)
-        self._auto_extend = options.get("auto_extend", True)
-        # The number of pending settlements that block further deliveries; see `_pause`.
-        self._pauses = 0
         self._busy_until = 0.0
         self._error: BaseException | None = None
-        self._closed = False
-        # Set once closing has finished. The stream then ends when the last held delivery is settled.
-        self._stopped = False
-        # Set while the stream is open. Each reader task has its own event.
-        self._stream_open = asyncio.Event()
-        self._reader = self._start_reader()
+        self._is_open = self._is_unreachable = False
+        self._leaving: asyncio.Task[None] | None = None
+        # The last one is current. Earlier ones end when the server hands the session to its stream.
+        self._readers: list[asyncio.Task[None]] = []
+        self._replace_stream()
 
     def __aiter__(self) -> AsyncIterator[AsyncDelivery]:
         return self
 
     async def __anext__(self) -> AsyncDelivery:
-        if self._ready and self._loop.time() > self._busy_until:
-            for _ in range(YIELD_ITERATIONS):
-                await asyncio.sleep(0)
-            self._busy_until = self._loop.time() + BUSY_MAX
         delivery = await self._take_next()
         if delivery is None:
             raise StopAsyncIteration
@@ -193,9 +240,16 @@ class AsyncSubscription:
         return delivery
 
     async def _take_next(self) -> AsyncDelivery | None:
-        """Waits for the next delivery. Returns None once the subscription is closed."""
-        while not self._closed:
-            if delivery := self._pop_ready():
+        """Waits for the next delivery. Returns None once the subscription is closing."""
+        if self._ready and self._loop.time() > self._busy_until:
+            for _ in range(YIELD_ITERATIONS):
+                await asyncio.sleep(0)
+            self._busy_until = self._loop.time() + BUSY_MAX
+        while not self._request.closing:
+            if self._ready and (not self._ready[0].receipt or self._leases.confirm(self._ready[0])):
+                delivery = self._ready.popleft()
+                delivery._is_started = True
+                self._buffer_has_space.set()
                 return delivery
             if self._error is not None:
                 raise self._error
@@ -209,33 +263,6 @@ class AsyncSubscription:
                 raise
         return None
 
-    def _pop_ready(self) -> AsyncDelivery | None:
-        now = self._loop.time()
-        while self._ready and not self._pauses and (self._stream_open.is_set() or not self._ready[0].receipt):
-            delivery = self._ready.popleft()
-            if len(self._ready) <= self._ready_max:
-                self._buffer_has_space.set()
-            # With a concurrency of 0, skipping an expired message would let a later one of its order
-            # overtake it. Only the server knows which messages are requeued with it.
-            expired = self._request.concurrency > 0 and delivery._expires_at <= now
-            if delivery.receipt and (delivery.is_lost or expired):
-                self._drop(delivery)
-                continue
-            return delivery
-        return None
-
-    def _pause(self, settlement: asyncio.Future[None]) -> None:
-        """Yields nothing until the settlement of a redelivery or last attempt completes.
-
-        If the next message crashed the process first, the finished message would use up attempts too.
-        """
-        self._pauses += 1
-        settlement.add_done_callback(self._resume)
-
-    def _resume(self, _: asyncio.Future[None]) -> None:
-        self._pauses -= 1
-        self._wake(len(self._ready))
-
     def _wake(self, count: int) -> None:
         while count > 0 and self._waiters:
             waiter = self._waiters.popleft()
@@ -244,170 +271,131 @@ class AsyncSubscription:
                 count -= 1
 
     async def close(self) -> None:
-        """Stops yielding, waits briefly for pending settlements, and requeues the buffered messages."""
-        await self._stop()
-        if not self._held:
-            await self._end()
+        """Sends the pending acks and nacks, then returns all other messages without counting an attempt.
 
-    async def _stop(self) -> None:
-        """Requeues the messages that are buffered or still in transit."""
-        if self._closed:
-            return
-        self._closed, had_leases = True, bool(self._held)
-        for delivery in self._ready:
-            self._held.pop(delivery.sequence, None)
-        self._ready.clear()
-        self._wake(len(self._waiters))
-        self._buffer_has_space.set()
-        await self._flush_settlements()
-        if had_leases and self._error is None:
-            await self._replace_stream()
-        self._stopped = True
-
-    async def _flush_settlements(self) -> None:
-        await self._stub.flush_settlements(self._queue)
-
-    async def _replace_stream(self) -> None:
-        """Replaces the stream with a closing one, which keeps only the leases that the application holds.
-
-        The server requeues all others without counting an attempt.
+        If it is called because of an exception, the unsettled messages that were yielded are nacked instead.
         """
-        old, self._stream_open = self._reader, asyncio.Event()
-        self._reader = self._start_reader()
-        opening = asyncio.create_task(self._stream_open.wait())
-        await asyncio.wait(
-            {opening, self._reader}, timeout=CLOSE_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
-        )
-        opening.cancel()
-        old.cancel()
-        await asyncio.wait({old})
+        await self._close(sys.exception())
 
-    async def _end(self) -> None:
-        """Cancels the stream, which releases all its leases."""
-        await self._stop()
+    async def _close(self, cause: BaseException | None) -> None:
+        if self._leaving is None:
+            self._stop_yielding()
+            # A cancellation or an exit is not the fault of a message.
+            if isinstance(cause, Exception):
+                for delivery in self._leases.held.values():
+                    delivery._settle_later(Nack(reason=describe(cause)))
+            self._leaving = asyncio.create_task(self._leave())
+        await asyncio.shield(self._leaving)
+
+    def _stop_yielding(self) -> None:
+        self._request.closing = True
+        while self._ready:
+            self._leases.release(self._ready.pop())
+        self._wake(len(self._waiters))
+
+    def _drain(self) -> None:
+        """Returns the buffered messages and takes no new ones, but keeps the leases of those yielded."""
+        self._stop_yielding()
+        self._replace_stream()
+
+    async def _leave(self) -> None:
+        """Ends the session, with a closing stream that lists no receipts."""
+        await self._stub.flush_settlements(self._queue)
+        self._leases.clear()
+        if not self._is_unreachable:
+            self._replace_stream()
+            await asyncio.wait(self._readers[-1:], timeout=CLOSE_TIMEOUT)
+        for reader in self._readers:
+            reader.cancel()
+        await asyncio.wait(self._readers)
         self._on_end(self)
-        self._extender.stop()
-        self._reader.cancel()
-        await asyncio.wait({self._reader})
 
     async def __aenter__(self) -> AsyncSubscription:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._close(error)
 
-    def _start_reader(self) -> asyncio.Task[None]:
-        reader = asyncio.create_task(self._read(self._stream_open))
-        reader.add_done_callback(self._reader_ended)
-        return reader
+    def _replace_stream(self) -> None:
+        """Starts a new reader. An open stream is left for the server to end: a cancel looks like a crash."""
+        if self._readers and not self._is_open:
+            self._readers[-1].cancel()
+        self._is_open = False
+        self._readers.append(asyncio.create_task(self._read()))
 
-    def _reader_ended(self, reader: asyncio.Task[None]) -> None:
-        """Fails the subscription if a bug ended the reader, which would otherwise go unnoticed."""
-        if not reader.cancelled() and (error := reader.exception()) is not None:
-            self._fail(error)
-
-    async def _read(self, stream_open: asyncio.Event) -> None:
+    async def _read(self) -> None:
+        """Reads and reopens the stream, until the session has ended or another reader has taken over."""
         backoff, loop = Backoff(), self._loop
-        failures, warn_at = 0, 0.0
-        while stream_open is self._stream_open:
-            opened = loop.time()
+        broke_at, warn_at = -math.inf, 0.0
+        while True:
+            opened_at = loop.time()
             try:
-                await self._read_stream(stream_open)
-                error: BbqError = Unavailable("the server ended the subscription")
-            except BbqError as ended:
+                await self._read_stream()
+                error: Exception = Unavailable("the server ended the subscription")
+                if self._request.closing and not self._leases.held:
+                    return
+            except Exception as ended:
                 error = ended
-            stream_open.clear()
-            if self._closed and not self._held:
-                self._on_end(self)
+            if asyncio.current_task() is not self._readers[-1]:
                 return
-            if not (isinstance(error, Unavailable) or error.retry_after is not None):
-                if stream_open is self._stream_open:
-                    self._fail(error)
-                return
-            if loop.time() - opened >= BACKOFF_RESET_AFTER:
-                backoff, failures, warn_at = Backoff(), 0, 0.0
-            failures += 1
-            level = logging.INFO
-            # A single failure is normal, because the server drains connections.
-            if failures > 1 and loop.time() >= warn_at:
-                level, warn_at = logging.WARNING, loop.time() + WARN_EVERY
-            delay = backoff.delay(error)
-            _log.log(level, "%s: subscription lost, reopening it in %.1f s: %s", self._queue, delay, error)
-            await self._stub.rpc.channel.sleep(delay)
+            was_stable = self._is_open and loop.time() - opened_at >= BACKOFF_RESET_AFTER
+            self._is_open, self._is_unreachable = False, isinstance(error, ConnectFailed)
+            if not isinstance(error, BbqError) or not _should_reopen(error):
+                self._error = error
+                return self._wake(len(self._waiters))
+            if was_stable or broke_at < 0:
+                # A single failure is normal, because the server drains connections.
+                backoff, broke_at, warn_at = Backoff(0), loop.time(), 0.0
+            elif loop.time() >= warn_at:
+                warn_at = loop.time() + WARN_EVERY
+                _log.warning("%s: subscription lost, reopening it: %s", self._queue, error)
+            is_awaited = loop.time() < broke_at + SESSION_WAIT
+            await self._stub.rpc.channel.sleep(backoff.delay(error, FAST_RETRY if is_awaited else math.inf))
 
-    async def _read_stream(self, stream_open: asyncio.Event) -> None:
-        request = proto.SubscribeRequest()
-        request.CopyFrom(self._request)
-        request.receipts.extend(delivery.receipt for delivery in self._held.values())
-        request.closing = self._closed
+    async def _read_stream(self) -> None:
+        leases, sent_at = self._leases, self._loop.time()
+        listed = list(leases.held.values())[:ITEMS_MAX]
+        request = proto.SubscribeRequest(receipts=[delivery.receipt for delivery in listed])
+        request.MergeFrom(self._request)
         stream = await self._stub.rpc.open(request)
         try:
-            self._on_open(stream_open)
+            self._is_open, self._is_unreachable = True, False
+            for delivery in listed:
+                leases.renew(delivery, sent_at, leases.length)
+                # The server has renewed it by the queue's current setting, which may be shorter.
+                leases.extend_by(sent_at)
             async for response in stream:
-                if response.lost:
-                    self._lose_all({failure.receipt for failure in response.lost})
-                if response.deliveries and not self._closed:
-                    self._buffer(response.deliveries)
+                leases.heard_at = self._loop.time()
+                if not self._request.closing:
+                    self._ready.extend(map(self._hold, response.deliveries))
+                self._on_answer(map(ReceiptError.of, response.lost))
                 while len(self._ready) > self._ready_max:
                     self._buffer_has_space.clear()
                     await self._buffer_has_space.wait()
         finally:
             await stream.aclose()
 
-    def _on_open(self, stream_open: asyncio.Event) -> None:
-        """Marks the stream as open. The server has renewed the leases that the request listed."""
-        until = self._loop.time() + self._extender.length
-        for delivery in self._held.values():
-            delivery._expires_at = until
-        stream_open.set()
+    def _hold(self, wire: proto.Delivery) -> AsyncDelivery:
+        delivery = AsyncDelivery(self._queue, wire, self._stub, self._leases)
+        if wire.receipt:
+            self._leases.hold(delivery)
+        return delivery
+
+    def _on_answer(self, lost: Iterable[ReceiptError]) -> None:
+        """Drops the deliveries whose leases the server reports as lost, and lets the others be yielded."""
+        for failure in lost:
+            delivery = self._leases.held.pop(failure.receipt, None)
+            if delivery and delivery._is_started:
+                delivery._lose(f"its lease was lost: {failure.why}")
+            elif delivery:
+                self._ready.remove(delivery)
+                if failure.why in ("EXPIRED", "TIMED_OUT"):
+                    # Refunds the attempt, unless another consumer has the message by now.
+                    self._stub.settle(self._queue, delivery.receipt, Nack(unstarted=True))
+        self._buffer_has_space.set()
         self._wake(len(self._ready))
 
-    def _buffer(self, deliveries: Iterable[proto.Delivery]) -> None:
-        now, extender, held = self._loop.time(), self._extender, self._held
-        count = 0
-        for wire in deliveries:
-            delivery = AsyncDelivery(self._queue, wire, self._stub, self._drop)
-            if wire.receipt:
-                remaining = seconds(wire.lease_remaining)
-                extender.length = max(extender.length, remaining)
-                delivery._expires_at = now + remaining
-                if before := held.pop(wire.sequence, None):
-                    # A redelivery means that the earlier delivery has lost its lease.
-                    before._mark_lost()
-                held[wire.sequence] = delivery
-                delivery._pause = self._pause
-            self._ready.append(delivery)
-            count += 1
-        if self._auto_extend:
-            extender.start()
-        self._wake(count)
 
-    def _on_extend_rejected(self, receipts: set[str]) -> None:
-        if not self._request.concurrency:
-            # Wait for the stream to report buffered messages as lost, or later ones could overtake them.
-            receipts -= {delivery.receipt for delivery in self._ready}
-        self._lose_all(receipts)
-
-    def _lose_all(self, receipts: set[str]) -> None:
-        for delivery in [delivery for delivery in self._held.values() if delivery.receipt in receipts]:
-            self._lose(delivery)
-
-    def _lose(self, delivery: AsyncDelivery) -> None:
-        self._drop(delivery)
-        delivery._mark_lost()
-
-    def _drop(self, delivery: AsyncDelivery) -> None:
-        """Stops tracking a delivery."""
-        if self._held.get(delivery.sequence) is delivery:
-            del self._held[delivery.sequence]
-        if self._stopped and not self._held:
-            # That was the last held delivery, so the stream can end.
-            self._on_end(self)
-            self._extender.stop()
-            self._reader.cancel()
-
-    def _fail(self, error: BaseException) -> None:
-        self._error = error
-        self._wake(len(self._waiters))
+def _should_reopen(error: BbqError) -> bool:
+    # SESSION_TAKEN comes from an earlier request of this subscription that reached the server late.
+    return isinstance(error, Unavailable) or error.retry_after is not None or error.reason == "SESSION_TAKEN"

@@ -3,12 +3,14 @@
 Invariants:
 - A message is acked only after its handler, and all work that the handler returned, has finished.
 - A message is settled either by its handler or by the worker, never by both.
-- A stopping worker gives handlers the grace period to finish, then requeues everything that it holds.
+- The worker does not settle the message of a cancelled handler, which may have returned unfinished.
+- A cancelled handler does not count towards `concurrency`: a new slot replaces the one that it occupies.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
@@ -18,8 +20,7 @@ from . import _tracing
 from ._handlers import check_handler, finish, is_async
 from ._threads import HandlerThreads, stopped_by_signals
 from .delivery import AsyncDelivery, Delivery
-from .errors import Permanent, RetryAfter
-from .message import Nack
+from .message import Nack, Seconds, describe, seconds
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
 
 _log = logging.getLogger("bbq_client")
@@ -29,10 +30,25 @@ Handler = Callable[[AsyncDelivery], Awaitable[object]] | Callable[[Delivery], ob
 GRACE = 25.0
 # Seconds that cancelled handlers get to clean up.
 CLEANUP_TIMEOUT = 2.0
-# Handlers that never suspend would starve acks and deliveries, so yield after this many messages.
-YIELD_EVERY = 64
-# The server's limit on a nack's reason.
-REASON_BYTES_MAX = 1024
+
+
+class Permanent(Exception):
+    """Raise this in a handler to dead-letter the message immediately, without further attempts."""
+
+
+class RetryAfter(Exception):
+    """Raise this in a handler to retry the message after `delay` seconds instead of the queue's backoff."""
+
+    def __init__(self, delay: Seconds, reason: str = "") -> None:
+        self.delay = seconds(delay)
+        super().__init__(reason or f"retry in {self.delay} s")
+
+
+class Snooze(Exception):
+    """Raise this in a handler to get the message again after `delay` seconds. The attempt does not count."""
+
+    def __init__(self, delay: Seconds) -> None:
+        self.delay = seconds(delay)
 
 
 class Worker:
@@ -55,6 +71,9 @@ class Worker:
         self._concurrency, self._options = concurrency, options
         self._handler: Callable[[Any], Any] = handler
         self._is_async = is_async(handler)
+        self._running: set[AsyncDelivery] = set()
+        # The tasks that take messages, each one at a time.
+        self._slots: set[asyncio.Task[None]] = set()
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -67,22 +86,28 @@ class Worker:
         in_flight = concurrency + concurrency // 4
         options: ConsumerOptions = {"max_in_flight": in_flight, **self._options}
         subscription = self._subscribe(self._queue, concurrency=concurrency, **options)
-        slots = {asyncio.create_task(self._work(subscription, threads)) for _ in range(concurrency)}
-        stopping = asyncio.create_task(self._stopping.wait())
-        closing: asyncio.Task[None] | None = None
+        slots, context = self._slots, contextvars.copy_context()
+
+        def add_slot() -> None:
+            slot = loop.create_task(self._work(subscription, threads, add_slot), context=context.copy())
+            slot.add_done_callback(self._on_slot_done)
+            slots.add(slot)
+
+        for _ in range(concurrency):
+            add_slot()
         try:
             with stopped_by_signals(lambda: loop.call_soon_threadsafe(self._stopping.set)):
-                await asyncio.wait({stopping, *slots}, return_when=asyncio.FIRST_COMPLETED)
-                closing = asyncio.create_task(subscription.close())
+                await self._stopping.wait()
+                subscription._drain()
                 await asyncio.wait(slots, timeout=self._grace)
         finally:
-            for task in (stopping, *slots):
-                task.cancel()
+            subscription._stop_yielding()
+            for delivery in self._running:
+                delivery._cancel("the worker is stopping")
             await asyncio.wait(slots, timeout=CLEANUP_TIMEOUT)
-            if closing is not None:
-                await asyncio.wait({closing})
-            await subscription._flush_settlements()
-            await subscription._end()
+            for slot in slots:
+                slot.cancel()
+            await subscription._close(None)
             threads.stop()
             self._ended.set()
         for slot in slots:
@@ -97,96 +122,66 @@ class Worker:
         self.stop()
         await self._ended.wait()
 
-    async def _work(self, subscription: AsyncSubscription, threads: HandlerThreads) -> None:
-        handled = 0
-        while delivery := await subscription._take_next():
-            await self._handle(delivery, threads)
-            handled += 1
-            if handled % YIELD_EVERY == 0:
-                await asyncio.sleep(0)
+    def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
+        # A slot that was not replaced ends only with the subscription.
+        if slot in self._slots:
+            self.stop()
 
-    async def _handle(self, delivery: AsyncDelivery, threads: HandlerThreads) -> None:
-        with _tracing.process(delivery) as span:
-            await self._handle_in_span(span, delivery, threads)
-
-    async def _handle_in_span(
-        self, span: _tracing.Span, delivery: AsyncDelivery, threads: HandlerThreads
+    async def _work(
+        self, subscription: AsyncSubscription, threads: HandlerThreads, add_slot: Callable[[], None]
     ) -> None:
-        task, cancels = asyncio.current_task(), 0
-        assert task is not None
-
-        def cancel() -> None:
-            nonlocal cancels
-            cancels += 1
-            task.cancel()
-
-        nack: Nack | None = None
-        try:
-            await self._call_handler(delivery, threads, cancel)
-        except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, Exception):
-                nack = self._failed(span, delivery, error)
-            elif not task.cancelling():
-                # This task was not cancelled, so the handler depended on a future that was.
-                nack = self._failed(span, delivery, RuntimeError("a future of the handler was cancelled"))
-            elif not cancels:
-                self._requeue(delivery)
-                raise
-        finally:
-            delivery._cancel = None
-        for _ in range(cancels):
-            task.uncancel()
-        if task.cancelling():
-            raise asyncio.CancelledError
-        if delivery.is_lost and not delivery.is_settled:
-            span.fail(asyncio.CancelledError("the lease was lost"))
-            _log.warning(
-                "%s: lost the lease of message %d while its handler ran", self._queue, delivery.sequence
-            )
-        else:
-            delivery._settle_later(nack)
+        while delivery := await subscription._take_next():
+            with _tracing.process(delivery) as span:
+                error = await self._call_handler(delivery, threads, add_slot)
+                if error is not None and not isinstance(error, Snooze):
+                    span.fail(error)
+                    if not delivery.is_lost:
+                        _warn(delivery, "failed", describe(error), error)
+                if delivery.is_lost:
+                    subscription._leases.release(delivery)
+                    return self._slots.discard(asyncio.current_task())
+                delivery._settle_later(None if error is None else _nack_for(error))
 
     async def _call_handler(
-        self, delivery: AsyncDelivery, threads: HandlerThreads, cancel: Callable[[], None]
-    ) -> None:
-        """Runs the handler and the work that it returns. A lost lease calls `cancel`, except in a thread."""
-        if self._is_async:
-            delivery._cancel = cancel
-            if (result := await self._handler(delivery)) is not None:
-                await finish(result)
-            return
-        job = _HandlerDelivery(delivery, asyncio.get_running_loop())
-        result = await threads.call(self._handler, job)
-        if not delivery.is_lost or delivery.is_settled:
-            delivery._cancel = cancel
+        self, delivery: AsyncDelivery, threads: HandlerThreads, add_slot: Callable[[], None]
+    ) -> Exception | None:
+        """Runs the handler and the work that it returns. Returns their error, if any."""
+        task, in_thread, was_interrupted = asyncio.current_task(), not self._is_async, False
+        assert task is not None
+
+        def cancel(why: str) -> None:
+            nonlocal was_interrupted
+            _warn(delivery, "is cancelled", f"{why}; a handler that ignores this keeps running")
+            # A thread cannot be interrupted, but it can check `is_lost`.
+            was_interrupted = not in_thread and task.cancel()
+            add_slot()
+
+        delivery._on_cancel = cancel
+        self._running.add(delivery)
+        try:
+            if self._is_async:
+                if (result := await self._handler(delivery)) is not None:
+                    await finish(result)
+                return None
+            job = _HandlerDelivery(delivery, asyncio.get_running_loop())
+            result, in_thread = await threads.call(self._handler, job), False
+            if delivery.is_lost and inspect.iscoroutine(result):
+                result.close()
+                raise asyncio.CancelledError
             await finish(result)
             await job._finish_calls()
-        elif inspect.iscoroutine(result):
-            result.close()
-
-    def _failed(self, span: _tracing.Span, delivery: AsyncDelivery, error: Exception) -> Nack:
-        """Reports a handler's exception, and returns the nack for it."""
-        span.fail(error)
-        if not delivery.is_lost:
-            _log.warning(
-                "%s: message %d failed at attempt %d: %r",
-                self._queue,
-                delivery.sequence,
-                delivery.attempt,
-                error,
-            )
-        return _nack_for(error)
-
-    def _requeue(self, delivery: AsyncDelivery) -> None:
-        """Requeues a message whose handler was interrupted by shutdown. The attempt does not count."""
-        _log.warning(
-            "%s: requeuing message %d: its handler did not finish within the grace period",
-            self._queue,
-            delivery.sequence,
-        )
-        delivery._settle_later(Nack(unstarted=True))
-        # A threaded handler cannot be cancelled, but it can check this flag.
-        delivery.is_lost = True
+            return None
+        except asyncio.CancelledError:
+            if task.cancelling() > was_interrupted:
+                raise
+            return RuntimeError("the handler, or a future that it awaited, was cancelled")
+        except Exception as error:
+            return error
+        finally:
+            delivery._on_cancel = None
+            self._running.discard(delivery)
+            if was_interrupted:
+                task.uncancel()
 
 
 class _HandlerDelivery(Delivery):
@@ -217,16 +212,14 @@ class _HandlerDelivery(Delivery):
 
 def _nack_for(error: Exception) -> Nack:
     if isinstance(error, Permanent):
-        return Nack(dead_letter=True, reason=_truncate(str(error) or "permanent"))
+        return Nack(dead_letter=True, reason=str(error) or "permanent")
     if isinstance(error, RetryAfter):
-        return Nack(error.delay, reason=_truncate(str(error)))
-    try:
-        text = f"{type(error).__name__}: {error}"
-    except Exception:
-        text = type(error).__name__
-    return Nack(reason=_truncate(text))
+        return Nack(error.delay, reason=str(error))
+    if isinstance(error, Snooze):
+        return Nack(error.delay, snooze=True)
+    return Nack(reason=describe(error))
 
 
-def _truncate(reason: str) -> str:
-    """Truncates to the server's limit, at a character boundary."""
-    return reason.encode("utf-8", "replace")[:REASON_BYTES_MAX].decode("utf-8", "ignore")
+def _warn(job: AsyncDelivery, event: str, why: str, error: Exception | None = None) -> None:
+    line = "%s: message %d %s at attempt %d: %s"
+    _log.warning(line, job.queue, job.sequence, event, job.attempt, why, exc_info=error)

@@ -64,7 +64,7 @@ pub async fn cancel(context: &Context) -> Outcome {
     let mut again = Vec::new();
     for sequence in 4..=10 {
         let delivery = next(&mut second).await?;
-        expect_eq("what comes back", (delivery.sequence(), delivery.attempt()), (sequence, 2))?;
+        expect_eq("what comes back", (delivery.sequence(), delivery.attempt()), (sequence, 1))?;
         again.push(delivery);
     }
     let last = again.pop();
@@ -85,26 +85,23 @@ async fn second_client(context: &Context) -> Result<(Client, Subscription), Fail
     Ok((other, second))
 }
 
-/// Checks that closing `other`, which holds message 10 on attempt 2, requeues it promptly. Retries if the
-/// machine is busy.
+/// Checks that closing `other`, which holds message 10, requeues it promptly. Retries if the machine is busy.
 async fn requeued_promptly(context: &Context, mut other: Client) -> Outcome {
-    let mut attempt = 2;
     let mut held = None;
     loop {
         let since = Instant::now();
         other.close().await;
         let mut third = context.subscribe().start().await?;
         let delivery = next(&mut third).await?;
-        expect_eq("what comes back", (delivery.sequence(), delivery.attempt()), (10, attempt + 1))?;
+        expect_eq("what comes back", (delivery.sequence(), delivery.attempt()), (10, 1))?;
         if since.elapsed() < PROMPT {
             return Ok(delivery.ack().await?);
         }
         third.close().await;
         let mut second;
         (other, second) = second_client(context).await?;
-        attempt += 2;
         let delivery = next(&mut second).await?;
-        expect_eq("what is taken again", (delivery.sequence(), delivery.attempt()), (10, attempt))?;
+        expect_eq("what is taken again", (delivery.sequence(), delivery.attempt()), (10, 1))?;
         // Keep them until the client is closed, because dropping the subscription would requeue the message.
         drop(held.replace((second, delivery)));
     }

@@ -45,11 +45,8 @@ pub async fn expiry(context: &Context) -> Outcome {
     client.update_queue(queue, paused, vec!["paused".to_owned()]).await?;
     context.counts(1, 0).await?;
     let receipt = [third.receipt()];
-    expect_eq(
-        "the late extension",
-        rejection(&client.extend(queue, &receipt, None).await?),
-        Some(ReceiptFailure::Expired),
-    )?;
+    expect_eq("the late extension", rejection(&client.extend(queue, &receipt, Some(TIMEOUT)).await?), None)?;
+    context.counts(0, 1).await?;
     expect_eq("the late ack", rejection(&client.ack(queue, &receipt).await?), None)?;
     context.counts(0, 0).await
 }
@@ -125,8 +122,7 @@ pub async fn stale(context: &Context) -> Outcome {
     expect_eq("an ack of nothing", rejection(&client.ack(queue, &["not-a-receipt"]).await?), unknown)?;
     expect_eq("an ack elsewhere", rejection(&client.ack(&other, &old).await?), unknown)?;
 
-    // Dropping requeues everything, whereas `close` would leave the second message leased.
-    drop(subscription);
+    subscription.close().await;
     let mut subscription = context.subscribe().start().await?;
     let current = next(&mut subscription).await?;
     match second.ack().await {

@@ -49,11 +49,13 @@ async fn main() -> ExitCode {
         "binary-bodies" => bodies::binary(&context).await,
         "unicode" => bodies::unicode(&context).await,
         "work" => working::work(&context).await,
+        "scripted" => working::scripted(&context).await,
         "auto" => failover::auto(&context).await,
         other => Err(format!("no scenario {other}").into()),
     };
     context.client.close().await;
     match outcome {
+        Ok(()) if scenario == "scripted" => ExitCode::SUCCESS,
         Ok(()) => Host::passed(),
         Err(error) => Host::failed(&*error),
     }

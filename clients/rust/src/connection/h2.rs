@@ -43,6 +43,9 @@ const HEADER_BYTES_MAX: u32 = 64 * 1024;
 const INITIAL_STREAMS_MAX: usize = 100;
 /// How many reset streams are remembered, so that late frames on them are ignored (RFC 9113 §5.1).
 const RESET_STREAMS_MAX: usize = 1024;
+/// How long the socket of a silent connection stays open. The server takes a closed socket for a crash, and
+/// it may see the close well before a new connection gets through. Silence costs a session nothing.
+const SILENT_SOCKET_LINGER: Duration = Duration::from_secs(60);
 
 /// An established HTTP/2 connection.
 pub(crate) struct Connection {
@@ -215,16 +218,24 @@ async fn drive_connection(
             Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
         },
     });
+    let mut is_silent = false;
     let cause = tokio::select! {
         biased;
         cause = gather_writes(io_loop) => cause,
-        () = keep_alive(pings, &socket, idle_timeout) => Some("the server stopped responding".to_owned()),
+        () = keep_alive(pings, &socket, idle_timeout) => {
+            is_silent = true;
+            Some("the server stopped responding".to_owned())
+        }
     };
     // Record the cause before `connection` is dropped, which fails its calls.
-    if let Some(cause) = socket.take_read_error().or(cause) {
+    if let Some(cause) = socket.clone().take_read_error().or(cause) {
         _ = close_state.cause.set(cause);
     }
     close_state.is_closed.store(true, Ordering::Relaxed);
+    drop(connection);
+    if is_silent {
+        tokio::time::sleep(SILENT_SOCKET_LINGER).await;
+    }
 }
 
 /// Pings the server when it has been idle, and returns if a ping times out.

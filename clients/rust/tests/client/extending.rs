@@ -1,22 +1,22 @@
 //! Automatic and manual lease extension.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bbq_client::{
     Error, ReceiptFailure, Transport,
-    proto::{AckResponse, Delivery, ExtendResponse, ReceiptFailureReason},
+    proto::{Delivery, ExtendResponse, ReceiptFailureReason},
 };
 use futures_util::FutureExt as _;
-use tokio::time::Instant;
 use tonic::Status;
 
 use crate::{
-    fake::{Fake, delivery},
+    fake::{Fake, leased},
     within,
 };
 
-/// The client extends after 10 s and allows 10 s for the response, which is enough on a busy machine.
-const LEASE: Duration = Duration::from_secs(20);
+/// The client extends after 4 s and allows 12 s for the response, which is enough on a busy machine.
+const LEASE: Duration = Duration::from_secs(12);
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// Leases are extended in one call. A dropped or lost delivery is no longer extended.
 #[tokio::test]
@@ -32,7 +32,7 @@ async fn leases_are_extended_while_held() {
 
     let call = fake.extend().await;
     assert_eq!(call.request.receipts, ["r1", "r2", "r3"]);
-    assert_eq!(call.request.lease_duration.unwrap().seconds, 20);
+    assert_eq!(call.request.lease_duration.unwrap().seconds, 12);
     drop(dropped);
     call.respond(Ok(ExtendResponse {
         failures: vec![bbq_client::proto::ReceiptFailure {
@@ -63,79 +63,103 @@ async fn leases_of_prefetched_messages_are_extended() {
 
 /// The client relies on `lease_remaining`, not on the server's wall clock.
 #[tokio::test]
-async fn leases_are_extended_in_time_however_the_clocks_differ() {
+async fn leases_are_extended_in_time_and_by_the_duration_of_the_delivery() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
     let _subscription = within(client.subscribe("q").start()).await.unwrap();
     let stream = fake.stream().await;
-    for (sequence, seconds) in [(1, 0), (2, 5_000_000_000)] {
-        let lease_remaining = Some(prost_types::Duration { seconds: 4, nanos: 0 });
-        let lease_expires_at = Some(prost_types::Timestamp { seconds, nanos: 0 });
-        stream.send(vec![Delivery { lease_remaining, lease_expires_at, ..delivery(sequence) }]).await;
-    }
-    let started = Instant::now();
+    let lease_expires_at = Some(prost_types::Timestamp { seconds: 5_000_000_000, nanos: 0 });
+    stream.send(vec![Delivery { lease_expires_at, ..leased(1, HOUR, Duration::from_secs(1)) }]).await;
     let call = fake.extend().await;
-    assert_eq!(call.request.receipts, ["r1", "r2"]);
-    assert_eq!(call.request.lease_duration.unwrap().seconds, 4);
-    assert!(started.elapsed() > Duration::from_secs(1), "at half its time");
+    assert_eq!(call.request.receipts, ["r1"]);
+    assert_eq!(call.request.lease_duration.unwrap().seconds, 3600);
 }
 
-/// The server may report both losses late, for example because its disk is slow. Meanwhile the second message
-/// must not overtake the first.
+/// Nobody answers the extensions at first. Skipping the second message would let a later one overtake it.
 #[tokio::test]
-async fn an_expired_lease_is_skipped_only_if_that_cannot_break_ordering() {
-    for (concurrency, first) in [(0, 1), (1, 2)] {
-        let mut fake = Fake::start().await;
-        let client = fake.client(Transport::Http3).await;
-        let subscribing = client.subscribe("q").concurrency(concurrency).auto_extend(false);
-        let mut subscription = within(subscribing.start()).await.unwrap();
-        let with_lease = |sequence, seconds| Delivery {
-            lease_remaining: Some(prost_types::Duration { seconds, nanos: 0 }),
-            ..delivery(sequence)
-        };
-        let stream = fake.stream().await;
-        stream.send(vec![with_lease(1, 0), with_lease(2, 3600)]).await;
-        assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), first);
-    }
-}
-
-/// The Extend response may arrive before the stream reports which other messages were requeued.
-#[tokio::test]
-async fn a_refused_extension_lets_no_message_overtake_another() {
+async fn a_lease_that_seems_over_cancels_work_and_holds_back_the_buffer_until_a_late_extension() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    let with_lease = |sequence, seconds| Delivery {
-        lease_remaining: Some(prost_types::Duration { seconds, nanos: 0 }),
-        ..delivery(sequence)
+    let (stream, lease) = (fake.stream().await, Duration::from_secs(2));
+    stream.send(vec![leased(1, lease, lease), leased(2, lease, lease)]).await;
+    let first = within(subscription.next()).await.unwrap().unwrap();
+    within(first.lost().cancelled()).await;
+    assert!(subscription.next().now_or_never().is_none());
+    let answer = async {
+        loop {
+            let call = fake.extend().await;
+            assert_eq!(call.request.receipts, ["r1", "r2"]);
+            call.respond(Ok(ExtendResponse::default()));
+        }
     };
+    let second = tokio::select! {
+        second = within(subscription.next()) => second.unwrap().unwrap(),
+        () = answer => unreachable!(),
+    };
+    assert_eq!(second.sequence(), 2);
+}
+
+/// The third delivery is fresh, but must not overtake the second.
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the client reads the wall clock too")]
+async fn stale_deliveries_are_handed_out_in_order_and_only_if_an_extension_confirms_them() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
     let stream = fake.stream().await;
-    stream.send(vec![with_lease(1, 0), with_lease(2, 0), with_lease(3, 0), with_lease(4, 3600)]).await;
-    let received = within(subscription.next()).await.unwrap().unwrap();
-    let call = fake.extend().await;
-    let expired = |receipt: &String| bbq_client::proto::ReceiptFailure {
-        receipt: receipt.clone(),
-        reason: ReceiptFailureReason::Expired.into(),
+    let with_time_left = |sequence, left: Duration| Delivery {
+        lease_expires_at: Some((SystemTime::now() + left).into()),
+        ..leased(sequence, HOUR, HOUR)
     };
-    let failures = call.request.receipts.iter().map(expired).collect();
+    let stale = [with_time_left(1, Duration::ZERO), with_time_left(2, HOUR / 3)];
+    stream.send(stale.into_iter().chain([with_time_left(3, HOUR)]).collect()).await;
+    let call = fake.extend().await;
+    assert_eq!(call.request.receipts, ["r1", "r2", "r3"]);
+    assert!(subscription.next().now_or_never().is_none());
+    let reason = ReceiptFailureReason::Gone.into();
+    let failures = vec![bbq_client::proto::ReceiptFailure { receipt: "r1".into(), reason }];
     call.respond(Ok(ExtendResponse { failures }));
-    within(received.lost().cancelled()).await;
-    assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 2);
+    // Nobody answers further extensions, so a fresh delivery must need none.
+    stream.send(vec![with_time_left(4, HOUR)]).await;
+    for sequence in 2..=4 {
+        assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), sequence);
+    }
 }
 
 #[tokio::test]
-async fn the_next_delivery_waits_for_the_ack_of_a_redelivered_message() {
+async fn a_refused_extension_cancels_work_and_empties_the_buffer() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
-    let mut subscription = within(client.subscribe("q").auto_extend(false).start()).await.unwrap();
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
     let stream = fake.stream().await;
-    stream.send(vec![Delivery { attempt: 2, ..delivery(1) }, delivery(2)]).await;
-    within(subscription.next()).await.unwrap().unwrap().ack_later();
-    let ack = fake.ack().await;
-    let mut next = Box::pin(subscription.next());
-    assert!((&mut next).now_or_never().is_none());
-    ack.respond(Ok(AckResponse::default()));
-    assert_eq!(within(next).await.unwrap().unwrap().sequence(), 2);
+    stream.send((1..=3).map(|sequence| leased(sequence, HOUR, Duration::ZERO)).collect()).await;
+    let first = within(subscription.next()).await.unwrap().unwrap();
+    let failures = ["r1", "r2"].map(|receipt| bbq_client::proto::ReceiptFailure {
+        receipt: receipt.into(),
+        reason: ReceiptFailureReason::DeadLettered.into(),
+    });
+    fake.extend().await.respond(Ok(ExtendResponse { failures: failures.into() }));
+    within(first.lost().cancelled()).await;
+    assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 3);
+}
+
+#[tokio::test]
+async fn a_buffered_message_that_expires_or_times_out_is_refunded_and_never_started() {
+    for reason in [ReceiptFailureReason::Expired, ReceiptFailureReason::TimedOut] {
+        let mut fake = Fake::start().await;
+        let client = fake.client(Transport::Http3).await;
+        let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+        let stream = fake.stream().await;
+        stream.deliver(1..=4).await;
+        let _started = within(subscription.next()).await.unwrap().unwrap();
+        stream.lose(&["r3"]).await;
+        stream.lose_because(reason, &["r1", "r2"]).await;
+        let nack = fake.nack().await;
+        assert_eq!(nack.request.receipts, ["r2"]);
+        assert!(nack.request.unstarted);
+        assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 4);
+    }
 }
 
 #[tokio::test]

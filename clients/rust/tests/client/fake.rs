@@ -80,10 +80,12 @@ impl SubscribeCall {
 
     /// Reports these leases as lost.
     pub async fn lose(&self, receipts: &[&str]) {
-        let failure = |receipt: &&str| ReceiptFailure {
-            receipt: (*receipt).to_owned(),
-            reason: ReceiptFailureReason::Superseded.into(),
-        };
+        self.lose_because(ReceiptFailureReason::Superseded, receipts).await;
+    }
+
+    pub async fn lose_because(&self, reason: ReceiptFailureReason, receipts: &[&str]) {
+        let failure =
+            |receipt: &&str| ReceiptFailure { receipt: (*receipt).to_owned(), reason: reason.into() };
         let lost = receipts.iter().map(failure).collect();
         self.respond(SubscribeResponse { lost, ..Default::default() }).await;
     }
@@ -112,6 +114,12 @@ pub fn delivery(sequence: u64) -> Delivery {
     }
 }
 
+/// A delivery with a lease of `lease`, of which `remaining` is left.
+pub fn leased(sequence: u64, lease: Duration, remaining: Duration) -> Delivery {
+    let (lease_duration, lease_remaining) = (lease.try_into().ok(), remaining.try_into().ok());
+    Delivery { lease_duration, lease_remaining, ..delivery(sequence) }
+}
+
 /// The test's handle to the server, with one queue of incoming calls per RPC.
 pub struct Fake {
     pub address: SocketAddr,
@@ -122,6 +130,8 @@ pub struct Fake {
     pub extends: mpsc::UnboundedReceiver<Call<ExtendRequest, ExtendResponse>>,
     pub transactions: mpsc::UnboundedReceiver<Call<TransactRequest, TransactResponse>>,
     pub subscribes: mpsc::UnboundedReceiver<SubscribeCall>,
+    /// The Subscribe calls that end a session. The server answers them by itself.
+    pub leaves: mpsc::UnboundedReceiver<SubscribeRequest>,
     /// How many of the next Subscribe calls fail with UNAVAILABLE, as during a drain.
     pub rejected_subscribes: Arc<AtomicU32>,
     certificate: Certificate,
@@ -245,6 +255,7 @@ impl Fake {
         let (extend, extends) = mpsc::unbounded_channel();
         let (transact, transactions) = mpsc::unbounded_channel();
         let (subscribe, subscribes) = mpsc::unbounded_channel();
+        let (leave, leaves) = mpsc::unbounded_channel();
         let rejected_subscribes = Arc::<AtomicU32>::default();
         let service = Service {
             publish,
@@ -254,6 +265,7 @@ impl Fake {
             extend,
             transact,
             subscribe,
+            leave,
             rejected_subscribes: Arc::clone(&rejected_subscribes),
         };
         let routes = Routes::new(QueueServiceServer::new(service)).prepare();
@@ -274,6 +286,7 @@ impl Fake {
             extends,
             transactions,
             subscribes,
+            leaves,
             rejected_subscribes,
             certificate,
             endpoint: Some(endpoint),
@@ -328,6 +341,10 @@ impl Fake {
         within(self.transactions.recv()).await.unwrap()
     }
 
+    pub async fn leave(&mut self) -> SubscribeRequest {
+        within(self.leaves.recv()).await.unwrap()
+    }
+
     pub async fn stream(&mut self) -> SubscribeCall {
         within(self.subscribes.recv()).await.unwrap()
     }
@@ -358,6 +375,7 @@ struct Service {
     extend: Inbox<ExtendRequest, ExtendResponse>,
     transact: Inbox<TransactRequest, TransactResponse>,
     subscribe: mpsc::UnboundedSender<SubscribeCall>,
+    leave: mpsc::UnboundedSender<SubscribeRequest>,
     rejected_subscribes: Arc<AtomicU32>,
 }
 
@@ -389,7 +407,11 @@ impl QueueService for Service {
             return Err(Status::unavailable("draining"));
         }
         let (responses, stream) = mpsc::channel(16);
-        let _ = self.subscribe.send(SubscribeCall { request, responses });
+        if request.closing && request.receipts.is_empty() {
+            let _ = self.leave.send(request);
+        } else {
+            let _ = self.subscribe.send(SubscribeCall { request, responses });
+        }
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 

@@ -9,6 +9,7 @@ mod extending;
 mod fake;
 mod http2;
 mod http3;
+mod leaving;
 mod ports;
 mod publisher;
 mod publishing;

@@ -95,7 +95,7 @@ async fn dropped_idle_subscription_stops_its_stream() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
     let (subscription, mut send) = within(async {
-        tokio::join!(client.subscribe("q").start(), async {
+        tokio::join!(client.subscribe("q").without_session().start(), async {
             let (mut send, _) = connection.request().await;
             send.write_all(&HEADERS).await.unwrap();
             send

@@ -51,6 +51,22 @@ async fn subscription_survives_unavailable() {
 }
 
 #[tokio::test]
+async fn subscription_resumes_after_any_reset_by_a_proxy() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let mut stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let held = within(subscription.next()).await.unwrap().unwrap();
+    for status in [Status::cancelled("reset"), Status::internal("reset"), Status::aborted("taken")] {
+        stream.end(status).await;
+        stream = fake.stream().await;
+        assert_eq!(stream.request.receipts, ["r1"]);
+    }
+    assert!(!held.lost().is_cancelled());
+}
+
+#[tokio::test]
 async fn a_subscription_starts_although_the_server_is_draining() {
     for transport in BOTH {
         let mut fake = Fake::start().await;

@@ -52,7 +52,7 @@ async fn acks_are_batched() {
 
 #[tokio::test]
 async fn failures_are_typed_and_reach_their_settlement() {
-    let (mut fake, _feed, _subscription, deliveries) = held(1..=5).await;
+    let (mut fake, _feed, _subscription, deliveries) = held(1..=7).await;
     let settlements: Vec<_> = deliveries.into_iter().map(Delivery::ack).collect();
     let call = fake.ack().await;
     call.respond(Ok(AckResponse {
@@ -61,6 +61,8 @@ async fn failures_are_typed_and_reach_their_settlement() {
             failure("r2", ReceiptFailureReason::Superseded),
             failure("r4", ReceiptFailureReason::Gone),
             failure("r3", ReceiptFailureReason::Expired),
+            failure("r6", ReceiptFailureReason::DeadLettered),
+            failure("r7", ReceiptFailureReason::TimedOut),
         ],
     }));
     let results = within(join_all(settlements)).await;
@@ -73,6 +75,8 @@ async fn failures_are_typed_and_reach_their_settlement() {
             failed("r3", ReceiptFailure::Expired),
             failed("r4", ReceiptFailure::Gone),
             failed("r5", ReceiptFailure::Invalid),
+            failed("r6", ReceiptFailure::DeadLettered),
+            failed("r7", ReceiptFailure::TimedOut),
         ]
     );
 }
@@ -121,6 +125,14 @@ async fn nacks_are_batched_by_kind() {
 }
 
 #[tokio::test]
+async fn a_long_reason_and_a_huge_delay_are_cut() {
+    let (mut fake, _feed, _subscription, mut deliveries) = held(1..=1).await;
+    deliveries.remove(0).nack_later(Nack { reason: "€".repeat(1000), ..Nack::after(Duration::MAX) });
+    let nack = fake.nack().await.request;
+    assert_eq!((nack.reason, nack.delay.unwrap().seconds), ("€".repeat(341), 30 * 24 * 3600));
+}
+
+#[tokio::test]
 async fn a_failed_call_fails_all_its_settlements() {
     let (mut fake, _feed, _subscription, deliveries) = held(1..=2).await;
     let settlements: Vec<_> = deliveries.into_iter().map(Delivery::ack).collect();
@@ -128,6 +140,20 @@ async fn a_failed_call_fails_all_its_settlements() {
     for result in within(join_all(settlements)).await {
         assert!(matches!(result, Err(Error::PermissionDenied(_))));
     }
+}
+
+/// The link may return long before the lease ends.
+#[tokio::test]
+async fn an_ack_that_misses_its_deadline_is_repeated_while_the_lease_lasts() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let ack = within(subscription.next()).await.unwrap().unwrap().ack();
+    fake.ack().await.respond(Err(Status::deadline_exceeded("too slow")));
+    assert!(matches!(within(ack).await, Err(Error::DeadlineExceeded(_))));
+    assert_eq!(fake.ack().await.request.receipts, ["r1"]);
 }
 
 #[tokio::test]

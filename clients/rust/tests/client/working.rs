@@ -6,13 +6,16 @@ use std::{
 };
 
 use bbq_client::{
-    CancellationToken, Client, Delivery, Error, HandlerError, Nack, Permanent, RetryAfter, Transport,
+    CancellationToken, Client, Delivery, Error, HandlerError, Nack, Permanent, RetryAfter, Snooze, Transport,
     proto::{AckResponse, NackResponse, TransactResponse, publish_request::Target},
 };
 use tokio::{sync::mpsc, task::JoinHandle};
 use tonic::Status;
 
-use crate::{fake::Fake, within};
+use crate::{
+    fake::{Fake, leased},
+    within,
+};
 
 const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
@@ -134,6 +137,19 @@ async fn the_handler_of_a_lost_message_is_cancelled() {
 }
 
 #[tokio::test]
+async fn a_cancelled_handler_gives_up_its_slot() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (gate, mut starts) = Gate::new();
+    let _worker = start(&client, 1, move |job| gate.clone().pass(job));
+    let stream = fake.stream().await;
+    stream.deliver([1, 2]).await;
+    assert_eq!(within(starts.recv()).await, Some(1));
+    stream.lose(&["r1"]).await;
+    assert_eq!(within(starts.recv()).await, Some(2));
+}
+
+#[tokio::test]
 async fn handlers_outlive_a_restart_of_the_server() {
     for transport in BOTH {
         let mut fake = Fake::start().await;
@@ -188,6 +204,7 @@ async fn shutdown_finishes_running_handlers_and_requeues_the_rest() {
         ack.respond(Ok(AckResponse::default()));
         assert_eq!(within(worker).await.unwrap(), Ok(()));
         assert!(starts.try_recv().is_err(), "no other handler was started");
+        assert_eq!(fake.leave().await.session, last.request.session);
     }
 }
 
@@ -207,12 +224,96 @@ async fn a_handler_that_exceeds_the_grace_period_is_cancelled_and_requeued() {
     stream.deliver([1]).await;
     within(starts.recv()).await.unwrap();
     stop.cancel();
-    let nack = fake.nack().await;
-    assert_eq!(nack.request.receipts, ["r1"]);
-    assert!(nack.request.unstarted, "a restart uses up no attempt");
+    assert_eq!(fake.leave().await.session, stream.request.session);
     assert_eq!(*gate.dropped.lock().unwrap(), [1]);
-    nack.respond(Ok(NackResponse::default()));
     assert_eq!(within(worker).await.unwrap(), Ok(()));
+    assert!(fake.nacks.try_recv().is_err(), "a restart uses up no attempt");
+}
+
+#[tokio::test]
+async fn a_handler_is_cancelled_when_its_extensions_hang_for_a_lease() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (started, mut starts) = mpsc::unbounded_channel();
+    let (worker, stop) = start(&client, 1, move |job| {
+        started.send(job.lost()).unwrap();
+        std::future::pending()
+    });
+    let (stream, lease) = (fake.stream().await, Duration::from_secs(2));
+    let sent_at = tokio::time::Instant::now();
+    stream.send(vec![leased(1, lease, lease)]).await;
+    within(within(starts.recv()).await.unwrap().cancelled()).await;
+    assert!(sent_at.elapsed() >= lease);
+    stop.cancel();
+    assert_eq!(within(worker).await.unwrap(), Ok(()));
+    assert!(fake.nacks.try_recv().is_err());
+}
+
+#[tokio::test]
+async fn a_cancelled_handler_is_settled_only_by_its_own_call() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (started, mut starts) = mpsc::unbounded_channel();
+    let (worker, stop) = start(&client, 3, move |job| {
+        started.send(()).unwrap();
+        async move {
+            job.lost().cancelled().await;
+            match job.sequence() {
+                1 => Ok(()),
+                2 => Err("interrupted".into()),
+                _ => Ok(job.ack().await?),
+            }
+        }
+    });
+    let stream = fake.stream().await;
+    stream.deliver([1, 2, 3]).await;
+    for _ in 0..3 {
+        within(starts.recv()).await.unwrap();
+    }
+    stream.lose_because(bbq_client::proto::ReceiptFailureReason::TimedOut, &["r1", "r2", "r3"]).await;
+    let ack = fake.ack().await;
+    assert_eq!(ack.request.receipts, ["r3"]);
+    ack.respond(Ok(AckResponse::default()));
+    stop.cancel();
+    assert_eq!(within(worker).await.unwrap(), Ok(()));
+    assert!(fake.acks.try_recv().is_err() && fake.nacks.try_recv().is_err());
+}
+
+/// An extension that races with the ack fails with GONE, which must not interrupt the handler.
+#[tokio::test]
+async fn a_handler_that_is_settling_is_not_cancelled() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (finished, mut finishes) = mpsc::unbounded_channel();
+    let (_worker, _stop) = start(&client, 2, move |job| {
+        let finished = finished.clone();
+        async move {
+            let sequence = job.sequence();
+            if sequence == 1 {
+                job.ack_and_publish("results", "done").await?;
+            }
+            Ok(finished.send(sequence)?)
+        }
+    });
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let transaction = fake.transaction().await;
+    stream.lose(&["r1"]).await;
+    stream.deliver([2]).await;
+    assert_eq!(within(finishes.recv()).await, Some(2));
+    transaction.respond(Ok(TransactResponse::default()));
+    assert_eq!(within(finishes.recv()).await, Some(1));
+}
+
+#[tokio::test]
+async fn a_snooze_is_sent_as_such() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (_worker, _stop) = start(&client, 1, async |_| Err(Snooze::new(Duration::from_secs(5)).into()));
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let nack = fake.nack().await.request;
+    assert_eq!((nack.snooze, nack.delay.unwrap().seconds, nack.dead_letter), (true, 5, false));
 }
 
 #[tokio::test]

@@ -6,30 +6,48 @@
 //!
 //! Invariants:
 //! - A message is never both tracked and untracked.
-//! - The `requeued`, `delayed`, `dead` and `leased` indexes are derived from `tracked`.
+//! - The `requeued`, `delayed`, `dead`, `leased` and `waiting` indexes are derived from `tracked`.
 
 mod deduplication;
+mod delay;
 mod ordering;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use bbq_types::{
-    Change, Content, DeliveryMode, DeliveryState, DeliveryStatus, Priority, QueueRecord, QueueSettings,
-    Sequence, SubQueue, SubQueueRecord,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Priority, QueueRecord,
+    QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
+pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use ordering::Eligibility;
 use ordering::OrderingKeys;
 
 use super::outcome::Effects;
 
-/// The sort key of the indexes: `(priority, suspect attempts, sequence)`. A *suspect* message may have
-/// crashed a consumer. If such a message is ready, the middle field is its number of counted attempts; for
-/// all other messages it is 0. Messages that need isolation therefore come last within their priority.
-type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
+/// The sort key of the indexes: `(priority, rank, sequence)`. The rank is 0 except for ready messages, where
+/// it encodes the [`ReadyClass`] and, for a retry, the time at which it became ready.
+type DeliveryOrder = (Reverse<Priority>, u64, Sequence);
+
+const SUSPECT_RANK: u64 = 1;
+const RETRY_RANK_MIN: u64 = 2;
+
+/// The classes of ready messages within one priority. See [`Queue::class_order`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadyClass {
+    /// Tracked or blocked messages in neither of the next two classes, such as those that a stream gave back.
+    /// In a `FIFO` queue, every tracked message that is ready.
+    Requeued,
+    /// Messages that are suspected of crashing their consumers.
+    Suspect,
+    /// Messages that failed or were snoozed, in the order in which they became ready again.
+    Retry,
+    /// Untracked messages.
+    New,
+}
 
 /// One queue's state.
 #[derive(Debug)]
@@ -42,12 +60,20 @@ pub struct Queue {
     dead: BTreeSet<DeliveryOrder>,
     /// The leased messages. This index is only maintained in ordered queues.
     leased: BTreeSet<DeliveryOrder>,
+    /// The tracked messages that count towards the queue's age. See [`Self::oldest_waiting`].
+    waiting: BTreeSet<(WaitingClass, Sequence)>,
     tracked_bytes: u64,
+    /// The number of messages in the record's `delayed_runs`.
+    held_back_count: u64,
+    /// The time under which the queue's `delay` is listed in the engine's timers.
+    delay_timer: Option<Timestamp>,
     /// See [`Self::scheduled_count`].
     scheduled_count: usize,
     pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
     tombstones: Tombstones,
+    /// Whether the latest `Lease` command leased a retry. It only guides the dispatcher, so it is not stored.
+    retry_had_last_turn: bool,
 }
 
 /// Selects one of the indexes over a queue's tracked messages.
@@ -73,14 +99,29 @@ impl TrackedSet {
     }
 }
 
-fn delivery_order(sequence: Sequence, state: &DeliveryState) -> DeliveryOrder {
-    let suspect_attempts = if state.suspect && state.is_ready() { state.counted_attempts() } else { 0 };
-    (Reverse(state.sub_queue.priority()), u8::try_from(suspect_attempts).unwrap_or(u8::MAX), sequence)
+/// Groups the waiting messages so that, within a group, the lowest sequence has waited longest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WaitingClass {
+    is_ready: bool,
+    /// Whether the messages were published with a delay, from whose end their age counts.
+    is_scheduled: bool,
+}
+
+impl WaitingClass {
+    /// `None` for a message that is leased or dead, or that has never been ready.
+    fn of(state: &DeliveryState) -> Option<Self> {
+        let awaits_retry = matches!(state.status, DeliveryStatus::Delayed { .. }) && state.attempt.0 > 0;
+        let (is_ready, is_scheduled) = (state.is_ready(), state.sub_queue.is_delayed());
+        (is_ready || awaits_retry).then_some(Self { is_ready, is_scheduled })
+    }
 }
 
 impl Queue {
     pub(super) fn new(record: QueueRecord) -> Self {
         Self {
+            held_back_count: record.delayed_runs.iter().map(|run| run.messages).fold(0, u64::saturating_add),
+            delay_timer: None,
+            waiting: BTreeSet::new(),
             record,
             tracked: BTreeMap::new(),
             requeued: BTreeSet::new(),
@@ -92,6 +133,7 @@ impl Queue {
             deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
+            retry_had_last_turn: false,
         }
     }
 
@@ -120,33 +162,103 @@ impl Queue {
         self.tracked.get(&sequence)
     }
 
-    /// The tracked messages that are ready, in delivery order. They precede untracked ones of equal priority.
+    fn delivery_order(&self, sequence: Sequence, state: &DeliveryState) -> DeliveryOrder {
+        let rank = match &state.history {
+            Some(_) if !state.is_ready() || self.is_fifo() => 0,
+            Some(_) if state.is_suspect() => SUSPECT_RANK,
+            Some(history) => history.retry_at.map_or(0, |at| at.0.saturating_add(RETRY_RANK_MIN)),
+            None => 0,
+        };
+        (Reverse(state.sub_queue.priority()), rank, sequence)
+    }
+
+    /// The tracked messages that are ready, by priority and then by [`ReadyClass`].
     pub fn requeued(&self) -> impl DoubleEndedIterator<Item = (Priority, Sequence)> {
         self.requeued.iter().map(|&(Reverse(priority), _, sequence)| (priority, sequence))
     }
 
     /// Like [`Self::requeued`], for one priority.
     pub fn requeued_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
-        let priority = Reverse(priority);
-        let range = (priority, 0, Sequence(0))..=(priority, u8::MAX, Sequence(u64::MAX));
+        self.requeued_in(priority, 0..=u64::MAX)
+    }
+
+    fn requeued_in(&self, priority: Priority, ranks: RangeInclusive<u64>) -> impl Iterator<Item = Sequence> {
+        let (priority, (first, last)) = (Reverse(priority), ranks.into_inner());
+        let range = (priority, first, Sequence(0))..=(priority, last, Sequence(u64::MAX));
         self.requeued.range(range).map(|&(.., sequence)| sequence)
     }
 
-    /// Whether the message must be its consumer's only lease, because it is suspect and its next attempt is
-    /// its last. If the message then crashes the consumer again, no other message loses an attempt.
+    /// The order in which to deliver the classes of one priority. Messages that have failed take turns with
+    /// the others, so that neither can starve the other. [`ReadyClass::Requeued`] can be refilled without
+    /// end, by delayed and blocked messages, so it gets no precedence.
     #[must_use]
-    pub fn needs_isolation(&self, sequence: Sequence) -> bool {
-        let max_attempts = self.record.settings.max_attempts;
-        max_attempts > 0
-            && self
-                .tracked
-                .get(&sequence)
-                .is_some_and(|state| state.suspect && state.counted_attempts() + 1 >= max_attempts)
+    pub fn class_order(&self) -> [ReadyClass; 4] {
+        use ReadyClass::{New, Requeued, Retry, Suspect};
+        if self.retry_had_last_turn {
+            [Requeued, New, Suspect, Retry]
+        } else {
+            [Suspect, Retry, Requeued, New]
+        }
+    }
+
+    pub(super) fn start_turn(&mut self) {
+        self.retry_had_last_turn = false;
+    }
+
+    pub(super) fn record_retry_in_turn(&mut self) {
+        self.retry_had_last_turn = true;
+    }
+
+    /// The deliverable tracked and blocked messages of one priority and class, in delivery order. In a
+    /// `BY_KEY` queue, these are the heads of the keys and the messages without a key. Empty for
+    /// [`ReadyClass::New`].
+    pub fn ready_of(&self, priority: Priority, class: ReadyClass) -> impl Iterator<Item = Sequence> {
+        let ranks = match class {
+            ReadyClass::Requeued => Some(0..=0),
+            ReadyClass::Suspect => Some(SUSPECT_RANK..=SUSPECT_RANK),
+            ReadyClass::Retry => Some(RETRY_RANK_MIN..=u64::MAX),
+            ReadyClass::New => None,
+        };
+        let mut tracked =
+            ranks.into_iter().flat_map(move |ranks| self.requeued_in(priority, ranks)).peekable();
+        let has_blocked = class == ReadyClass::Requeued && priority == Priority::default();
+        let blocked = self.blocked_heads().take_while(move |_| has_blocked);
+        let mut blocked = blocked.map(|(sequence, _)| sequence).peekable();
+        std::iter::from_fn(move || match (tracked.peek(), blocked.peek()) {
+            (Some(next_tracked), Some(next_blocked)) if next_blocked < next_tracked => blocked.next(),
+            (Some(_), _) => tracked.next(),
+            (None, _) => blocked.next(),
+        })
+    }
+
+    /// [`Self::ready_of`] for all classes.
+    pub fn tracked_ready_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
+        self.class_order().into_iter().flat_map(move |class| self.ready_of(priority, class))
+    }
+
+    /// See [`DeliveryState::is_suspect`].
+    #[must_use]
+    pub fn is_suspect(&self, sequence: Sequence) -> bool {
+        self.tracked.get(&sequence).is_some_and(DeliveryState::is_suspect)
+    }
+
+    pub(super) fn log_dead_letter(&mut self, sequence: Sequence) {
+        self.record.dead_letter_log.insert(sequence);
     }
 
     /// The delayed messages, by priority and then sequence.
     pub fn delayed(&self) -> impl Iterator<Item = Sequence> {
         self.delayed.iter().map(|&(.., sequence)| sequence)
+    }
+
+    /// Up to four tracked messages that are ready or wait for a retry. One of them has waited longest, and
+    /// so has one of the ready ones among the ready messages.
+    pub fn oldest_waiting(&self) -> impl Iterator<Item = (Sequence, &DeliveryState)> {
+        let first_after = |&&(class, _): &&(WaitingClass, Sequence)| {
+            self.waiting.range((class, Sequence(u64::MAX))..).next()
+        };
+        std::iter::successors(self.waiting.first(), first_after)
+            .filter_map(|&(_, sequence)| Some((sequence, self.tracked.get(&sequence)?)))
     }
 
     /// The messages waiting to be dead-lettered, by priority and then sequence.
@@ -197,7 +309,7 @@ impl Queue {
     /// Whether a message that was published to `sub_queue` is untracked or requeued.
     #[must_use]
     pub fn is_ready(&self, sub_queue: SubQueue, sequence: Sequence) -> bool {
-        let is_requeued = |state| self.requeued.contains(&delivery_order(sequence, state));
+        let is_requeued = |state| self.requeued.contains(&self.delivery_order(sequence, state));
         self.is_untracked(sub_queue, sequence) || self.tracked.get(&sequence).is_some_and(is_requeued)
     }
 
@@ -212,9 +324,20 @@ impl Queue {
 
     /// Assigns sequences to `messages` and returns the first sequence. `sub_queues` has the index and
     /// sub-queue of each message outside the default sub-queue. The caller must give delayed messages a
-    /// [`DeliveryState`].
-    pub(super) fn publish(&mut self, messages: &[Content], sub_queues: &[(u32, SubQueue)]) -> Sequence {
+    /// [`DeliveryState`], and call [`Self::update_delay_timer`].
+    pub(super) fn publish(
+        &mut self,
+        messages: &[Content],
+        sub_queues: &[(u32, SubQueue)],
+        now: Timestamp,
+    ) -> Sequence {
         let first = self.record.next_sequence;
+        let scheduled = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed()).count();
+        self.hold_back(DelayedRun {
+            first,
+            published_at: now,
+            messages: (messages.len() - scheduled) as u64,
+        });
         self.record.next_sequence = first.plus(messages.len() as u64);
         let size = |content: &Content| u64::from(content.size());
         if sub_queues.is_empty() {
@@ -284,6 +407,7 @@ impl Queue {
     pub(super) fn purge_untracked(&mut self, effects: &mut Effects) {
         let (queue, until) = (self.record.id, self.record.next_sequence);
         self.clear_tombstones();
+        self.end_delays_through(until);
         for priority in Priority::descending() {
             let sub_queue = self.record.sub_queues.get_mut(priority);
             let SubQueueRecord { cursor: from, messages, .. } = *sub_queue;
@@ -300,17 +424,14 @@ impl Queue {
         }
     }
 
-    /// Whether `sequence` can be the first untracked message of `priority`, ignoring tombstones.
-    pub(super) fn is_next_untracked(&self, priority: Priority, sequence: Sequence) -> bool {
+    /// Whether `sequence` can be the first untracked message of `priority`, ignoring tombstones. Has false
+    /// positives if the sub-queue has gaps.
+    #[must_use]
+    pub fn is_next_untracked(&self, priority: Priority, sequence: Sequence) -> bool {
         let (sub_queue, next) = (self.sub_queue(priority), self.record.next_sequence);
         // If the sub-queue has no gaps, every sequence in its range is untracked, so skip the lookup.
         sub_queue.may_start_at(sequence, self.tombstones.count_before(priority, sequence), next)
             && (sub_queue.messages == next.0 - sub_queue.cursor.0 || !self.tracked.contains_key(&sequence))
-    }
-
-    /// Records that the deduplication ids of messages before `first` have been pruned.
-    pub(super) fn set_deduplication_start(&mut self, first: Sequence) {
-        self.record.deduplication_start = first;
     }
 
     /// Advances the cursor past `sequence`, the first untracked message, and any tombstones before it.
@@ -322,6 +443,7 @@ impl Queue {
         size: u32,
     ) -> Vec<Change> {
         let changes = self.skip_tombstones(priority, sequence);
+        self.uncount_held_back(sequence);
         self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
         self.record.sub_queues.raise_high_water_mark(sequence);
         changes
@@ -350,16 +472,20 @@ impl Queue {
 
     /// Sets the delivery state of a message.
     pub(super) fn set_delivery_state(&mut self, sequence: Sequence, state: DeliveryState) {
-        let (set, position) = (TrackedSet::of(&state), delivery_order(sequence, &state));
-        let key = state.key;
+        let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
+        let (key, class) = (state.key, WaitingClass::of(&state));
         self.tracked_bytes += u64::from(state.size);
         self.scheduled_count += usize::from(state.sub_queue.is_delayed());
         let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
             self.scheduled_count -= usize::from(old.sub_queue.is_delayed());
+            if let Some(class) = WaitingClass::of(old) {
+                self.waiting.remove(&(class, sequence));
+            }
         }
-        let previous = old.as_ref().map(|old| (TrackedSet::of(old), delivery_order(sequence, old)));
+        self.waiting.extend(class.map(|class| (class, sequence)));
+        let previous = old.as_ref().map(|old| (TrackedSet::of(old), self.delivery_order(sequence, old)));
         if previous == Some((set, position)) {
             return;
         }
@@ -374,20 +500,24 @@ impl Queue {
             index.insert(position);
         }
         if let Some(key) = key {
-            self.update_key_group(key, sequence, Some(set));
+            self.update_key_group(key, sequence, previous.map(|(set, _)| set), Some(set));
         }
     }
 
     /// Removes a tracked message.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<DeliveryState> {
         let state = self.tracked.remove(&sequence)?;
-        if let Some(index) = self.index_mut(TrackedSet::of(&state)) {
-            index.remove(&delivery_order(sequence, &state));
+        let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
+        if let Some(index) = self.index_mut(set) {
+            index.remove(&position);
+        }
+        if let Some(class) = WaitingClass::of(&state) {
+            self.waiting.remove(&(class, sequence));
         }
         self.tracked_bytes -= u64::from(state.size);
         self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         if let Some(key) = state.key {
-            self.update_key_group(key, sequence, None);
+            self.update_key_group(key, sequence, Some(set), None);
         }
         Some(state)
     }
@@ -418,7 +548,7 @@ impl Hash for Queue {
 pub struct Depth {
     /// Available for delivery.
     pub ready: u64,
-    /// Waiting for a publish delay or a retry backoff.
+    /// Waiting for their own delay, the queue's `delay`, a retry backoff or a snooze.
     pub delayed: u64,
     pub leased: u64,
     /// Waiting behind earlier messages with the same ordering key.
@@ -474,10 +604,10 @@ impl Queue {
             leased = self.leased.len() as u64;
         }
         Depth {
-            ready: self.record.sub_queues.messages() - self.tombstones.len() as u64
+            ready: self.record.sub_queues.messages() - self.tombstones.len() as u64 - self.held_back_count
                 + requeued
                 + blocked_heads,
-            delayed,
+            delayed: delayed + self.held_back_count,
             leased,
             blocked,
             dead,
@@ -534,6 +664,13 @@ impl Queue {
         self.tombstones.iter_from(priority, first).map(|(sequence, _)| sequence)
     }
 
+    /// The last tombstone of `priority`.
+    #[must_use]
+    pub fn last_deleted(&self, priority: Priority) -> Option<Sequence> {
+        let range = (priority, Sequence(0))..=(priority, Sequence(u64::MAX));
+        self.tombstones.sizes.range(range).next_back().map(|(&(_, sequence), _)| sequence)
+    }
+
     /// The number of tombstones.
     #[must_use]
     pub fn deleted_count(&self) -> usize {
@@ -549,6 +686,7 @@ impl Queue {
     /// Deletes an untracked message and returns its tombstone for the store.
     pub(crate) fn delete(&mut self, priority: Priority, sequence: Sequence, size: u32) -> DeliveryState {
         self.insert_tombstone(priority, sequence, size);
+        self.uncount_held_back(sequence);
         self.record.sub_queues.raise_high_water_mark(sequence);
         DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Deleted)
     }
@@ -639,7 +777,7 @@ impl Queue {
                 .filter(|&(&sequence, state)| {
                     set != TrackedSet::Requeued || self.is_head(sequence, state.key)
                 })
-                .map(|(&sequence, state)| delivery_order(sequence, state))
+                .map(|(&sequence, state)| self.delivery_order(sequence, state))
                 .collect();
             assert!(*index == expected, "the {set:?} index is out of date");
         }
@@ -659,6 +797,10 @@ impl Queue {
             let may_remain = !self.at_most_once() || state.attempt.0 == 0;
             assert!(may_remain, "{sequence} was leased but not removed from an at-most-once queue");
         }
+        let waiting =
+            self.tracked.iter().filter_map(|(&sequence, state)| Some((WaitingClass::of(state)?, sequence)));
+        assert_eq!(self.waiting, waiting.collect(), "the waiting index is out of date");
+        self.verify_delay();
         self.verify_tombstones();
         self.verify_order();
         self.verify_keys();

@@ -5,16 +5,18 @@
 //! earlier messages of its key, the message is set aside as *blocked*, so that other keys can proceed.
 //!
 //! Invariants:
-//! - The leased messages of a group are a prefix of the group, and have a single lease owner (the stream or
-//!   call that holds them).
-//! - The *head* of a key is its first message, if that message is ready. Only a head can be leased to an
-//!   owner that holds no other message of the key.
+//! - The leased messages of a group have a single lease owner (the stream or call that holds them). Those of
+//!   a stream are a prefix of the group.
+//! - The *head* of a key is its first message, if that message is ready and no message of the key is leased.
+//!   Only a head can be leased to an owner that holds no other message of the key.
+//! - Nothing of a group is leased behind a message that is suspected of crashing its consumers.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use bbq_types::{DeliveryState, Epoch, Lease, LeaseOwnerId, Ordering, OrderingKey, Priority, Sequence};
+use bbq_types::{
+    DeliveryState, Epoch, Lease, LeaseOwner, LeaseOwnerId, Ordering, OrderingKey, Priority, Sequence,
+};
 
 use super::{Queue, TrackedSet};
 use crate::index::owner_key;
@@ -30,6 +32,16 @@ pub enum Eligibility {
     Nobody,
 }
 
+impl Eligibility {
+    fn allows(self, lease: &Lease) -> bool {
+        match self {
+            Self::Anyone => true,
+            Self::Only(epoch, lease_owner) => (epoch, lease_owner) == owner_key(lease),
+            Self::Nobody => false,
+        }
+    }
+}
+
 impl Queue {
     #[must_use]
     pub fn is_fifo(&self) -> bool {
@@ -39,7 +51,7 @@ impl Queue {
         }
     }
 
-    /// Whether messages can be published with a delay. In an ordered queue they cannot, because a delayed
+    /// Whether messages can have a delay of their own. In an ordered queue they cannot, because such a
     /// message would hold up all later ones.
     #[must_use]
     pub fn supports_delays(&self) -> bool {
@@ -72,9 +84,15 @@ impl Queue {
         if !self.is_fifo() {
             return Eligibility::Anyone;
         }
-        match self.fifo_owner() {
+        self.leased.last().map_or(Eligibility::Anyone, |&(.., last)| self.eligibility_after(last))
+    }
+
+    /// Which consumers may lease the message that follows `previous` in its ordering group.
+    fn eligibility_after(&self, previous: Sequence) -> Eligibility {
+        let previous = self.delivery_state(previous).filter(|state| !state.is_suspect());
+        match previous.and_then(|state| state.lease()).map(owner_key) {
             Some((epoch, lease_owner)) => Eligibility::Only(epoch, lease_owner),
-            None => Eligibility::Anyone,
+            None => Eligibility::Nobody,
         }
     }
 
@@ -90,7 +108,8 @@ impl Queue {
         let sub_queue = self.sub_queue(Priority::default());
         let requeued = self.requeued().map(|(_, sequence)| sequence).next();
         let first_untracked = (sub_queue.messages > self.tombstones.len() as u64)
-            .then(|| self.first_not_deleted(sub_queue.cursor));
+            .then(|| self.first_not_deleted(sub_queue.cursor))
+            .filter(|&first| !self.is_held_back(first));
         let first = requeued.or(first_untracked)?;
         self.fifo_barrier().is_none_or(|barrier| first < barrier).then_some(first)
     }
@@ -102,19 +121,35 @@ impl Queue {
         }
         match self.settings().ordering {
             Ordering::Unordered => true,
-            Ordering::Fifo => {
-                self.fifo_head() == Some(sequence)
-                    && self.fifo_owner().is_none_or(|lease_owner| lease_owner == owner_key(lease))
-            }
-            Ordering::ByKey => {
-                let key = self.key_of(sequence).or(key);
-                match key.map_or(Eligibility::Anyone, |key| self.key_eligibility(key, sequence)) {
-                    Eligibility::Anyone => true,
-                    Eligibility::Only(epoch, lease_owner) => (epoch, lease_owner) == owner_key(lease),
-                    Eligibility::Nobody => false,
-                }
-            }
+            Ordering::Fifo => self.fifo_head() == Some(sequence) && self.eligibility().allows(lease),
+            Ordering::ByKey => self
+                .key_of(sequence)
+                .or(key)
+                .is_none_or(|key| self.key_eligibility(key, sequence).allows(lease)),
         }
+    }
+
+    /// Whether a tracked message can get its lapsed lease back. A stream must hold the message before it in
+    /// its ordering group, if there is one. For a `Receive` call it is enough that nobody else holds the
+    /// group.
+    pub(crate) fn may_restore(&self, sequence: Sequence, lease: &Lease) -> bool {
+        let Some(key) = self.ordering_group(sequence) else { return true };
+        let group = key.and_then(|key| self.keys.groups.get(&key));
+        if matches!(lease.lease_owner, LeaseOwner::Receive(_)) {
+            let lease_of = |sequence: &Sequence| self.delivery_state(*sequence)?.lease();
+            let held = match group {
+                Some(group) => group.tracked.iter().find_map(lease_of),
+                None => self.leased.first().and_then(|(.., first)| lease_of(first)),
+            };
+            return held.is_none_or(|held| owner_key(held) == owner_key(lease));
+        }
+        let previous = if let Some(group) = group {
+            group.tracked_before(sequence).last()
+        } else {
+            let mut earlier = self.tracked.range(..sequence).rev();
+            earlier.find(|(_, state)| !state.is_dead()).map(|(previous, _)| previous)
+        };
+        previous.is_none_or(|&previous| self.eligibility_after(previous).allows(lease))
     }
 
     /// The message's ordering group: `Some(None)` in a `FIFO` queue, which is a single group, and
@@ -151,21 +186,39 @@ impl Queue {
         first.filter(|&first| first < sequence)
     }
 
-    /// The owner of all leases of a `FIFO` queue.
-    fn fifo_owner(&self) -> Option<(Epoch, LeaseOwnerId)> {
-        let first = self.leased_from(Sequence(0)).next()?;
-        self.delivery_state(first)?.lease().map(owner_key)
+    /// The first leased message after `sequence` in its ordering group. Only a lease from `Receive` outlasts
+    /// that of an earlier message, and the group delivers nothing until it has ended.
+    #[must_use]
+    pub fn first_leased_after(&self, sequence: Sequence) -> Option<Sequence> {
+        let Some(key) = self.ordering_group(sequence)? else {
+            return self.leased_from(sequence.next()).next();
+        };
+        let is_leased = |other| self.delivery_state(other).is_some_and(|state| state.lease().is_some());
+        let group = self.keys.groups.get(&key)?;
+        group.tracked.iter().copied().find(|&other| other > sequence && is_leased(other))
     }
 
     pub(crate) fn verify_order(&self) {
-        if !self.is_fifo() {
-            return;
+        if self.is_fifo() {
+            verify_group(self.tracked.values().filter(|state| !state.is_dead()));
         }
-        let mut live = self.tracked().filter(|(_, state)| !state.is_dead()).peekable();
-        let lease_owner = live.peek().and_then(|(_, state)| state.lease().map(owner_key));
-        let mut leased = live.by_ref().map_while(|(_, state)| state.lease().map(owner_key));
-        assert!(leased.all(|other| Some(other) == lease_owner), "a FIFO queue has two lease owners");
-        assert!(live.all(|(_, state)| state.lease().is_none()), "a lease is out of order");
+    }
+}
+
+/// Checks the leases of one ordering group, given its tracked messages in sequence order.
+fn verify_group<'a>(states: impl Iterator<Item = &'a DeliveryState>) {
+    let (mut first_owner, mut has_gap) = (None, false);
+    for state in states {
+        let Some(lease) = state.lease() else {
+            has_gap = true;
+            continue;
+        };
+        assert_eq!(
+            *first_owner.get_or_insert(owner_key(lease)),
+            owner_key(lease),
+            "a group has two lease owners"
+        );
+        assert!(!has_gap || matches!(lease.lease_owner, LeaseOwner::Receive(_)), "a lease is out of order");
     }
 }
 
@@ -186,6 +239,8 @@ struct KeyGroup {
     /// Leased, ready or delayed messages, sorted. Usually only a few.
     tracked: Vec<Sequence>,
     blocked: VecDeque<Sequence>,
+    /// How many of the tracked messages are leased.
+    leased: u32,
     head: Option<Sequence>,
 }
 
@@ -258,24 +313,6 @@ impl Queue {
         (followers, group.blocked.len() > head_entries + max)
     }
 
-    /// The deliverable tracked and blocked messages of a `BY_KEY` queue, in sequence order: the head of each
-    /// key, and ready messages without a key.
-    pub fn heads(&self) -> impl Iterator<Item = Sequence> {
-        let mut requeued = self.requeued_of(Priority::default()).peekable();
-        let mut blocked_heads = self.keys.blocked_heads.iter().copied().peekable();
-        std::iter::from_fn(move || match (requeued.peek(), blocked_heads.peek()) {
-            (Some(requeued_head), Some(blocked_head)) if blocked_head < requeued_head => blocked_heads.next(),
-            (Some(_), _) => requeued.next(),
-            (None, _) => blocked_heads.next(),
-        })
-    }
-
-    /// The ready messages of `priority` that are delivered before its untracked ones.
-    pub fn tracked_ready_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
-        let heads = self.heads().filter(move |_| self.is_by_key() && priority == Priority::default());
-        heads.chain(self.requeued_of(priority).filter(|_| !self.is_by_key()))
-    }
-
     /// The ordering key of a message that is tracked or blocked.
     #[must_use]
     pub fn key_of(&self, sequence: Sequence) -> Option<OrderingKey> {
@@ -304,11 +341,10 @@ impl Queue {
             return Eligibility::Nobody;
         }
         match group.tracked_before(sequence).last() {
-            None => Eligibility::Anyone,
-            Some(&last) => match self.delivery_state(last).and_then(|state| state.lease()).map(owner_key) {
-                Some((epoch, lease_owner)) => Eligibility::Only(epoch, lease_owner),
-                None => Eligibility::Nobody,
-            },
+            None if group.leased == 0 => Eligibility::Anyone,
+            // A `Receive` call still holds a later message.
+            None => Eligibility::Nobody,
+            Some(&previous) => self.eligibility_after(previous),
         }
     }
 
@@ -359,9 +395,17 @@ impl Queue {
         true
     }
 
-    /// Records a tracked message's new status. `None` means that it was removed.
-    pub(crate) fn update_key_group(&mut self, key: OrderingKey, sequence: Sequence, set: Option<TrackedSet>) {
+    /// Records that a message's status changed from `previous` to `set`. `None` means that it is not tracked.
+    pub(crate) fn update_key_group(
+        &mut self,
+        key: OrderingKey,
+        sequence: Sequence,
+        previous: Option<TrackedSet>,
+        set: Option<TrackedSet>,
+    ) {
         let group = self.keys.groups.entry(key).or_default();
+        group.leased += u32::from(set == Some(TrackedSet::Leased));
+        group.leased -= u32::from(previous == Some(TrackedSet::Leased));
         let index = group.tracked.binary_search(&sequence);
         match (index, set) {
             (Ok(index), None | Some(TrackedSet::Dead)) => _ = group.tracked.remove(index),
@@ -384,20 +428,24 @@ impl Queue {
             self.keys.groups.remove(&key);
         }
         if let Some(previous) = previous.filter(|&previous| head != Some(previous)) {
-            self.requeued.remove(&(Reverse(Priority::default()), 0, previous));
             self.keys.blocked_heads.remove(&previous);
+            if let Some(state) = self.tracked.get(&previous) {
+                self.requeued.remove(&self.delivery_order(previous, state));
+            }
         }
         if let Some(head) = head {
-            if self.keys.blocked.contains_key(&head) {
-                self.keys.blocked_heads.insert(head);
-            } else {
-                self.requeued.insert((Reverse(Priority::default()), 0, head));
-            }
+            match self.tracked.get(&head) {
+                Some(state) => self.requeued.insert(self.delivery_order(head, state)),
+                None => self.keys.blocked_heads.insert(head),
+            };
         }
     }
 
-    /// The first message of a key, if it is ready.
+    /// The first message of a key, if it is ready and no message of the key is leased.
     fn compute_head(&self, group: &KeyGroup) -> Option<Sequence> {
+        if group.leased > 0 {
+            return None;
+        }
         let (first_tracked, first_blocked) = (group.tracked.first().copied(), group.blocked.front().copied());
         match (first_tracked, first_blocked) {
             (Some(first_tracked), Some(first_blocked)) if first_blocked < first_tracked => {
@@ -419,12 +467,10 @@ impl Queue {
             assert!(group.tracked.is_sorted_by(|a, b| a < b), "tracked messages are out of order");
             assert!(group.blocked.iter().is_sorted_by(|a, b| a < b), "blocked messages are out of order");
             assert_eq!(group.head, self.compute_head(group), "the head of a key is out of date");
-            let lease_owner = |sequence: &Sequence| self.delivery_state(*sequence)?.lease().map(owner_key);
-            let first_owner = group.tracked.first().and_then(lease_owner);
-            let mut rest = group.tracked.iter().skip_while(|sequence| lease_owner(sequence).is_some());
-            assert!(rest.all(|sequence| lease_owner(sequence).is_none()), "a lease is out of order");
-            let mut owners = group.tracked.iter().filter_map(lease_owner);
-            assert!(owners.all(|other| Some(other) == first_owner), "a key has two lease owners");
+            let states = || group.tracked.iter().filter_map(|&sequence| self.delivery_state(sequence));
+            verify_group(states());
+            let leased = states().filter(|state| state.lease().is_some()).count();
+            assert_eq!(group.leased as usize, leased, "wrong number of leases of a key");
             let has_key = |sequence: &Sequence| blocked.get(sequence).is_some_and(|(other, _)| other == key);
             assert!(group.blocked.iter().all(has_key), "a blocked message is in the wrong key group");
             blocked_in_groups += group.blocked.len();

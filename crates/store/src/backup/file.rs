@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | version u32 = 2 | created at u64 (ms) | term u64 | index u64 | crc u32 |
+//! header  | magic "BBQBACK\0" | version u32 = 3 | created at u64 (ms) | term u64 | index u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
 //! kind 2  | row count u64 | byte count u64 | hash u64 |      the trailer
@@ -21,8 +21,9 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
 
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
-/// The only file version that this build reads and writes.
-pub(super) const VERSION: u32 = 2;
+/// The only file version that this build reads and writes. The file holds rows as they are stored, so it must
+/// rise whenever their encoding changes.
+pub(super) const VERSION: u32 = 3;
 pub(super) const HEADER_BYTES: usize = 40;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
@@ -333,7 +334,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x02".to_vec(),
+            b"BBQBACK\0\0\0\0\x03".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -352,7 +353,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "cf1744e7";
+    const GOLDEN_CRC: &str = "d233f0cd";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {
@@ -404,7 +405,7 @@ mod tests {
 
     #[test]
     fn unsupported_version_is_reported() {
-        for other in [1, 3] {
+        for other in [VERSION - 1, VERSION + 1].map(|version| u8::try_from(version).unwrap()) {
             let mut file = encode_header(HEADER);
             file[11] = other;
             let crc = crc32fast::hash(&file[..36]);

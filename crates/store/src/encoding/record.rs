@@ -3,29 +3,34 @@
 //!
 //! ```text
 //! item      layout
-//! record  | checksum u64 | version u8 = 2 | piece count u16 | list of consumers | list of states |
+//! record  | checksum u64 | version u8 = 3 | piece count u16 | list of consumers | list of states |
 //! state   | sequence - chunk's first | attempt | uncounted | epoch | size | status u8 | [key] | details |
+//!         | [history] |
+//! lease   | lease owner id | epoch | granted at | deadline | duration | consumer index | on expiry u8 |
+//! history | crashes u8 | optional: retry time | optional: error, consumer index, failure time |
+//!         | optional: status u8, lease, was counted u8, earlier crashes u8 |
 //!
 //! status  meaning                    details
 //! 0       ready                      none
-//! 1       leased by a stream         lease owner id, epoch, granted at, deadline, duration, consumer index
-//! 2       leased by a Receive call   the same as for 1
+//! 1       leased by a stream         lease
+//! 2       leased by a Receive call   lease
 //! 3       delayed                    the time when the delay ends
 //! 4       dead                       reason
 //! 5       blocked by its key         none
 //! 6       deleted                    none
 //! ```
 //!
-//! Numbers without a width are varints. The status byte also carries `HAS_KEY_FLAG` and `SUSPECT_FLAG`. A
-//! record above 32 KiB is split into pieces of this same layout. If delivery has advanced past a message and
-//! no record lists it, the message is settled: it was acked or otherwise removed.
+//! Numbers without a width are varints, and an optional part follows a byte 1 or is replaced by a byte 0. The
+//! status byte also carries `HAS_KEY_FLAG` and `HAS_HISTORY_FLAG`. A record above 32 KiB is split into pieces
+//! of this same layout. If delivery has advanced past a message and no record lists it, the message is
+//! settled: it was acked or otherwise removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, Epoch, Lease, OrderingKey, Sequence,
-    SubQueue, SubQueueId, Timestamp,
+    Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, Epoch, Failure, History, LapsedLease, Lease,
+    OnExpiry, OrderingKey, Sequence, SubQueue, SubQueueId, Timestamp,
 };
 
 use super::chunk::{VALUE_BYTES_MAX, verify_checksum, with_checksum};
@@ -33,13 +38,13 @@ use super::rows::ChunkKey;
 use super::{Input, Malformed, put_bytes, put_varint, to_u64};
 use crate::encoding;
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const HEADER_BYTES: usize = 24;
 /// Status flag: an ordering key (two u64) follows.
 const HAS_KEY_FLAG: u8 = 64;
 
-/// Status flag: a consumer disappeared while it held the message.
-const SUSPECT_FLAG: u8 = 32;
+/// Status flag: a history follows the details.
+const HAS_HISTORY_FLAG: u8 = 32;
 
 /// The delivery states of a chunk's tracked messages.
 pub(crate) type DeliveryStates = BTreeMap<Sequence, DeliveryState>;
@@ -70,51 +75,85 @@ struct RecordPiece {
 impl RecordPiece {
     /// Appends a message's state. If it does not fit, returns false and leaves the piece unchanged.
     fn push(&mut self, first: Sequence, sequence: Sequence, delivery_state: &DeliveryState) -> bool {
-        let mut encoded_state = Vec::new();
-        let mut new_consumer = Vec::new();
-        let DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue: _, key, status } =
+        let (consumers_len, consumer_count) = (self.consumers.len(), to_u64(self.consumer_indexes.len()));
+        let states_len = self.states.len();
+        put_varint(&mut self.states, sequence.0 - first.0);
+        self.put_state(delivery_state);
+        if HEADER_BYTES + self.consumers.len() + self.states.len() > VALUE_BYTES_MAX && self.count > 0 {
+            self.consumers.truncate(consumers_len);
+            self.consumer_indexes.retain(|_, &mut index| index < consumer_count);
+            self.states.truncate(states_len);
+            return false;
+        }
+        self.count += 1;
+        true
+    }
+
+    fn put_state(&mut self, delivery_state: &DeliveryState) {
+        let DeliveryState { attempt, uncounted, history, epoch, size, sub_queue: _, key, status } =
             delivery_state;
-        put_varint(&mut encoded_state, sequence.0 - first.0);
         for number in [attempt.0, *uncounted, epoch.0, *size] {
-            put_varint(&mut encoded_state, u64::from(number));
+            put_varint(&mut self.states, u64::from(number));
         }
         let key_flag = if key.is_some() { HAS_KEY_FLAG } else { 0 };
-        encoded_state.push(status_byte(status) + key_flag + if *suspect { SUSPECT_FLAG } else { 0 });
+        let history_flag = if history.is_some() { HAS_HISTORY_FLAG } else { 0 };
+        self.states.push(status_byte(status) + key_flag + history_flag);
         if let Some(OrderingKey(key)) = key {
-            key.iter().for_each(|half| encoded_state.extend_from_slice(&half.to_be_bytes()));
+            key.iter().for_each(|half| self.states.extend_from_slice(&half.to_be_bytes()));
         }
         match status {
             DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {}
-            DeliveryStatus::Delayed { until } => put_varint(&mut encoded_state, until.0),
-            DeliveryStatus::Dead { reason } => put_bytes(&mut encoded_state, reason.as_bytes()),
-            DeliveryStatus::Leased(lease) => {
-                put_varint(&mut encoded_state, lease.lease_owner.id().0);
-                let Lease { lease_owner: _, epoch, granted_at, deadline, duration, consumer: holder } = lease;
-                let existing_index = self.consumer_indexes.get(holder).copied();
-                let consumer_index = existing_index.unwrap_or(to_u64(self.consumer_indexes.len()));
-                for number in [u64::from(epoch.0), granted_at.0, deadline.0, duration.0, consumer_index] {
-                    put_varint(&mut encoded_state, number);
-                }
-                if existing_index.is_none() {
-                    encoding::put_consumer(&mut new_consumer, holder);
-                }
-            }
+            DeliveryStatus::Delayed { until } => put_varint(&mut self.states, until.0),
+            DeliveryStatus::Dead { reason } => put_bytes(&mut self.states, reason.as_bytes()),
+            DeliveryStatus::Leased(lease) => self.put_lease(lease),
         }
-        let total = HEADER_BYTES
-            + self.consumers.len()
-            + new_consumer.len()
-            + self.states.len()
-            + encoded_state.len();
-        if total > VALUE_BYTES_MAX && self.count > 0 {
-            return false;
+        if let Some(history) = history {
+            self.put_history(history);
         }
-        if let Some(lease) = delivery_state.lease().filter(|_| !new_consumer.is_empty()) {
-            self.consumer_indexes.insert(lease.consumer.clone(), to_u64(self.consumer_indexes.len()));
+    }
+
+    fn put_lease(&mut self, lease: &Lease) {
+        let Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry } = lease;
+        for number in [lease_owner.id().0, u64::from(epoch.0), granted_at.0, deadline.0, duration.0] {
+            put_varint(&mut self.states, number);
         }
-        self.consumers.append(&mut new_consumer);
-        self.states.append(&mut encoded_state);
-        self.count += 1;
-        true
+        self.put_consumer_index(consumer);
+        self.states.push(match on_expiry {
+            OnExpiry::Count => 0,
+            OnExpiry::Requeue => 1,
+            OnExpiry::Crash => 2,
+            OnExpiry::CrashAlone => 3,
+        });
+    }
+
+    fn put_history(&mut self, History { crashes, retry_at, last_failure, lapsed }: &History) {
+        self.states.extend([*crashes, u8::from(retry_at.is_some())]);
+        if let Some(at) = retry_at {
+            put_varint(&mut self.states, at.0);
+        }
+        self.states.push(u8::from(last_failure.is_some()));
+        if let Some(Failure { error, consumer, at }) = last_failure {
+            put_bytes(&mut self.states, error.as_bytes());
+            self.put_consumer_index(consumer);
+            put_varint(&mut self.states, at.0);
+        }
+        self.states.push(u8::from(lapsed.is_some()));
+        if let Some(LapsedLease { lease, was_counted, crashes_before }) = lapsed {
+            self.states.push(encoding::lease_owner_kind(lease.lease_owner));
+            self.put_lease(lease);
+            self.states.extend([u8::from(*was_counted), *crashes_before]);
+        }
+    }
+
+    /// Writes a consumer's position in the list of consumers, and adds it to that list if it is new.
+    fn put_consumer_index(&mut self, consumer: &Arc<Consumer>) {
+        let index = self.consumer_indexes.get(consumer).copied().unwrap_or_else(|| {
+            let index = to_u64(self.consumer_indexes.len());
+            encoding::put_consumer(&mut self.consumers, consumer);
+            self.consumer_indexes.insert(Arc::clone(consumer), index);
+            index
+        });
+        put_varint(&mut self.states, index);
     }
 
     fn finish(self, first: Sequence, pieces: u16) -> Vec<u8> {
@@ -172,17 +211,27 @@ fn read_delivery_state(
     } else {
         Some(OrderingKey([input.u64()?, input.u64()?]))
     };
-    let status = read_status(status_and_flags & !(HAS_KEY_FLAG | SUSPECT_FLAG), input, consumers)?;
-    Ok(DeliveryState {
-        attempt,
-        uncounted,
-        suspect: status_and_flags & SUSPECT_FLAG != 0,
-        epoch,
-        size,
-        sub_queue,
-        key,
-        status,
-    })
+    let status = read_status(status_and_flags & !(HAS_KEY_FLAG | HAS_HISTORY_FLAG), input, consumers)?;
+    let has_history = status_and_flags & HAS_HISTORY_FLAG != 0;
+    let history = has_history.then(|| read_history(input, consumers).map(Arc::new)).transpose()?;
+    Ok(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, status })
+}
+
+fn read_history(input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<History, Malformed> {
+    let mut history = History { crashes: input.u8()?, ..History::default() };
+    if encoding::read_flag(input)? {
+        history.retry_at = Some(Timestamp(input.varint()?));
+    }
+    if encoding::read_flag(input)? {
+        let (error, consumer) = (input.text()?.into(), read_consumer_index(input, consumers)?);
+        history.last_failure = Some(Failure { error, consumer, at: Timestamp(input.varint()?) });
+    }
+    if encoding::read_flag(input)? {
+        let lease = read_lease(input.u8()?, input, consumers)?;
+        let was_counted = encoding::read_flag(input)?;
+        history.lapsed = Some(LapsedLease { lease, was_counted, crashes_before: input.u8()? });
+    }
+    Ok(history)
 }
 
 fn read_status(
@@ -206,10 +255,23 @@ fn read_lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> R
     let granted_at = Timestamp(input.varint()?);
     let deadline = Timestamp(input.varint()?);
     let duration = Duration(input.varint()?);
-    let consumer_index = usize::try_from(input.varint()?).unwrap_or(usize::MAX);
-    let consumer =
-        consumers.get(consumer_index).ok_or(Malformed("a lease's consumer index is out of range"))?.clone();
-    Ok(Lease { lease_owner, epoch, granted_at, deadline, duration, consumer })
+    let consumer = read_consumer_index(input, consumers)?;
+    let on_expiry = match input.u8()? {
+        0 => OnExpiry::Count,
+        1 => OnExpiry::Requeue,
+        2 => OnExpiry::Crash,
+        3 => OnExpiry::CrashAlone,
+        _ => return Err(Malformed("unknown meaning of a lease's expiry")),
+    };
+    Ok(Lease { lease_owner, epoch, granted_at, deadline, duration, consumer, on_expiry })
+}
+
+fn read_consumer_index(
+    input: &mut Input<'_>,
+    consumers: &[Arc<Consumer>],
+) -> Result<Arc<Consumer>, Malformed> {
+    let index = encoding::to_usize(input.varint()?);
+    consumers.get(index).cloned().ok_or(Malformed("a consumer index is out of range"))
 }
 
 #[cfg(test)]
@@ -229,7 +291,7 @@ mod tests {
         DeliveryState {
             attempt,
             uncounted: 1,
-            suspect: false,
+            history: None,
             epoch,
             size: 3,
             sub_queue,
@@ -246,6 +308,7 @@ mod tests {
             deadline: Timestamp(7),
             duration: Duration(8),
             consumer: consumer.clone(),
+            on_expiry: OnExpiry::Count,
         }
     }
 
@@ -274,10 +337,10 @@ mod tests {
         let pieces = encode(Sequence(10), &states);
         assert_eq!(pieces.len(), 1);
         let golden: [&[u8]; 6] = [
-            &[2, 0, 1, 1, 1, b'n', 1, b'p', 2, b'h', b'3', 5],
+            &[3, 0, 1, 1, 1, b'n', 1, b'p', 2, b'h', b'3', 5],
             &[0, 1, 1, 2, 3, 0],
-            &[2, 2, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0],
-            &[3, 3, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0],
+            &[2, 2, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0, 0],
+            &[3, 3, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0, 0],
             &[4, 0, 1, 2, 3, 3, 0xac, 2],
             &[5, 4, 1, 2, 3, 4, 3, b'w', b'h', b'y'],
         ];
@@ -321,18 +384,24 @@ mod tests {
     }
 
     #[test]
-    fn session_and_suspect_flag_round_trip() {
+    fn session_and_history_match_golden_bytes_and_round_trip() {
         let session = Some(bbq_types::SessionId([1, u64::MAX]));
         let consumer = Arc::new(Consumer { transport: "h3".into(), session, ..Consumer::default() });
-        let states = DeliveryStates::from([(
-            Sequence(10),
-            DeliveryState { suspect: true, ..delivery_state(2, Some(lease(&consumer))) },
-        )]);
+        let lease = Lease { on_expiry: OnExpiry::Crash, ..lease(&consumer) };
+        let history = History {
+            crashes: 2,
+            retry_at: Some(Timestamp(9)),
+            last_failure: Some(Failure { error: "e".into(), consumer, at: Timestamp(10) }),
+            lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: 1 }),
+        };
+        let state = DeliveryState { history: history.into_shared(), ..delivery_state(2, None) };
+        let states = DeliveryStates::from([(Sequence(10), state)]);
         let pieces = encode(Sequence(10), &states);
         assert_eq!(decode_pieces(Sequence(10), &pieces), states);
         assert_eq!(pieces[0][12..15], [0, 0, 35]);
         assert_eq!(pieces[0][15..50], b"h3 0000000000000001ffffffffffffffff"[..]);
-        assert_eq!(pieces[0][50..57], [1, 0, 2, 1, 2, 3, 32 + 1]);
+        assert_eq!(pieces[0][50..57], [1, 0, 2, 1, 2, 3, 32]);
+        assert_eq!(pieces[0][57..], [2, 1, 9, 1, 1, b'e', 0, 10, 1, 1, 4, 5, 6, 7, 8, 0, 2, 1, 1]);
     }
 
     #[test]
@@ -358,7 +427,7 @@ mod tests {
         for seed in 0..20_000_u64 {
             let random = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
             let bytes: Vec<u8> = (0..6).flat_map(random).collect();
-            let body = [&[2, 0, 1, bytes[0] % 2, 0, 0, 0, bytes[1] % 4][..], &bytes].concat();
+            let body = [&[3, 0, 1, bytes[0] % 2, 0, 0, 0, bytes[1] % 4][..], &bytes].concat();
             _ = decode(
                 &with_checksum(&body, Sequence(1)),
                 ChunkKey::new(QUEUE, Sequence(1)),

@@ -3,8 +3,8 @@
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
 use bbq_types::{
-    ClockOffset, EngineRecord, Epoch, LogId, Priority, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId,
-    SubQueueRecord, SubQueues, Timestamp,
+    ClockOffset, DelayedRun, EngineRecord, Epoch, LogId, Priority, QueueId, QueueOrigin, QueueRecord,
+    Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
 };
 
 use super::{Input, Malformed, put_bytes, put_varint, settings};
@@ -85,8 +85,10 @@ pub(crate) fn end_key(sub_queue: SubQueueId) -> [u8; 5] {
 }
 
 const STATE_VERSION: u8 = 1;
-const QUEUE_VERSION: u8 = 2;
-/// In a queue row, this byte appears where a priority would, and means that `message_ttl_end` follows.
+const QUEUE_VERSION: u8 = 3;
+// In a queue row, these bytes appear where a priority would, and announce an optional field.
+const DELAYED_RUNS_TAG: u8 = 253;
+const FORGOTTEN_IDS_TAG: u8 = 254;
 const MESSAGE_TTL_TAG: u8 = 255;
 
 /// The `meta` key of the row that identifies the checkpoint.
@@ -127,8 +129,13 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
 /// Encodes a row of `queues`. Numbers without a width are varints.
 ///
 /// ```text
-/// | version u8 = 2 | name | settings | created at | next sequence | deduplication start | high-water mark |
+/// | version u8 = 3 | name | settings | created at | next sequence | deduplication start | high-water mark |
+/// | origin u8 |                                   0 if a user created the queue, 1 if the server did
+/// | list of: first sequence, exclusive end |      the ranges of the dead-letter log
 /// | priority u8 | cursor | messages | bytes |     for each sub-queue ever used, lowest priority first
+/// | 253 u8 | list of: first sequence, publish time, messages |    only if `delay` holds back messages;
+/// |                                               sequence and time are relative to the previous run
+/// | 254 u8 | list of: first sequence, exclusive end |     only if deduplication ids were forgotten
 /// | 255 u8 | message TTL end |                    only if a message had its own time to live
 /// ```
 pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
@@ -141,12 +148,29 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
     {
         put_varint(&mut out, number);
     }
+    out.push(u8::from(record.origin == QueueOrigin::Server));
+    put_ranges(&mut out, record.dead_letter_log.ranges());
     let used = sub_queues.descending().rev().filter(|(_, sub_queue)| *sub_queue != SubQueueRecord::default());
     for (priority, SubQueueRecord { cursor, messages, bytes }) in used {
         out.push(priority.number());
         for number in [cursor.0, messages, bytes] {
             put_varint(&mut out, number);
         }
+    }
+    if !record.delayed_runs.is_empty() {
+        out.push(DELAYED_RUNS_TAG);
+        put_varint(&mut out, encoding::to_u64(record.delayed_runs.len()));
+        let (mut first, mut published_at) = (0, 0);
+        for run in &record.delayed_runs {
+            for number in [run.first.0 - first, run.published_at.0 - published_at, run.messages] {
+                put_varint(&mut out, number);
+            }
+            (first, published_at) = (run.first.0, run.published_at.0);
+        }
+    }
+    if record.forgotten_ids.ranges().len() > 0 {
+        out.push(FORGOTTEN_IDS_TAG);
+        put_ranges(&mut out, record.forgotten_ids.ranges());
     }
     if record.message_ttl_end > Sequence(0) {
         out.push(MESSAGE_TTL_TAG);
@@ -155,25 +179,42 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
     out
 }
 
-/// Decodes the sub-queues and `message_ttl_end` at the end of a queue row.
-fn read_sub_queues(
-    input: &mut Input<'_>,
-    high_water_mark: Sequence,
-) -> Result<(SubQueues, Sequence), Malformed> {
-    let mut sub_queues = SubQueues::new(high_water_mark);
-    while !input.is_empty() {
-        let tag = input.u8()?;
-        if tag == MESSAGE_TTL_TAG {
-            let message_ttl_end = Sequence(input.varint()?);
-            let trailing_data = Malformed("unexpected trailing data");
-            return if input.is_empty() { Ok((sub_queues, message_ttl_end)) } else { Err(trailing_data) };
-        }
-        let priority = Priority::new(u32::from(tag)).ok_or(Malformed("a priority is greater than 9"))?;
-        let cursor = Sequence(input.varint()?);
-        *sub_queues.get_mut(priority) =
-            SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
+fn put_ranges(out: &mut Vec<u8>, ranges: impl ExactSizeIterator<Item = (Sequence, Sequence)>) {
+    put_varint(out, encoding::to_u64(ranges.len()));
+    for (start, end) in ranges {
+        put_varint(out, start.0);
+        put_varint(out, end.0);
     }
-    Ok((sub_queues, Sequence(0)))
+}
+
+fn read_ranges<L: FromIterator<(Sequence, Sequence)>>(input: &mut Input<'_>) -> Result<L, Malformed> {
+    encoding::read_list(input, 2, |input| Ok((Sequence(input.varint()?), Sequence(input.varint()?))))
+}
+
+/// Decodes the sub-queues and the optional fields at the end of a queue row into `record`.
+fn read_tagged_fields(input: &mut Input<'_>, record: &mut QueueRecord) -> Result<(), Malformed> {
+    while !input.is_empty() {
+        match input.u8()? {
+            DELAYED_RUNS_TAG => {
+                let (mut first, mut published_at) = (0_u64, 0_u64);
+                record.delayed_runs = encoding::read_list(input, 3, |input| {
+                    first = first.saturating_add(input.varint()?);
+                    published_at = published_at.saturating_add(input.varint()?);
+                    let (first, published_at) = (Sequence(first), Timestamp(published_at));
+                    Ok(DelayedRun { first, published_at, messages: input.varint()? })
+                })?;
+            }
+            FORGOTTEN_IDS_TAG => record.forgotten_ids = read_ranges(input)?,
+            MESSAGE_TTL_TAG => record.message_ttl_end = Sequence(input.varint()?),
+            tag => {
+                let priority = Priority::new(tag.into()).ok_or(Malformed("a priority is greater than 9"))?;
+                let cursor = Sequence(input.varint()?);
+                *record.sub_queues.get_mut(priority) =
+                    SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
+            }
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malformed> {
@@ -182,21 +223,14 @@ pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malf
     input.version(QUEUE_VERSION)?;
     let name = encoding::read_queue_name(&mut input)?;
     let settings = settings::read_settings(&mut input)?;
-    let created_at = Timestamp(input.varint()?);
-    let next_sequence = Sequence(input.varint()?);
-    let deduplication_start = Sequence(input.varint()?);
-    let high_water_mark = Sequence(input.varint()?);
-    let (sub_queues, message_ttl_end) = read_sub_queues(&mut input, high_water_mark)?;
-    Ok(QueueRecord {
-        id,
-        name,
-        settings,
-        created_at,
-        sub_queues,
-        next_sequence,
-        deduplication_start,
-        message_ttl_end,
-    })
+    let mut record = QueueRecord::new(id, name, settings, Timestamp(input.varint()?));
+    record.next_sequence = Sequence(input.varint()?);
+    record.deduplication_start = Sequence(input.varint()?);
+    record.sub_queues = SubQueues::new(Sequence(input.varint()?));
+    record.origin = if encoding::read_flag(&mut input)? { QueueOrigin::Server } else { QueueOrigin::User };
+    record.dead_letter_log = read_ranges(&mut input)?;
+    read_tagged_fields(&mut input, &mut record)?;
+    Ok(record)
 }
 
 /// Encodes a row of `sweeps`: the exclusive end of the swept range.
@@ -280,16 +314,39 @@ mod tests {
             next_sequence: Sequence(3),
             deduplication_start: Sequence(5),
             message_ttl_end: Sequence(300),
+            dead_letter_log: [(Sequence(1), Sequence(2))].into_iter().collect(),
+            origin: QueueOrigin::Server,
+            forgotten_ids: Default::default(),
+            delayed_runs: Default::default(),
         };
         let bytes = encode_queue(&record);
-        assert_eq!(bytes[..13], [2, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6]);
-        assert_eq!(bytes[13..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
+        assert_eq!(bytes[..17], [3, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6, 1, 1, 1, 2]);
+        assert_eq!(bytes[17..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
         let without_ttl = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
-        assert_eq!(encode_queue(&without_ttl), bytes[..21], "the TTL field is omitted when unused");
-        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..21]), Ok(without_ttl));
+        assert_eq!(encode_queue(&without_ttl), bytes[..25], "the TTL field is omitted when unused");
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..25]), Ok(without_ttl));
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record.clone()));
         (0..bytes.len())
             .for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]) != Ok(record.clone())));
+    }
+
+    #[test]
+    fn delayed_runs_and_forgotten_ids_match_golden_bytes_and_round_trip() {
+        let empty =
+            QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1));
+        let run = |first, at, messages| DelayedRun {
+            first: Sequence(first),
+            published_at: Timestamp(at),
+            messages,
+        };
+        let record = QueueRecord {
+            delayed_runs: [run(3, 100, 2), run(5, 110, 1)].into(),
+            forgotten_ids: [(Sequence(1), Sequence(3))].into_iter().collect(),
+            ..empty.clone()
+        };
+        let bytes = encode_queue(&record);
+        assert_eq!(bytes[encode_queue(&empty).len()..], [253, 2, 3, 100, 2, 2, 10, 1, 254, 1, 1, 3]);
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
     }
 
     #[test]

@@ -5,7 +5,9 @@
 //! because ignoring it would silently break a guarantee that the user configured.
 //!
 //! Numbers, durations (in milliseconds), flags and enums are varints, and names are strings. `retry_backoff`
-//! is three varints: initial delay, multiplier in thousandths, maximum delay.
+//! is three varints (initial delay, multiplier in thousandths, maximum delay), or a single 0 for none.
+//!
+//! Changing a default changes the meaning of stored settings, so it needs a new [`crate::FORMAT`].
 
 use bbq_types::{
     DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
@@ -119,15 +121,18 @@ impl_for_numbers! {
 
 impl SettingValue for Option<RetryBackoff> {
     fn encode(&self, out: &mut Vec<u8>) {
-        if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = self {
-            for number in [initial.0, u64::from(*multiplier_thousandths), max.0] {
-                put_varint(out, number);
-            }
+        let Some(RetryBackoff { initial, multiplier_thousandths, max }) = self else { return out.push(0) };
+        for number in [initial.0, u64::from(*multiplier_thousandths), max.0] {
+            put_varint(out, number);
         }
     }
 
     fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
-        let (initial, multiplier_thousandths) = (Duration(input.varint()?), input.varint_u32()?);
+        let initial = Duration(input.varint()?);
+        if initial == Duration(0) {
+            return Ok(None);
+        }
+        let multiplier_thousandths = input.varint_u32()?;
         Ok(Some(RetryBackoff { initial, multiplier_thousandths, max: Duration(input.varint()?) }))
     }
 }
@@ -181,9 +186,13 @@ mod tests {
             single_active_consumer: true,
             paused: true,
             description: "hi".into(),
+            processing_timeout: Duration(3),
+            delay: Duration(4),
+            discard_dead_letters: true,
+            dead_letter_expired: true,
         };
-        let golden: [&[u8]; 13] = [
-            &[43, 1, 1, 2, 1, 3, 1],
+        let golden: [&[u8]; 14] = [
+            &[51, 1, 1, 2, 1, 3, 1],
             &[4, 0xad, 2],
             &[5, 5],
             &[6, 0xac, 2, 0xd0, 0x0f, 1],
@@ -196,10 +205,15 @@ mod tests {
             &[13, 1],
             &[14, 1],
             &[15, 2, b'h', b'i'],
+            &[16, 3, 17, 4, 18, 1, 19, 1],
         ];
         let bytes = encoded(&all);
         assert_eq!(bytes, golden.concat());
         assert_eq!(read_settings(&mut Input::new(&bytes)), Ok(all));
+        let no_retry_policy =
+            QueueSettings { max_attempts: 0, retry_backoff: None, ..QueueSettings::default() };
+        assert_eq!(encoded(&no_retry_policy), [4, 5, 0, 6, 0]);
+        assert_eq!(read_settings(&mut Input::new(&[4, 5, 0, 6, 0])), Ok(no_retry_policy));
         assert_eq!(encoded(&QueueSettings::default()), [0]);
         assert_eq!(read_settings(&mut Input::new(&[0])), Ok(QueueSettings::default()));
     }

@@ -11,7 +11,7 @@ use bbq_types::{
     Attempt, Change, Command, Consumer, Content, DeliveryState, DeliveryStatus, Duration, EngineRecord,
     Epoch, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Priority,
     Publication, QueueId, QueueRecord, QueueSettings, Retry, Sequence, StoredMessage, SubQueue,
-    SubQueueRecord, SubQueues, Timestamp,
+    SubQueueRecord, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -68,16 +68,7 @@ impl Model {
             Command::CreateQueue { name, settings } => {
                 let id = self.engine.next_queue;
                 self.engine.next_queue.0 += 1;
-                let record = QueueRecord {
-                    id,
-                    name: name.clone(),
-                    settings: settings.clone(),
-                    created_at: now,
-                    sub_queues: SubQueues::default(),
-                    next_sequence: Sequence(1),
-                    deduplication_start: Sequence(1),
-                    message_ttl_end: Sequence(0),
-                };
+                let record = QueueRecord::new(id, name.clone(), settings.clone(), now);
                 self.queues.insert(id, Queue { record, tracked: BTreeMap::new() });
             }
             Command::DeleteQueue { queue } => {
@@ -109,6 +100,7 @@ impl Model {
                     deadline: now.after(terms.duration),
                     duration: terms.duration,
                     consumer: terms.consumer.clone(),
+                    on_expiry: bbq_types::OnExpiry::Count,
                 };
                 let leases: Vec<Lease> = terms.iter().map(lease).collect();
                 let lease_message = |pick: &LeaseCandidate| {
@@ -121,6 +113,8 @@ impl Model {
             Command::Nack { queue, lease_refs, .. } => return self.nack(*queue, lease_refs),
             Command::Extend { .. }
             | Command::Release { .. }
+            | Command::Detach { .. }
+            | Command::CreateDeadLetterQueue { .. }
             | Command::ReleaseOldStreams { .. }
             | Command::Resume { .. }
             | Command::PurgeUntracked { .. }
@@ -475,7 +469,7 @@ pub(super) fn delivery_state(attempt: u32) -> DeliveryState {
     DeliveryState {
         attempt: Attempt(attempt),
         uncounted: 0,
-        suspect: false,
+        history: None,
         epoch: Epoch(1),
         size: 4,
         sub_queue: SubQueue::default(),

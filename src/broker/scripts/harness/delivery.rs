@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{GrantedLease, Outcome};
+use bbq_engine::{EndedLease, GrantedLease, LeaseEnd, Outcome};
 use bbq_types::{
     Command, Credit, Duration, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseTerms, Priority, QueueId,
     Sequence,
@@ -14,7 +14,7 @@ use bbq_types::{
 use super::store::ScriptStore;
 use super::syntax::{list, parse_duration};
 use super::{Reply, Script, consumer, optional, required};
-use crate::broker::{PassInput, QueueConsumers, RemainingCapacity, UnsentCounters, plan_pass};
+use crate::broker::{NewConsumer, PassInput, QueueConsumers, RemainingCapacity, UnsentCounters, plan_pass};
 
 /// How a line's consumers hold their leases.
 #[derive(Clone, Copy)]
@@ -56,7 +56,7 @@ impl<S: ScriptStore> Script<S> {
             return required("no-queue");
         }
         let mut group = QueueConsumers::default();
-        group.ring.join(owner, Credit { messages, bytes: 1 << 40 }, Credit::default(), Arc::default());
+        group.ring.join(owner, NewConsumer::new(Credit { messages, bytes: 1 << 40 }, 0), Arc::default());
         let mut receipts = Vec::new();
         let mut has_more = true;
         while has_more && receipts.is_empty() {
@@ -71,18 +71,19 @@ impl<S: ScriptStore> Script<S> {
     }
 
     pub(super) fn join(&mut self, queue: &str, name: &str, words: &[&str]) -> Reply {
-        let mut limit = Credit { messages: 100, bytes: 16 << 20 };
+        let mut slot = NewConsumer::new(Credit { messages: 100, bytes: 16 << 20 }, 0);
         for pair in words.chunks(2) {
             match pair {
-                [messages, "messages"] => limit.messages = messages.parse().expect("how many"),
-                [bytes, "bytes"] => limit.bytes = bytes.parse().expect("how many"),
+                [messages, "messages"] => slot.limit.messages = messages.parse().expect("how many"),
+                [bytes, "bytes"] => slot.limit.bytes = bytes.parse().expect("how many"),
+                [concurrency, "concurrent"] => slot.concurrency = concurrency.parse().expect("how many"),
                 _ => panic!("not a credit: {pair:?}"),
             }
         }
         let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         let unsent = Arc::new(UnsentCounters::default());
         self.unsent.insert(lease_owner, Arc::clone(&unsent));
-        self.consumers.entry(queue).or_default().ring.join(lease_owner, limit, Credit::default(), unsent);
+        self.consumers.entry(queue).or_default().ring.join(lease_owner, slot, unsent);
         optional("ok")
     }
 
@@ -91,7 +92,13 @@ impl<S: ScriptStore> Script<S> {
         let id = self.names.queue(queue);
         let mut group = self.consumers.remove(&id).expect("a stream has joined");
         let mut actions = Vec::new();
-        while self.run_pass(id, &mut group, STREAM, &mut actions) {}
+        let mut has_more = true;
+        while has_more {
+            if self.engine.queue(id).is_some_and(|queue| queue.settings().single_active_consumer) {
+                group.ring.update_active(self.engine.any_stream_owner(id), self.engine.record().epoch);
+            }
+            has_more = self.run_pass(id, &mut group, STREAM, &mut actions);
+        }
         self.consumers.insert(id, group);
         // Deliveries count as sent immediately, except at-most-once ones, which need a `sent` line.
         let is_sent = self.engine.queue(id).is_some_and(|queue| !queue.at_most_once());
@@ -132,6 +139,22 @@ impl<S: ScriptStore> Script<S> {
         match self.apply_lease(id, &[owner], STREAM, candidates) {
             Some(leases) => required(list(leases.into_iter().map(|lease| self.names.receipt(id, lease)))),
             None => required("no-queue"),
+        }
+    }
+
+    /// Reports the leases that the last command restored or ended to the joined streams.
+    pub(super) fn update_credit(&mut self) {
+        for restored in &self.effects.restored_leases {
+            if let Some(group) = self.consumers.get_mut(&restored.queue) {
+                group.ring.on_lease_restored(restored);
+            }
+        }
+        for &ended in &self.effects.ended_leases {
+            // The ring treats both alike, except that an expiry starts probation.
+            let end = if ended.end == LeaseEnd::Expired { LeaseEnd::TimedOut } else { ended.end };
+            if let Some(group) = self.consumers.get_mut(&ended.receipt.queue) {
+                group.ring.on_lease_ended(&EndedLease { end, ..ended }, self.now);
+            }
         }
     }
 

@@ -6,6 +6,7 @@
 //! queue q SETTINGS                     create; see `syntax::apply_settings`      exists, conflict, cycle
 //! update q SETTINGS                    change some settings                      not-empty, cycle
 //! purge q [by 2], delete q             purge, optionally in steps; delete        3 gone, in-use
+//! purge q untracked|tracked            the first step alone; all the others      3 gone
 //! topic t, drop t                      create or delete a topic                  exists, no-topic
 //! bind t q a.* [+k=v], unbind ...      `-` is the empty pattern                  no-queue, no-binding
 //!
@@ -16,6 +17,7 @@
 //! transact x ack a#1 publish q c ...   a transaction with id x, or `-` for none  c.q, stale a#1 gone
 //!
 //! join q s [2 messages] [100 bytes]    connect stream s with this credit
+//!          [8 concurrent]              and this concurrency
 //! dispatch q                           dispatch to the joined streams            s:a#1 expired:b blocked:c
 //! sent q s a                           s has sent at-most-once message a
 //! lease q [2] [30s] [by s]             dispatch once, to stream s alone          a#1 b#1, none
@@ -24,14 +26,18 @@
 //!
 //! ack a#1 b#1, extend 10s a#1          one result per receipt                    ok gone, expired
 //! nack [after 5s|dead|unstarted] a#1
-//! release q s [uncounted|only a b]     stream s closed; which attempts count     2 released
+//! snooze 5s a#1
+//! release q s [uncounted]              s ended its stream, or the server did     2 released
 //! release q s up to 2                  one bounded step of a release
+//! detach q s%x 3s [uncounted]          the same with a session, which has 3 s    2 detached
+//! detach q s%x 3s up to 2              one bounded step of that
 //! resume q t%x a#1 b#1                 session x resumes as stream t             ok expired
 //!
 //! drop q a b, drop q 2                 overflow: these, or the first two         2 gone
 //! remove q a b                         delete messages in any state              2 gone
 //! promote q a b                        end their delays                          1 released
 //! expire q                             expire the front of each sub-queue        a b, none
+//! expire q a b                         expire these, if they are waiting         2 gone
 //! dead-letter q                        move dead messages; adds ' to the label   a', no-target
 //! redrive q 2 [of p]                   move dead letters back to their source    a'', none
 //! redrive-only q a' b'                 the same for selected messages
@@ -45,6 +51,7 @@
 //! depth q                              also delayed, dead and blocked, if any    1 ready 2 leased 3 bytes
 //! ready q                              the ready messages in delivery order      a#2 b c
 //! uncounted a, reason a                uncounted attempts; dead-letter reason    2, max_attempts
+//! crashes a, failure a                 crashes held against it; last failure     1, s: the lease expired
 //! deadline                             the time until the next timer             30s, none
 //! ended                                owner:size of the leases that just ended  s:1
 //! ```
@@ -62,20 +69,20 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bbq_engine::{
-    Created, Effects, Engine, GrantedLease, Outcome, PriorResult, PublishError, RouteBudget, StaleAck,
-    TopicOutcome, Updated,
+    Created, Effects, Engine, GrantedLease, Outcome, PriorResult, PublishError, ReadyClass, RouteBudget,
+    StaleAck, TopicOutcome, Updated,
 };
 use bbq_types::{
-    Attributes, Binding, Command, Consumer, Content, CountedAttempts, Duration, Envelope, Fanout,
+    Attributes, Binding, Command, Consumer, Content, DeliveryState, Duration, Envelope, Fanout,
     IdempotencyKey, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, ProducerName, ProducerRequest,
-    Publication, QueueId, QueueSettings, Retry, Sequence, SessionId, SubQueue, SubQueueId, Timestamp,
+    Publication, QueueId, Retry, Sequence, SessionId, StreamEnd, SubQueue, SubQueueId, Timestamp,
     TopicCommand, TransactionId, TransactionName,
 };
 
 use self::store::{MemoryStore, ScriptStore, digest};
 use self::syntax::{
-    Names, NewMessages, Published, apply_settings, attributes, failure_name, format_duration, list,
-    parse_duration, parse_messages, split_words,
+    Names, NewMessages, Published, apply_settings, attributes, base_settings, failure_name, format_duration,
+    list, parse_duration, parse_messages, split_words,
 };
 use crate::broker::{QueueConsumers, UnsentCounters};
 
@@ -217,6 +224,7 @@ impl<S: ScriptStore> Script<S> {
             ["nack", "after", delay, receipts @ ..] => {
                 self.nack(receipts, Retry::After(parse_duration(delay)))
             }
+            ["snooze", delay, receipts @ ..] => self.nack(receipts, Retry::Snooze(parse_duration(delay))),
             ["nack", "unstarted", receipts @ ..] => self.nack(receipts, Retry::Unstarted),
             ["nack", "dead", receipts @ ..] => self.nack(receipts, Retry::Never),
             ["nack", receipts @ ..] => self.nack(receipts, Retry::Backoff),
@@ -228,18 +236,12 @@ impl<S: ScriptStore> Script<S> {
                     duration,
                 })
             }
-            ["release", queue, name] => self.release(queue, name, CountedAttempts::All, u32::MAX),
-            ["release", queue, name, "uncounted"] => {
-                self.release(queue, name, CountedAttempts::None, u32::MAX)
-            }
-            ["release", queue, name, "only", started @ ..] => {
-                let mut started: Vec<_> = started.iter().map(|word| self.names.message(word).1).collect();
-                started.sort_unstable();
-                self.release(queue, name, CountedAttempts::Only(started.into()), u32::MAX)
-            }
+            ["release", queue, name] => self.release(queue, name, StreamEnd::Consumer, u32::MAX),
+            ["release", queue, name, "uncounted"] => self.release(queue, name, StreamEnd::Server, u32::MAX),
+            ["detach", queue, name, wait, options @ ..] => self.detach(queue, name, wait, options),
             ["resume", queue, name, receipts @ ..] => self.resume(queue, name, receipts),
             ["release", queue, name, "up", "to", limit] => {
-                self.release(queue, name, CountedAttempts::All, number(limit))
+                self.release(queue, name, StreamEnd::Consumer, number(limit))
             }
             ["drop", queue, candidates @ ..] => self.drop_messages(queue, candidates),
             ["remove", queue, words @ ..] => self.delete_messages(queue, words),
@@ -249,11 +251,16 @@ impl<S: ScriptStore> Script<S> {
             }
             ["redrive-only", queue, words @ ..] => self.redrive_selected(queue, words),
             ["expire", queue] => self.expire(queue),
+            ["expire", queue, words @ ..] => self.expire_named(queue, words),
             ["prune", limit] => {
                 self.apply_and_reply(Command::Prune { limit: limit.parse().expect("a number") })
             }
             ["purge", queue] => self.apply_and_reply(Command::PurgeQueue { queue: self.names.queue(queue) }),
             ["purge", queue, "by", limit] => self.purge_in_steps(queue, number(limit)),
+            ["purge", queue, "untracked"] => {
+                self.apply_and_reply(Command::PurgeUntracked { queue: self.names.queue(queue) })
+            }
+            ["purge", queue, "tracked"] => optional(format!("{} gone", self.purge_tracked(queue, u32::MAX))),
             ["delete", queue] => {
                 self.apply_and_reply(Command::DeleteQueue { queue: self.names.queue(queue) })
             }
@@ -279,13 +286,15 @@ impl<S: ScriptStore> Script<S> {
             ["depth", queue] => self.depth(queue),
             ["ready", queue] => self.ready(queue),
             ["uncounted", message] => {
-                let (queue, sequence) = self.names.message(message);
-                let delivery_state =
-                    self.engine.queue(queue).and_then(|queue| queue.delivery_state(sequence));
-                required(
-                    delivery_state
-                        .map_or("none".to_owned(), |delivery_state| delivery_state.uncounted.to_string()),
-                )
+                required(list(self.delivery_state(message).map(|state| state.uncounted.to_string())))
+            }
+            ["crashes", message] => {
+                let history = self.delivery_state(message).and_then(|state| state.history.as_ref());
+                required(history.map_or(0, |history| history.crashes).to_string())
+            }
+            ["failure", message] => {
+                let failure = self.delivery_state(message).and_then(DeliveryState::last_failure);
+                required(list(failure.map(|failure| format!("{}: {}", failure.consumer.name, failure.error))))
             }
             ["deadline"] => {
                 let first = self.engine.next_deadline();
@@ -300,12 +309,13 @@ impl<S: ScriptStore> Script<S> {
         self.effects = Effects::default();
         let outcome = self.engine.apply(self.now, command.clone(), &mut self.effects);
         self.store.entry(&mut self.engine, self.now, &[command], &self.effects);
-        for ended in &self.effects.ended_leases {
-            if let Some(group) = self.consumers.get_mut(&ended.receipt.queue) {
-                group.ring.return_credit(ended.lease_owner, ended.size);
-            }
-        }
+        self.update_credit();
         outcome
+    }
+
+    fn delivery_state(&self, message: &str) -> Option<&DeliveryState> {
+        let (queue, sequence) = self.names.message(message);
+        self.engine.queue(queue)?.delivery_state(sequence)
     }
 
     fn apply_and_reply(&mut self, command: Command) -> Reply {
@@ -314,6 +324,7 @@ impl<S: ScriptStore> Script<S> {
             Outcome::Started { released, .. } | Outcome::Requeued { messages: released } => {
                 optional(format!("{released} released"))
             }
+            Outcome::Detached { messages } => optional(format!("{messages} detached")),
             Outcome::Created(Created::New(_)) | Outcome::Pruned | Outcome::ClockSet => optional("ok"),
             Outcome::Dropped { messages } => optional(format!("{messages} gone")),
             Outcome::Created(Created::Existed(_)) => required("exists"),
@@ -348,7 +359,7 @@ impl<S: ScriptStore> Script<S> {
     }
 
     fn create(&mut self, name: &str, words: &[&str]) -> Reply {
-        let mut settings = QueueSettings::default();
+        let mut settings = base_settings();
         apply_settings(&mut settings, words);
         let next = self.engine.record().next_queue;
         let reply = self.apply_and_reply(Command::CreateQueue { name: name.parse().expect(name), settings });
@@ -361,7 +372,7 @@ impl<S: ScriptStore> Script<S> {
     fn update(&mut self, name: &str, words: &[&str]) -> Reply {
         let queue = self.names.queue(name);
         let now = self.engine.queue(queue).map(|queue| queue.settings().clone());
-        let mut settings = now.unwrap_or_default();
+        let mut settings = now.unwrap_or_else(base_settings);
         apply_settings(&mut settings, words);
         self.apply_and_reply(Command::UpdateQueue { queue, settings })
     }
@@ -544,15 +555,20 @@ impl<S: ScriptStore> Script<S> {
     fn ready_of(&self, id: QueueId) -> Vec<Sequence> {
         let Some(queue) = self.engine.queue(id) else { return Vec::new() };
         let mut ready = Vec::new();
-        ready.extend(queue.heads().filter(|_| queue.is_by_key()));
         for priority in queue.ready_priorities() {
-            ready.extend(queue.requeued_of(priority).filter(|_| !queue.is_by_key()));
-            let sub_queue = SubQueue::of(priority);
-            let untracked = self.names.published_from(id, queue.sub_queue(priority).cursor);
-            let untracked = untracked.filter(|&(sequence, message)| {
-                message.sub_queue == sub_queue && queue.is_untracked(sub_queue, sequence)
-            });
-            ready.extend(untracked.map(|(sequence, _)| sequence));
+            for class in queue.class_order() {
+                ready.extend(queue.ready_of(priority, class));
+                let sub_queue = SubQueue::of(priority);
+                let untracked = self.names.published_from(id, queue.sub_queue(priority).cursor);
+                let untracked = untracked.filter(|&(sequence, message)| {
+                    class == ReadyClass::New
+                        && !queue.is_held_back(sequence)
+                        && message.sub_queue == sub_queue
+                        && queue.is_untracked(sub_queue, sequence)
+                        && !queue.is_held_back(sequence)
+                });
+                ready.extend(untracked.map(|(sequence, _)| sequence));
+            }
         }
         ready
     }
@@ -623,12 +639,27 @@ impl<S: ScriptStore> Script<S> {
         }
     }
 
-    fn release(&mut self, queue: &str, name: &str, counted: CountedAttempts, limit: u32) -> Reply {
+    fn release(&mut self, queue: &str, name: &str, ended_by: StreamEnd, limit: u32) -> Reply {
         let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         if let Some(group) = self.consumers.get_mut(&queue) {
             group.ring.leave(lease_owner);
         }
-        self.apply_and_reply(Command::Release { queue, lease_owner, counted, limit })
+        self.apply_and_reply(Command::Release { queue, lease_owner, ended_by, limit })
+    }
+
+    fn detach(&mut self, queue: &str, name: &str, wait: &str, options: &[&str]) -> Reply {
+        let (ended_by, limit) = match options {
+            [] => (StreamEnd::Consumer, u32::MAX),
+            ["uncounted"] => (StreamEnd::Server, u32::MAX),
+            ["up", "to", limit] => (StreamEnd::Consumer, number(limit)),
+            _ => panic!("not an option of detach: {options:?}"),
+        };
+        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        if let Some(group) = self.consumers.get_mut(&queue) {
+            group.ring.leave(lease_owner);
+        }
+        let wait = parse_duration(wait);
+        self.apply_and_reply(Command::Detach { queue, lease_owner, ended_by, wait, limit })
     }
 
     fn timers(&mut self, limit: u32) -> Reply {
@@ -648,12 +679,15 @@ impl<S: ScriptStore> Script<S> {
     }
 
     fn purge_in_steps(&mut self, queue: &str, limit: u32) -> Reply {
+        let command = Command::PurgeUntracked { queue: self.names.queue(queue) };
+        let Outcome::Purged { messages } = self.apply(command) else { panic!("a purge gave something else") };
+        optional(format!("{} gone", messages + self.purge_tracked(queue, limit)))
+    }
+
+    fn purge_tracked(&mut self, queue: &str, limit: u32) -> u64 {
         let queue = self.names.queue(queue);
         let until = self.engine.queue(queue).expect("a queue").next_sequence();
-        let Outcome::Purged { messages } = self.apply(Command::PurgeUntracked { queue }) else {
-            panic!("a purge gave something else")
-        };
-        let (mut gone, mut from) = (messages, Some(Sequence(0)));
+        let (mut gone, mut from) = (0, Some(Sequence(0)));
         while let Some(next) = from {
             match self.apply(Command::PurgeTracked { queue, from: next, until, limit }) {
                 Outcome::PurgedPart { messages, next } => {
@@ -664,7 +698,7 @@ impl<S: ScriptStore> Script<S> {
             }
             self.engine.verify();
         }
-        optional(format!("{gone} gone"))
+        gone
     }
 
     fn depth(&mut self, queue: &str) -> Reply {
@@ -699,13 +733,13 @@ impl<S: ScriptStore> Script<S> {
         required(list(ready))
     }
 
+    /// The leases that the last command ended, grouped by owner.
     fn ended_leases(&mut self) -> Reply {
-        required(list(
-            self.effects
-                .ended_leases
-                .iter()
-                .map(|ended| format!("{}:{}", self.names.owner_name(ended.lease_owner), ended.size)),
-        ))
+        let ended = self.effects.ended_leases.iter();
+        let mut ended: Vec<_> =
+            ended.map(|ended| (self.names.owner_name(ended.lease_owner), ended.size)).collect();
+        ended.sort_by_key(|&(name, _)| name);
+        required(list(ended.into_iter().map(|(name, size)| format!("{name}:{size}"))))
     }
 }
 

@@ -175,6 +175,17 @@ impl<S: ScriptStore> Script<S> {
         required(list(expired.into_iter().map(|sequence| self.names.label(id, sequence))))
     }
 
+    /// Expires the named messages, whatever their time to live. Untracked ones must be at the front.
+    pub(super) fn expire_named(&mut self, name: &str, words: &[&str]) -> Reply {
+        let id = self.names.queue(name);
+        let sequences: Vec<_> = words.iter().map(|word| self.names.message(word).1).collect();
+        let candidates = self.message_refs(id, &sequences);
+        match self.apply(Command::Expire { queue: id, candidates }) {
+            Outcome::Expired { messages } => required(format!("{messages} gone")),
+            other => panic!("an expiry gave {other:?}"),
+        }
+    }
+
     fn message_refs(&mut self, id: QueueId, sequences: &[Sequence]) -> Vec<MessageRef> {
         let message_ref = |&sequence: &Sequence| {
             self.check_stored(id, sequence);

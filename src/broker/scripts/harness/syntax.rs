@@ -25,6 +25,8 @@ pub fn failure_name(failure: ReceiptFailure) -> &'static str {
         ReceiptFailure::Expired => "expired",
         ReceiptFailure::Gone => "gone",
         ReceiptFailure::Invalid => "invalid",
+        ReceiptFailure::DeadLettered => "dead-lettered",
+        ReceiptFailure::TimedOut => "timed-out",
     }
 }
 
@@ -75,6 +77,7 @@ pub(super) fn parse_messages(words: &[&str]) -> NewMessages {
         let hash = |id: &str| DeduplicationId::from(xxhash_rust::xxh3::xxh3_128(id.as_bytes()));
         let number = priority.map_or(0, |number| number.parse().expect("a priority"));
         let envelope = Envelope {
+            first_published_at: None,
             deduplication: id.map(hash),
             priority: Priority::new(number).expect("0 to 9"),
             delay: delay.map_or(Duration::default(), parse_duration),
@@ -97,7 +100,20 @@ pub(super) fn attributes(words: &[&str]) -> Attributes {
     words.iter().map(|word| pair(word).expect("+key=value")).collect()
 }
 
+/// The settings that a `queue` line starts from: immediate retries without a limit, and no dead letters. A
+/// script thus names every rule that it depends on.
+pub fn base_settings() -> QueueSettings {
+    QueueSettings {
+        max_attempts: 0,
+        retry_backoff: None,
+        discard_dead_letters: true,
+        ..QueueSettings::default()
+    }
+}
+
 /// Applies settings such as `fifo`, `max:5` or `backoff:1s:2000:10s`. A bare duration is the lease duration.
+/// `defaults` selects the server's defaults for the ordering and delivery mode named before it. `dead:name`
+/// keeps dead letters in that queue, `keep-dead` in the default one, and `dead:` discards them.
 pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
     for word in words {
         match *word {
@@ -113,13 +129,23 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
             "shared" => settings.single_active_consumer = false,
             "paused" => settings.paused = true,
             "resumed" => settings.paused = false,
+            "defaults" => *settings = QueueSettings::defaults_for(settings.ordering, settings.delivery),
+            "keep-dead" => (settings.dead_letter_queue, settings.discard_dead_letters) = (None, false),
+            "dead-expired" => settings.dead_letter_expired = true,
+            "delete-expired" => settings.dead_letter_expired = false,
             other => match other.split_once(':') {
                 Some(("max", messages)) => settings.max_messages = messages.parse().expect("how many"),
                 Some(("bytes", bytes)) => settings.max_bytes = bytes.parse().expect("how many"),
                 Some(("ttl", time_to_live)) => settings.time_to_live = parse_duration(time_to_live),
                 Some(("dedup", window)) => settings.deduplication_window = parse_duration(window),
                 Some(("attempts", attempts)) => settings.max_attempts = attempts.parse().expect("how many"),
-                Some(("dead", name)) => settings.dead_letter_queue = name.parse().ok(),
+                Some(("dead", name)) => {
+                    settings.dead_letter_queue = name.parse().ok();
+                    settings.discard_dead_letters = name.is_empty();
+                    settings.dead_letter_expired &= !name.is_empty();
+                }
+                Some(("timeout", timeout)) => settings.processing_timeout = parse_duration(timeout),
+                Some(("delay", delay)) => settings.delay = parse_duration(delay),
                 Some(("backoff", terms)) => settings.retry_backoff = backoff(terms),
                 Some(_) => panic!("not a setting: {other}"),
                 None => settings.lease_duration = parse_duration(other),

@@ -103,13 +103,14 @@ const (
 	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 3
 	// The queue has no consumers.
 	BlockedReason_BLOCKED_REASON_NO_CONSUMER BlockedReason = 4
-	// All eligible consumers have reached their in-flight limit.
+	// All eligible consumers have reached their in-flight limit, or their limit of one message that is
+	// suspected of crashing consumers.
 	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 5
 	// The message is leased to a consumer.
 	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 6
 	// The message is waiting for its delay or retry backoff to end.
 	BlockedReason_BLOCKED_REASON_DELAYED BlockedReason = 7
-	// The queue is ordered, and an earlier message must be settled first.
+	// The queue is ordered, and another message of the queue or key must be settled first.
 	BlockedReason_BLOCKED_REASON_ORDER BlockedReason = 8
 	// The message is waiting to be moved to the dead-letter queue.
 	BlockedReason_BLOCKED_REASON_DEAD BlockedReason = 9
@@ -1173,12 +1174,15 @@ type PeekedMessage struct {
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The current state.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// The number of attempts counted so far.
+	// The number of attempts counted so far. For a dead letter that has not been delivered from this queue, the
+	// number of attempts in the queue that it came from.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When the server accepted the message.
+	// When the server first accepted the message. Dead-lettering and redrive do not change it.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// The message as published.
-	Message       *Message `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
+	Message *Message `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
+	// The message's most recent failed attempt. Unset if there was none.
+	LastFailure   *Failure `protobuf:"bytes,6,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1248,6 +1252,86 @@ func (x *PeekedMessage) GetMessage() *Message {
 	return nil
 }
 
+func (x *PeekedMessage) GetLastFailure() *Failure {
+	if x != nil {
+		return x.LastFailure
+	}
+	return nil
+}
+
+// A failed attempt to process a message.
+type Failure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `reason` of the nack, or the server's description of how the lease ended.
+	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
+	// The `consumer_name` from the consumer's request.
+	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// The consumer's network address.
+	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
+	// When the attempt failed.
+	FailedAt      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=failed_at,json=failedAt,proto3" json:"failed_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Failure) Reset() {
+	*x = Failure{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Failure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Failure) ProtoMessage() {}
+
+func (x *Failure) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Failure.ProtoReflect.Descriptor instead.
+func (*Failure) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Failure) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *Failure) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
+}
+
+func (x *Failure) GetPeer() string {
+	if x != nil {
+		return x.Peer
+	}
+	return ""
+}
+
+func (x *Failure) GetFailedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FailedAt
+	}
+	return nil
+}
+
 type ListLeasesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -1262,7 +1346,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1358,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1371,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -1323,7 +1407,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1335,7 +1419,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1432,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -1390,7 +1474,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1486,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1499,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -1486,7 +1570,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1498,7 +1582,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1511,7 +1595,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ExplainDeliveryRequest) GetQueue() string {
@@ -1532,7 +1616,8 @@ type ExplainDeliveryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What prevents delivery.
 	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
-	// A human-readable description with the relevant names, counts and times.
+	// A human-readable description with the relevant names, counts and times, and the last failure of a
+	// waiting message.
 	Explanation string `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
 	// A suggested remedy; empty if no action is needed.
 	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
@@ -1542,7 +1627,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1554,7 +1639,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1567,7 +1652,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -1604,7 +1689,7 @@ type MessageFilter struct {
 
 func (x *MessageFilter) Reset() {
 	*x = MessageFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1616,7 +1701,7 @@ func (x *MessageFilter) String() string {
 func (*MessageFilter) ProtoMessage() {}
 
 func (x *MessageFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1629,7 +1714,7 @@ func (x *MessageFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageFilter.ProtoReflect.Descriptor instead.
 func (*MessageFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MessageFilter) GetState() MessageState {
@@ -1663,7 +1748,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1760,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1773,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -1731,7 +1816,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1828,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1841,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -1789,7 +1874,7 @@ type PromoteMessagesRequest struct {
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1886,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1899,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -1857,7 +1942,7 @@ type PromoteMessagesResponse struct {
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +1954,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +1967,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -1901,7 +1986,9 @@ func (x *PromoteMessagesResponse) GetNextPageToken() string {
 
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the dead-letter queue.
+	// A dead-letter queue, or a queue whose dead letters are to be moved out of its dead-letter queue. A queue
+	// counts as a dead-letter queue if it is one now, if its first messages include a dead letter, or if
+	// `source_queue` names another queue.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of messages to move. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
@@ -1918,7 +2005,7 @@ type RedriveMessagesRequest struct {
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +2017,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,7 +2030,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -1986,14 +2073,16 @@ type RedriveMessagesResponse struct {
 	// The number of messages moved so far.
 	Moved uint64 `protobuf:"varint,1,opt,name=moved,proto3" json:"moved,omitempty"`
 	// An upper bound on the number of messages still to be moved.
-	Remaining     uint64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Remaining uint64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	// The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
+	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2094,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2107,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -2033,6 +2122,13 @@ func (x *RedriveMessagesResponse) GetRemaining() uint64 {
 		return x.Remaining
 	}
 	return 0
+}
+
+func (x *RedriveMessagesResponse) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
 }
 
 // A topic, which copies published messages to the queues that are bound to it.
@@ -2050,7 +2146,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2158,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2171,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Topic) GetName() string {
@@ -2115,7 +2211,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2127,7 +2223,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2140,7 +2236,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Binding) GetQueue() string {
@@ -2174,7 +2270,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2282,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2295,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -2219,7 +2315,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2231,7 +2327,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2244,7 +2340,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -2266,7 +2362,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2278,7 +2374,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2291,7 +2387,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -2320,7 +2416,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2428,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2441,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -2372,7 +2468,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2384,7 +2480,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2397,7 +2493,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2415,7 +2511,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2523,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2536,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 type CreateBindingRequest struct {
@@ -2455,7 +2551,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2467,7 +2563,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2480,7 +2576,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -2505,7 +2601,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2517,7 +2613,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2530,7 +2626,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 type DeleteBindingRequest struct {
@@ -2545,7 +2641,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2557,7 +2653,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2570,7 +2666,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -2595,7 +2691,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2703,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2716,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 type WatchStatsRequest struct {
@@ -2637,7 +2733,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2745,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2758,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -2700,7 +2796,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2712,7 +2808,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2725,7 +2821,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *WatchStatsResponse) GetAt() *timestamppb.Timestamp {
@@ -2771,7 +2867,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +2879,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +2892,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -2854,7 +2950,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2866,7 +2962,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2879,7 +2975,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -2919,7 +3015,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3027,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3040,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Token) GetId() string {
@@ -3014,7 +3110,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3026,7 +3122,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3039,7 +3135,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -3082,7 +3178,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3094,7 +3190,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3107,7 +3203,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -3136,7 +3232,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3244,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3257,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -3190,7 +3286,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3202,7 +3298,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3215,7 +3311,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -3244,7 +3340,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3352,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3269,7 +3365,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -3298,7 +3394,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3310,7 +3406,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3323,7 +3419,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -3350,7 +3446,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3362,7 +3458,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3375,7 +3471,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3393,7 +3489,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3405,7 +3501,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3418,7 +3514,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 type BackupRequest struct {
@@ -3429,7 +3525,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +3537,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +3550,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 type BackupResponse struct {
@@ -3469,7 +3565,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3481,7 +3577,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3494,7 +3590,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -3577,13 +3673,19 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"q\n" +
 	"\x14PeekMessagesResponse\x121\n" +
 	"\bmessages\x18\x01 \x03(\v2\x15.bbq.v1.PeekedMessageR\bmessages\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdb\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8f\x02\n" +
 	"\rPeekedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x18\n" +
 	"\aattempt\x18\x03 \x01(\rR\aattempt\x12=\n" +
 	"\fpublished_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishedAt\x12)\n" +
-	"\amessage\x18\x05 \x01(\v2\x0f.bbq.v1.MessageR\amessage\"e\n" +
+	"\amessage\x18\x05 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x122\n" +
+	"\flast_failure\x18\x06 \x01(\v2\x0f.bbq.v1.FailureR\vlastFailure\"\x91\x01\n" +
+	"\aFailure\x12\x14\n" +
+	"\x05error\x18\x01 \x01(\tR\x05error\x12#\n" +
+	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
+	"\x04peer\x18\x03 \x01(\tR\x04peer\x127\n" +
+	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"e\n" +
 	"\x11ListLeasesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -3641,10 +3743,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fmax_messages\x18\x02 \x01(\x04R\vmaxMessages\x12!\n" +
 	"\fsource_queue\x18\x03 \x01(\tR\vsourceQueue\x12!\n" +
 	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12\x1c\n" +
-	"\tsequences\x18\x05 \x03(\x04R\tsequences\"M\n" +
+	"\tsequences\x18\x05 \x03(\x04R\tsequences\"y\n" +
 	"\x17RedriveMessagesResponse\x12\x14\n" +
 	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x1c\n" +
-	"\tremaining\x18\x02 \x01(\x04R\tremaining\"\x83\x01\n" +
+	"\tremaining\x18\x02 \x01(\x04R\tremaining\x12*\n" +
+	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x83\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\bbindings\x18\x02 \x03(\v2\x0f.bbq.v1.BindingR\bbindings\x129\n" +
@@ -3815,7 +3918,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
@@ -3838,155 +3941,158 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*PeekMessagesRequest)(nil),     // 18: bbq.v1.PeekMessagesRequest
 	(*PeekMessagesResponse)(nil),    // 19: bbq.v1.PeekMessagesResponse
 	(*PeekedMessage)(nil),           // 20: bbq.v1.PeekedMessage
-	(*ListLeasesRequest)(nil),       // 21: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 22: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 23: bbq.v1.Lease
-	(*ExplainDeliveryRequest)(nil),  // 24: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 25: bbq.v1.ExplainDeliveryResponse
-	(*MessageFilter)(nil),           // 26: bbq.v1.MessageFilter
-	(*DeleteMessagesRequest)(nil),   // 27: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 28: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 29: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 30: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 31: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 32: bbq.v1.RedriveMessagesResponse
-	(*Topic)(nil),                   // 33: bbq.v1.Topic
-	(*Binding)(nil),                 // 34: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 35: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 36: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 37: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 38: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 39: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 40: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 41: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 42: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 43: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 44: bbq.v1.DeleteBindingResponse
-	(*WatchStatsRequest)(nil),       // 45: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 46: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 47: bbq.v1.QueueReport
-	(*Grant)(nil),                   // 48: bbq.v1.Grant
-	(*Token)(nil),                   // 49: bbq.v1.Token
-	(*CreateTokenRequest)(nil),      // 50: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 51: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 52: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 53: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 54: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 55: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 56: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 57: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 58: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 59: bbq.v1.BackupResponse
-	nil,                             // 60: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 61: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 62: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 63: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 64: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 65: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 66: google.protobuf.Timestamp
-	(*Message)(nil),                 // 67: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 68: google.protobuf.Duration
-	(*QueueStats)(nil),              // 69: bbq.v1.QueueStats
+	(*Failure)(nil),                 // 21: bbq.v1.Failure
+	(*ListLeasesRequest)(nil),       // 22: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 23: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 24: bbq.v1.Lease
+	(*ExplainDeliveryRequest)(nil),  // 25: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 26: bbq.v1.ExplainDeliveryResponse
+	(*MessageFilter)(nil),           // 27: bbq.v1.MessageFilter
+	(*DeleteMessagesRequest)(nil),   // 28: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 29: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 30: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 31: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 32: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 33: bbq.v1.RedriveMessagesResponse
+	(*Topic)(nil),                   // 34: bbq.v1.Topic
+	(*Binding)(nil),                 // 35: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 36: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 37: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 38: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 39: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 40: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 41: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 42: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 43: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 44: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 45: bbq.v1.DeleteBindingResponse
+	(*WatchStatsRequest)(nil),       // 46: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 47: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 48: bbq.v1.QueueReport
+	(*Grant)(nil),                   // 49: bbq.v1.Grant
+	(*Token)(nil),                   // 50: bbq.v1.Token
+	(*CreateTokenRequest)(nil),      // 51: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 52: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 53: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 54: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 55: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 56: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 57: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 58: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 59: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 60: bbq.v1.BackupResponse
+	nil,                             // 61: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 62: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 63: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 64: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 65: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 66: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 67: google.protobuf.Timestamp
+	(*Message)(nil),                 // 68: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 69: google.protobuf.Duration
+	(*QueueStats)(nil),              // 70: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	5,  // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	48, // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	63, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	64, // 3: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	64, // 4: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	64, // 5: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	63, // 6: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	65, // 7: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	64, // 8: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	49, // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	64, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	65, // 3: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	65, // 4: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	65, // 5: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	64, // 6: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	66, // 7: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	65, // 8: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
 	0,  // 9: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	60, // 10: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
+	61, // 10: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
 	20, // 11: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
 	0,  // 12: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	66, // 13: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	67, // 14: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
-	23, // 15: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	66, // 16: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	66, // 17: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	1,  // 18: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	0,  // 19: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	61, // 20: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
-	26, // 21: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	26, // 22: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	34, // 23: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	66, // 24: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	62, // 25: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	33, // 26: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	33, // 27: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	34, // 28: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	34, // 29: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	68, // 30: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	66, // 31: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
-	47, // 32: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	69, // 33: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	2,  // 34: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	48, // 35: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	66, // 36: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	66, // 37: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	66, // 38: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	48, // 39: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	68, // 40: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	49, // 41: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	49, // 42: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	68, // 43: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	49, // 44: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	3,  // 45: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	6,  // 46: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	8,  // 47: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	10, // 48: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	12, // 49: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	14, // 50: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	16, // 51: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	18, // 52: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	21, // 53: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	24, // 54: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	27, // 55: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	29, // 56: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	31, // 57: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	35, // 58: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	37, // 59: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	39, // 60: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	41, // 61: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	43, // 62: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	45, // 63: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	50, // 64: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	52, // 65: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	54, // 66: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	56, // 67: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	58, // 68: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	4,  // 69: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	7,  // 70: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	9,  // 71: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	11, // 72: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	13, // 73: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	15, // 74: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	17, // 75: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	19, // 76: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	22, // 77: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	25, // 78: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	28, // 79: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	30, // 80: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	32, // 81: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	36, // 82: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	38, // 83: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	40, // 84: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	42, // 85: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	44, // 86: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	46, // 87: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	51, // 88: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	53, // 89: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	55, // 90: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	57, // 91: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	59, // 92: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	69, // [69:93] is the sub-list for method output_type
-	45, // [45:69] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	67, // 13: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	68, // 14: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	21, // 15: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
+	67, // 16: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	24, // 17: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	67, // 18: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	67, // 19: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	1,  // 20: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	0,  // 21: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
+	62, // 22: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
+	27, // 23: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	27, // 24: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	35, // 25: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	67, // 26: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	63, // 27: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	34, // 28: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	34, // 29: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	35, // 30: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	35, // 31: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	69, // 32: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	67, // 33: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	48, // 34: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	70, // 35: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	2,  // 36: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	49, // 37: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	67, // 38: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	67, // 39: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	67, // 40: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	49, // 41: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	69, // 42: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	50, // 43: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	50, // 44: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	69, // 45: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	50, // 46: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	3,  // 47: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	6,  // 48: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	8,  // 49: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	10, // 50: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	12, // 51: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	14, // 52: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	16, // 53: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	18, // 54: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	22, // 55: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	25, // 56: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	28, // 57: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	30, // 58: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	32, // 59: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	36, // 60: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	38, // 61: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	40, // 62: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	42, // 63: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	44, // 64: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	46, // 65: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	51, // 66: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	53, // 67: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	55, // 68: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	57, // 69: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	59, // 70: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	4,  // 71: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	7,  // 72: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	9,  // 73: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	11, // 74: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	13, // 75: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	15, // 76: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	17, // 77: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	19, // 78: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	23, // 79: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	26, // 80: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	29, // 81: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	31, // 82: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	33, // 83: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	37, // 84: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	39, // 85: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	41, // 86: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	43, // 87: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	45, // 88: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	47, // 89: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	52, // 90: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	54, // 91: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	56, // 92: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	58, // 93: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	60, // 94: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	71, // [71:95] is the sub-list for method output_type
+	47, // [47:71] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -4002,7 +4108,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   60,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,13 +31,17 @@ const (
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_UNSPECIFIED ReceiptFailureReason = 0
 	// The message has since been leased again, under a newer receipt.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED ReceiptFailureReason = 1
-	// The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this state.
+	// The lease has ended, and the message is waiting for redelivery. A late Ack still succeeds in this state.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_EXPIRED ReceiptFailureReason = 2
-	// The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
-	// state.
+	// The message has been acked, purged or dropped. A repeated Ack still succeeds in this state.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_GONE ReceiptFailureReason = 3
 	// The receipt is malformed, belongs to another queue, or was never issued.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_INVALID ReceiptFailureReason = 4
+	// The message has become a dead letter, for example because the lease of its last attempt ended.
+	ReceiptFailureReason_RECEIPT_FAILURE_REASON_DEAD_LETTERED ReceiptFailureReason = 5
+	// The queue's `processing_timeout` has ended the lease. A late Ack still succeeds until the message is
+	// leased again.
+	ReceiptFailureReason_RECEIPT_FAILURE_REASON_TIMED_OUT ReceiptFailureReason = 6
 )
 
 // Enum value maps for ReceiptFailureReason.
@@ -48,13 +52,17 @@ var (
 		2: "RECEIPT_FAILURE_REASON_EXPIRED",
 		3: "RECEIPT_FAILURE_REASON_GONE",
 		4: "RECEIPT_FAILURE_REASON_INVALID",
+		5: "RECEIPT_FAILURE_REASON_DEAD_LETTERED",
+		6: "RECEIPT_FAILURE_REASON_TIMED_OUT",
 	}
 	ReceiptFailureReason_value = map[string]int32{
-		"RECEIPT_FAILURE_REASON_UNSPECIFIED": 0,
-		"RECEIPT_FAILURE_REASON_SUPERSEDED":  1,
-		"RECEIPT_FAILURE_REASON_EXPIRED":     2,
-		"RECEIPT_FAILURE_REASON_GONE":        3,
-		"RECEIPT_FAILURE_REASON_INVALID":     4,
+		"RECEIPT_FAILURE_REASON_UNSPECIFIED":   0,
+		"RECEIPT_FAILURE_REASON_SUPERSEDED":    1,
+		"RECEIPT_FAILURE_REASON_EXPIRED":       2,
+		"RECEIPT_FAILURE_REASON_GONE":          3,
+		"RECEIPT_FAILURE_REASON_INVALID":       4,
+		"RECEIPT_FAILURE_REASON_DEAD_LETTERED": 5,
+		"RECEIPT_FAILURE_REASON_TIMED_OUT":     6,
 	}
 )
 
@@ -101,13 +109,15 @@ type Message struct {
 	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	// The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
-	// means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED.
+	// means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject a
+	// delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// The time from the publish until the message expires. Must be positive, and can only shorten the queue's
 	// `time_to_live`. Unset means the queue's setting.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,6,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
 	// Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
-	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED.
+	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
+	// is forgotten if its message is purged, deleted, dropped or discarded, or expires.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -199,10 +209,10 @@ type Delivery struct {
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The sequence number of the message in its queue. Starts at 1 and follows publish order.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
-	// number can repeat.
+	// The attempt number, starting at 1. A snooze, a shutdown and a delivery that was never started are not
+	// counted, so a number can repeat.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When the server accepted the message.
+	// When the server first accepted the message. Dead-lettering and redrive do not change it.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
@@ -212,7 +222,10 @@ type Delivery struct {
 	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues.
 	LeaseRemaining *durationpb.Duration `protobuf:"bytes,7,opt,name=lease_remaining,json=leaseRemaining,proto3" json:"lease_remaining,omitempty"`
 	// True if the queue's `max_attempts` allows no further attempt.
-	LastAttempt   bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
+	LastAttempt bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
+	// The length of the lease. Extend it by this much, about three times per lease. Unset in AT_MOST_ONCE
+	// queues.
+	LeaseDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -303,6 +316,13 @@ func (x *Delivery) GetLastAttempt() bool {
 	return false
 }
 
+func (x *Delivery) GetLeaseDuration() *durationpb.Duration {
+	if x != nil {
+		return x.LeaseDuration
+	}
+	return nil
+}
+
 // A receipt that had no effect.
 type ReceiptFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -376,7 +396,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x10deduplication_id\x18\a \x01(\tR\x0fdeduplicationId\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf1\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb3\x03\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -385,16 +405,19 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x10lease_expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x0eleaseExpiresAt\x12)\n" +
 	"\amessage\x18\x06 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12B\n" +
 	"\x0flease_remaining\x18\a \x01(\v2\x19.google.protobuf.DurationR\x0eleaseRemaining\x12!\n" +
-	"\flast_attempt\x18\b \x01(\bR\vlastAttempt\"`\n" +
+	"\flast_attempt\x18\b \x01(\bR\vlastAttempt\x12@\n" +
+	"\x0elease_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\"`\n" +
 	"\x0eReceiptFailure\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x124\n" +
-	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*\xce\x01\n" +
+	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*\x9e\x02\n" +
 	"\x14ReceiptFailureReason\x12&\n" +
 	"\"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n" +
 	"!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n" +
 	"\x1eRECEIPT_FAILURE_REASON_EXPIRED\x10\x02\x12\x1f\n" +
 	"\x1bRECEIPT_FAILURE_REASON_GONE\x10\x03\x12\"\n" +
-	"\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04B>\n" +
+	"\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04\x12(\n" +
+	"$RECEIPT_FAILURE_REASON_DEAD_LETTERED\x10\x05\x12$\n" +
+	" RECEIPT_FAILURE_REASON_TIMED_OUT\x10\x06B>\n" +
 	"\x06bbq.v1B\fMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
@@ -428,12 +451,13 @@ var file_bbq_v1_message_proto_depIdxs = []int32{
 	6, // 4: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
 	1, // 5: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
 	5, // 6: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
-	0, // 7: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	5, // 7: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
+	0, // 8: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
+	9, // [9:9] is the sub-list for method output_type
+	9, // [9:9] is the sub-list for method input_type
+	9, // [9:9] is the sub-list for extension type_name
+	9, // [9:9] is the sub-list for extension extendee
+	0, // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_message_proto_init() }

@@ -193,9 +193,10 @@ type Overflow int32
 const (
 	// Selects the default, REJECT.
 	Overflow_OVERFLOW_UNSPECIFIED Overflow = 0
-	// The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL).
+	// A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in their source queue.
 	Overflow_OVERFLOW_REJECT Overflow = 1
-	// The oldest ready messages are dropped until the publish fits.
+	// New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
+	// room, but never more than came in, and never the only ready message. A redrive stops at the limit.
 	Overflow_OVERFLOW_DROP_OLDEST Overflow = 2
 )
 
@@ -240,14 +241,16 @@ func (Overflow) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
 }
 
-// Exponential backoff between attempts, applied after a nack or an expired lease.
+// Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
+// delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`.
 type RetryBackoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The delay after the first attempt: at least 1 ms.
+	// The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries then
+	// take turns with new messages.
 	Initial *durationpb.Duration `protobuf:"bytes,1,opt,name=initial,proto3" json:"initial,omitempty"`
-	// The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1.
+	// The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2.
 	Multiplier float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
-	// The upper bound on the delay: at most 12 h. Unset means 12 h.
+	// The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if that is longer.
 	Max           *durationpb.Duration `protobuf:"bytes,3,opt,name=max,proto3" json:"max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -313,14 +316,16 @@ type QueueSettings struct {
 	Delivery DeliveryMode `protobuf:"varint,2,opt,name=delivery,proto3,enum=bbq.v1.DeliveryMode" json:"delivery,omitempty"`
 	// When a publish is confirmed. Default: SYNCED.
 	Durability Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=bbq.v1.Durability" json:"durability,omitempty"`
-	// The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s.
+	// How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
+	// Default: 30 s.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
-	// queue. 0 means no limit.
-	MaxAttempts uint32 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// The delay between attempts. Default: none.
+	// The number of attempts after which a message is dead-lettered. 0 means no limit. Default: 25 in an
+	// UNORDERED queue, and no limit in FIFO and BY_KEY queues, where giving up would break the order.
+	MaxAttempts *uint32 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
+	// The delay between attempts. Default: 1 s, doubling up to 1 h.
 	RetryBackoff *RetryBackoff `protobuf:"bytes,6,opt,name=retry_backoff,json=retryBackoff,proto3" json:"retry_backoff,omitempty"`
-	// The queue that receives failed and expired messages. Must be in the same namespace. Default: none.
+	// The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
+	// server creates when it is first needed, and which the grants for this queue cover.
 	DeadLetterQueue string `protobuf:"bytes,7,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The time from the publish until a message expires. Default: no limit.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,8,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
@@ -337,9 +342,20 @@ type QueueSettings struct {
 	// If true, the queue accepts publishes but delivers nothing.
 	Paused bool `protobuf:"varint,14,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Free text: at most 256 bytes.
-	Description   string `protobuf:"bytes,15,opt,name=description,proto3" json:"description,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Description string `protobuf:"bytes,15,opt,name=description,proto3" json:"description,omitempty"`
+	// The longest time from a delivery to its ack or nack: 1 s to 30 days. After it the attempt fails, however
+	// often the lease was extended. Default: no limit.
+	ProcessingTimeout *durationpb.Duration `protobuf:"bytes,16,opt,name=processing_timeout,json=processingTimeout,proto3" json:"processing_timeout,omitempty"`
+	// The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
+	// it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back.
+	// Default: none.
+	Delay *durationpb.Duration `protobuf:"bytes,17,opt,name=delay,proto3" json:"delay,omitempty"`
+	// If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`.
+	DiscardDeadLetters bool `protobuf:"varint,18,opt,name=discard_dead_letters,json=discardDeadLetters,proto3" json:"discard_dead_letters,omitempty"`
+	// If true, a message whose time to live has passed becomes a dead letter. By default it is deleted.
+	DeadLetterExpired bool `protobuf:"varint,19,opt,name=dead_letter_expired,json=deadLetterExpired,proto3" json:"dead_letter_expired,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *QueueSettings) Reset() {
@@ -401,8 +417,8 @@ func (x *QueueSettings) GetLeaseDuration() *durationpb.Duration {
 }
 
 func (x *QueueSettings) GetMaxAttempts() uint32 {
-	if x != nil {
-		return x.MaxAttempts
+	if x != nil && x.MaxAttempts != nil {
+		return *x.MaxAttempts
 	}
 	return 0
 }
@@ -475,6 +491,34 @@ func (x *QueueSettings) GetDescription() string {
 		return x.Description
 	}
 	return ""
+}
+
+func (x *QueueSettings) GetProcessingTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.ProcessingTimeout
+	}
+	return nil
+}
+
+func (x *QueueSettings) GetDelay() *durationpb.Duration {
+	if x != nil {
+		return x.Delay
+	}
+	return nil
+}
+
+func (x *QueueSettings) GetDiscardDeadLetters() bool {
+	if x != nil {
+		return x.DiscardDeadLetters
+	}
+	return false
+}
+
+func (x *QueueSettings) GetDeadLetterExpired() bool {
+	if x != nil {
+		return x.DeadLetterExpired
+	}
+	return false
 }
 
 // A queue with its settings and statistics.
@@ -563,11 +607,12 @@ type QueueStats struct {
 	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of Subscribe streams and waiting Receive calls.
 	Consumers uint64 `protobuf:"varint,5,opt,name=consumers,proto3" json:"consumers,omitempty"`
-	// When the oldest message that has never been delivered was published or, if it was delayed, became ready.
-	// Unset if there is no such message. Only GetQueue and WatchStats set this field.
+	// When the oldest waiting message was published or, if it was delayed, first became ready. A message waits
+	// if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
+	// GetQueue and WatchStats set this field.
 	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
-	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue does
-	// not exist.
+	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
+	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
 	Blocked       uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
@@ -671,15 +716,15 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\n" +
 	"multiplier\x18\x02 \x01(\x01R\n" +
 	"multiplier\x12+\n" +
-	"\x03max\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03max\"\xd8\x05\n" +
+	"\x03max\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03max\"\xcb\a\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
 	"\n" +
 	"durability\x18\x03 \x01(\x0e2\x12.bbq.v1.DurabilityR\n" +
 	"durability\x12@\n" +
-	"\x0elease_duration\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12!\n" +
-	"\fmax_attempts\x18\x05 \x01(\rR\vmaxAttempts\x129\n" +
+	"\x0elease_duration\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12&\n" +
+	"\fmax_attempts\x18\x05 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x129\n" +
 	"\rretry_backoff\x18\x06 \x01(\v2\x14.bbq.v1.RetryBackoffR\fretryBackoff\x12*\n" +
 	"\x11dead_letter_queue\x18\a \x01(\tR\x0fdeadLetterQueue\x12;\n" +
 	"\ftime_to_live\x18\b \x01(\v2\x19.google.protobuf.DurationR\n" +
@@ -691,7 +736,12 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x14deduplication_window\x18\f \x01(\v2\x19.google.protobuf.DurationR\x13deduplicationWindow\x124\n" +
 	"\x16single_active_consumer\x18\r \x01(\bR\x14singleActiveConsumer\x12\x16\n" +
 	"\x06paused\x18\x0e \x01(\bR\x06paused\x12 \n" +
-	"\vdescription\x18\x0f \x01(\tR\vdescription\"\xb3\x01\n" +
+	"\vdescription\x18\x0f \x01(\tR\vdescription\x12H\n" +
+	"\x12processing_timeout\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\x11processingTimeout\x12/\n" +
+	"\x05delay\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x120\n" +
+	"\x14discard_dead_letters\x18\x12 \x01(\bR\x12discardDeadLetters\x12.\n" +
+	"\x13dead_letter_expired\x18\x13 \x01(\bR\x11deadLetterExpiredB\x0f\n" +
+	"\r_max_attempts\"\xb3\x01\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x129\n" +
@@ -766,15 +816,17 @@ var file_bbq_v1_queue_proto_depIdxs = []int32{
 	8,  // 7: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
 	3,  // 8: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
 	8,  // 9: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
-	5,  // 10: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	9,  // 11: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
-	7,  // 12: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	9,  // 13: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	8,  // 10: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
+	8,  // 11: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
+	5,  // 12: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
+	9,  // 13: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	7,  // 14: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
+	9,  // 15: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_proto_init() }
@@ -782,6 +834,7 @@ func file_bbq_v1_queue_proto_init() {
 	if File_bbq_v1_queue_proto != nil {
 		return
 	}
+	file_bbq_v1_queue_proto_msgTypes[1].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -338,23 +338,28 @@ type SubscribeRequest struct {
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// A label that ListLeases shows: at most 128 bytes. Optional.
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
-	// counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
-	// receives the next message of the queue or key only after it has settled the previous one.
+	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
+	// receives the next message of the queue or key only after it has settled the previous one. In a queue with
+	// a `processing_timeout`, it holds at most this many messages, so that none times out before it starts.
 	//
-	// 0 means that an attempt is counted for every delivery, and that the consumer itself processes ordered
-	// messages sequentially.
+	// 0 means that the consumer itself processes ordered messages sequentially.
 	Concurrency uint32 `protobuf:"varint,6,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
-	// its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
-	// over. Empty means no session.
+	// A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and
+	// a new stream with the same session takes them over. Until then they last:
+	//
+	// - `broker.session_reconnect_ms` (3 s), if the stream was cancelled or its connection closed;
+	// - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
+	// - until they expire, if the connection fell silent.
+	//
+	// Empty means no session.
 	Session string `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	// Requires `session`. The receipts from the previous stream that the consumer is still processing: at most
-	// 10,000. It keeps these leases. The session's other messages are requeued immediately, without counting an
-	// attempt.
+	// Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
+	// keeps these leases, even expired ones, unless their messages were leased again. The session's other
+	// messages are requeued immediately, without counting an attempt.
 	Receipts []string `protobuf:"bytes,8,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
-	// new ones, regardless of `max_in_flight`.
+	// new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
+	// counted, and the stream ends with OK.
 	Closing       bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -740,15 +745,21 @@ type NackRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`.
+	// The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
+	// `retry_backoff`. Ignored with `dead_letter` and `unstarted`.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
-	// If true, the messages are dead-lettered instead of retried.
+	// If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
+	// `snooze` may be set.
 	DeadLetter bool `protobuf:"varint,4,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
-	// Stored with a dead-lettered message: at most 1 KiB.
+	// Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
+	// letter. Ignored with `unstarted` and `snooze`.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// If true, the consumer has not started to process the messages: they are ready immediately and the attempt
-	// is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`.
-	Unstarted     bool `protobuf:"varint,6,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
+	// is not counted.
+	Unstarted bool `protobuf:"varint,6,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
+	// If true, the messages did not fail but cannot be processed yet: they come back after `delay` (1 s if
+	// unset), and the attempt is not counted.
+	Snooze        bool `protobuf:"varint,7,opt,name=snooze,proto3" json:"snooze,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -825,6 +836,13 @@ func (x *NackRequest) GetUnstarted() bool {
 	return false
 }
 
+func (x *NackRequest) GetSnooze() bool {
+	if x != nil {
+		return x.Snooze
+	}
+	return false
+}
+
 type NackResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipts that had no effect. All others succeeded.
@@ -876,7 +894,8 @@ type ExtendRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's `lease_duration`.
+	// The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
+	// queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1145,7 +1164,7 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\"A\n" +
 	"\vAckResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xc7\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xdf\x01\n" +
 	"\vNackRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12/\n" +
@@ -1153,7 +1172,8 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\vdead_letter\x18\x04 \x01(\bR\n" +
 	"deadLetter\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x1c\n" +
-	"\tunstarted\x18\x06 \x01(\bR\tunstarted\"B\n" +
+	"\tunstarted\x18\x06 \x01(\bR\tunstarted\x12\x16\n" +
+	"\x06snooze\x18\a \x01(\bR\x06snooze\"B\n" +
 	"\fNackResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x83\x01\n" +
 	"\rExtendRequest\x12\x14\n" +

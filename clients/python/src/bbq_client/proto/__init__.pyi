@@ -23,13 +23,17 @@ class ReceiptFailureReason(IntEnum):
     SUPERSEDED = 1
     """The message has since been leased again, under a newer receipt."""
     EXPIRED = 2
-    """The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this
+    """The lease has ended, and the message is waiting for redelivery. A late Ack still succeeds in this
     state."""
     GONE = 3
-    """The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
-    state."""
+    """The message has been acked, purged or dropped. A repeated Ack still succeeds in this state."""
     INVALID = 4
     """The receipt is malformed, belongs to another queue, or was never issued."""
+    DEAD_LETTERED = 5
+    """The message has become a dead letter, for example because the lease of its last attempt ended."""
+    TIMED_OUT = 6
+    """The queue's `processing_timeout` has ended the lease. A late Ack still succeeds until the message is
+    leased again."""
 
 class Message(_Message):
     """A message as a producer publishes it and a consumer receives it."""
@@ -47,13 +51,15 @@ class Message(_Message):
     above 0 with PRIORITY_NOT_SUPPORTED."""
     delay: Duration
     """The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or
-    zero means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED."""
+    zero means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject
+    a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic."""
     time_to_live: Duration
     """The time from the publish until the message expires. Must be positive, and can only shorten the queue's
     `time_to_live`. Unset means the queue's setting."""
     deduplication_id: str
     """Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
-    empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED."""
+    empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
+    is forgotten if its message is purged, deleted, dropped or discarded, or expires."""
     def __init__(
         self,
         *,
@@ -73,10 +79,10 @@ class Delivery(_Message):
     sequence: int
     """The sequence number of the message in its queue. Starts at 1 and follows publish order."""
     attempt: int
-    """The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
-    number can repeat."""
+    """The attempt number, starting at 1. A snooze, a shutdown and a delivery that was never started are not
+    counted, so a number can repeat."""
     published_at: Timestamp
-    """When the server accepted the message."""
+    """When the server first accepted the message. Dead-lettering and redrive do not change it."""
     lease_expires_at: Timestamp
     """When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues."""
     message: Message
@@ -86,6 +92,9 @@ class Delivery(_Message):
     clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues."""
     last_attempt: bool
     """True if the queue's `max_attempts` allows no further attempt."""
+    lease_duration: Duration
+    """The length of the lease. Extend it by this much, about three times per lease. Unset in AT_MOST_ONCE
+    queues."""
     def __init__(
         self,
         *,
@@ -97,6 +106,7 @@ class Delivery(_Message):
         message: Message | None = ...,
         lease_remaining: Duration | None = ...,
         last_attempt: bool = ...,
+        lease_duration: Duration | None = ...,
     ) -> None: ...
 
 class ReceiptFailure(_Message):
@@ -147,18 +157,21 @@ class Overflow(IntEnum):
     UNSPECIFIED = 0
     """Selects the default, REJECT."""
     REJECT = 1
-    """The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL)."""
+    """A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in their source queue."""
     DROP_OLDEST = 2
-    """The oldest ready messages are dropped until the publish fits."""
+    """New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
+    room, but never more than came in, and never the only ready message. A redrive stops at the limit."""
 
 class RetryBackoff(_Message):
-    """Exponential backoff between attempts, applied after a nack or an expired lease."""
+    """Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout.
+    Each delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`."""
     initial: Duration
-    """The delay after the first attempt: at least 1 ms."""
+    """The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries
+    then take turns with new messages."""
     multiplier: float
-    """The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1."""
+    """The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2."""
     max: Duration
-    """The upper bound on the delay: at most 12 h. Unset means 12 h."""
+    """The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if that is longer."""
     def __init__(
         self,
         *,
@@ -176,14 +189,16 @@ class QueueSettings(_Message):
     durability: int
     """When a publish is confirmed. Default: SYNCED."""
     lease_duration: Duration
-    """The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s."""
+    """How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
+    Default: 30 s."""
     max_attempts: int
-    """The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
-    queue. 0 means no limit."""
+    """The number of attempts after which a message is dead-lettered. 0 means no limit. Default: 25 in an
+    UNORDERED queue, and no limit in FIFO and BY_KEY queues, where giving up would break the order."""
     retry_backoff: RetryBackoff
-    """The delay between attempts. Default: none."""
+    """The delay between attempts. Default: 1 s, doubling up to 1 h."""
     dead_letter_queue: str
-    """The queue that receives failed and expired messages. Must be in the same namespace. Default: none."""
+    """The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
+    server creates when it is first needed, and which the grants for this queue cover."""
     time_to_live: Duration
     """The time from the publish until a message expires. Default: no limit."""
     max_messages: int
@@ -200,6 +215,17 @@ class QueueSettings(_Message):
     """If true, the queue accepts publishes but delivers nothing."""
     description: str
     """Free text: at most 256 bytes."""
+    processing_timeout: Duration
+    """The longest time from a delivery to its ack or nack: 1 s to 30 days. After it the attempt fails,
+    however often the lease was extended. Default: no limit."""
+    delay: Duration
+    """The time from the publish until a message becomes ready: at most 30 days. It applies to every message,
+    so it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds
+    back. Default: none."""
+    discard_dead_letters: bool
+    """If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`."""
+    dead_letter_expired: bool
+    """If true, a message whose time to live has passed becomes a dead letter. By default it is deleted."""
     def __init__(
         self,
         *,
@@ -207,7 +233,7 @@ class QueueSettings(_Message):
         delivery: int = ...,
         durability: int = ...,
         lease_duration: Duration | None = ...,
-        max_attempts: int = ...,
+        max_attempts: int | None = ...,
         retry_backoff: RetryBackoff | None = ...,
         dead_letter_queue: str = ...,
         time_to_live: Duration | None = ...,
@@ -218,6 +244,10 @@ class QueueSettings(_Message):
         single_active_consumer: bool = ...,
         paused: bool = ...,
         description: str = ...,
+        processing_timeout: Duration | None = ...,
+        delay: Duration | None = ...,
+        discard_dead_letters: bool = ...,
+        dead_letter_expired: bool = ...,
     ) -> None: ...
 
 class Queue(_Message):
@@ -252,11 +282,12 @@ class QueueStats(_Message):
     consumers: int
     """The number of Subscribe streams and waiting Receive calls."""
     oldest_published_at: Timestamp
-    """When the oldest message that has never been delivered was published or, if it was delayed, became
-    ready. Unset if there is no such message. Only GetQueue and WatchStats set this field."""
+    """When the oldest waiting message was published or, if it was delayed, first became ready. A message
+    waits if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
+    GetQueue and WatchStats set this field."""
     dead: int
-    """The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue
-    does not exist."""
+    """The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
+    full, missing or cannot be created; ExplainDelivery gives the cause and the remedy."""
     blocked: int
     """The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY
     queue."""
@@ -302,13 +333,14 @@ class BlockedReason(IntEnum):
     NO_CONSUMER = 4
     """The queue has no consumers."""
     BUSY = 5
-    """All eligible consumers have reached their in-flight limit."""
+    """All eligible consumers have reached their in-flight limit, or their limit of one message that is
+    suspected of crashing consumers."""
     LEASED = 6
     """The message is leased to a consumer."""
     DELAYED = 7
     """The message is waiting for its delay or retry backoff to end."""
     ORDER = 8
-    """The queue is ordered, and an earlier message must be settled first."""
+    """The queue is ordered, and another message of the queue or key must be settled first."""
     DEAD = 9
     """The message is waiting to be moved to the dead-letter queue."""
     LIMIT = 10
@@ -539,11 +571,14 @@ class PeekedMessage(_Message):
     state: int
     """The current state."""
     attempt: int
-    """The number of attempts counted so far."""
+    """The number of attempts counted so far. For a dead letter that has not been delivered from this queue,
+    the number of attempts in the queue that it came from."""
     published_at: Timestamp
-    """When the server accepted the message."""
+    """When the server first accepted the message. Dead-lettering and redrive do not change it."""
     message: Message
     """The message as published."""
+    last_failure: Failure
+    """The message's most recent failed attempt. Unset if there was none."""
     def __init__(
         self,
         *,
@@ -552,6 +587,26 @@ class PeekedMessage(_Message):
         attempt: int = ...,
         published_at: Timestamp | None = ...,
         message: Message | None = ...,
+        last_failure: Failure | None = ...,
+    ) -> None: ...
+
+class Failure(_Message):
+    """A failed attempt to process a message."""
+    error: str
+    """The `reason` of the nack, or the server's description of how the lease ended."""
+    consumer_name: str
+    """The `consumer_name` from the consumer's request."""
+    peer: str
+    """The consumer's network address."""
+    failed_at: Timestamp
+    """When the attempt failed."""
+    def __init__(
+        self,
+        *,
+        error: str = ...,
+        consumer_name: str = ...,
+        peer: str = ...,
+        failed_at: Timestamp | None = ...,
     ) -> None: ...
 
 class ListLeasesRequest(_Request[ListLeasesResponse]):
@@ -628,7 +683,8 @@ class ExplainDeliveryResponse(_Message):
     blocked_reason: int
     """What prevents delivery."""
     explanation: str
-    """A human-readable description with the relevant names, counts and times."""
+    """A human-readable description with the relevant names, counts and times, and the last failure of a
+    waiting message."""
     advice: str
     """A suggested remedy; empty if no action is needed."""
     def __init__(
@@ -715,7 +771,9 @@ class PromoteMessagesResponse(_Message):
 
 class RedriveMessagesRequest(_StreamRequest[RedriveMessagesResponse]):
     queue: str
-    """The name of the dead-letter queue."""
+    """A dead-letter queue, or a queue whose dead letters are to be moved out of its dead-letter queue. A
+    queue counts as a dead-letter queue if it is one now, if its first messages include a dead letter, or if
+    `source_queue` names another queue."""
     max_messages: int
     """The maximum number of messages to move. 0 means no limit."""
     source_queue: str
@@ -740,11 +798,14 @@ class RedriveMessagesResponse(_Message):
     """The number of messages moved so far."""
     remaining: int
     """An upper bound on the number of messages still to be moved."""
+    dead_letter_queue: str
+    """The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet."""
     def __init__(
         self,
         *,
         moved: int = ...,
         remaining: int = ...,
+        dead_letter_queue: str = ...,
     ) -> None: ...
 
 class Topic(_Message):
@@ -1293,22 +1354,24 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     consumer_name: str
     """A label that ListLeases shows: at most 128 bytes. Optional."""
     concurrency: int
-    """The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
-    counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
-    receives the next message of the queue or key only after it has settled the previous one. 0 means that an
-    attempt is counted for every delivery, and that the consumer itself processes ordered messages
-    sequentially."""
+    """The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
+    receives the next message of the queue or key only after it has settled the previous one. In a queue with
+    a `processing_timeout`, it holds at most this many messages, so that none times out before it starts. 0
+    means that the consumer itself processes ordered messages sequentially."""
     session: str
-    """A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
-    its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
-    over. Empty means no session."""
+    """A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases,
+    and a new stream with the same session takes them over. Until then they last: -
+    `broker.session_reconnect_ms` (3 s), if the stream was cancelled or its connection closed; -
+    `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader; - until
+    they expire, if the connection fell silent. Empty means no session."""
     receipts: RepeatedScalarFieldContainer[str]
-    """Requires `session`. The receipts from the previous stream that the consumer is still processing: at
-    most 10,000. It keeps these leases. The session's other messages are requeued immediately, without
-    counting an attempt."""
+    """Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
+    keeps these leases, even expired ones, unless their messages were leased again. The session's other
+    messages are requeued immediately, without counting an attempt."""
     closing: bool
     """Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
-    new ones, regardless of `max_in_flight`."""
+    new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
+    counted, and the stream ends with OK."""
     def __init__(
         self,
         *,
@@ -1395,14 +1458,20 @@ class NackRequest(_Request[NackResponse]):
     receipts: RepeatedScalarFieldContainer[str]
     """1 to 10,000 receipts (`limits.batch_items`)."""
     delay: Duration
-    """The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`."""
+    """The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
+    `retry_backoff`. Ignored with `dead_letter` and `unstarted`."""
     dead_letter: bool
-    """If true, the messages are dead-lettered instead of retried."""
+    """If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted`
+    and `snooze` may be set."""
     reason: str
-    """Stored with a dead-lettered message: at most 1 KiB."""
+    """Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
+    letter. Ignored with `unstarted` and `snooze`."""
     unstarted: bool
     """If true, the consumer has not started to process the messages: they are ready immediately and the
-    attempt is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`."""
+    attempt is not counted."""
+    snooze: bool
+    """If true, the messages did not fail but cannot be processed yet: they come back after `delay` (1 s if
+    unset), and the attempt is not counted."""
     def __init__(
         self,
         *,
@@ -1412,6 +1481,7 @@ class NackRequest(_Request[NackResponse]):
         dead_letter: bool = ...,
         reason: str = ...,
         unstarted: bool = ...,
+        snooze: bool = ...,
     ) -> None: ...
 
 class NackResponse(_Message):
@@ -1429,8 +1499,8 @@ class ExtendRequest(_Request[ExtendResponse]):
     receipts: RepeatedScalarFieldContainer[str]
     """1 to 10,000 receipts (`limits.batch_items`)."""
     lease_duration: Duration
-    """The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's
-    `lease_duration`."""
+    """The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means
+    the queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`."""
     def __init__(
         self,
         *,

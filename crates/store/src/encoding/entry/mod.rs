@@ -11,9 +11,9 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    ClockOffset, Command, Content, CountedAttempts, Duration, Fanout, IdempotencyKey, LeaseCandidate,
-    LeaseOwnerId, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, Priority,
-    Publication, QueueId, Retry, Sequence, Timestamp,
+    ClockOffset, Command, Content, Duration, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwnerId,
+    LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, Priority, Publication, QueueId,
+    Retry, Sequence, StreamEnd, Timestamp,
 };
 use bytes::Bytes;
 
@@ -167,10 +167,17 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_lease_refs(out, lease_refs);
             put_varint(out, duration.0);
         }
-        Command::Release { queue, lease_owner, counted, limit } => {
+        Command::Release { queue, lease_owner, ended_by, limit } => {
             put_tag(6, Some(*queue));
             put_varint(out, lease_owner.0);
-            put_counted_attempts(out, counted);
+            put_stream_end(out, *ended_by);
+            put_varint(out, u64::from(*limit));
+        }
+        Command::Detach { queue, lease_owner, ended_by, wait, limit } => {
+            put_tag(18, Some(*queue));
+            put_varint(out, lease_owner.0);
+            put_stream_end(out, *ended_by);
+            put_varint(out, wait.0);
             put_varint(out, u64::from(*limit));
         }
         Command::Resume { queue, terms, lease_refs } => {
@@ -230,6 +237,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_tag(21, Some(*queue));
             put_settings(out, settings);
         }
+        Command::CreateDeadLetterQueue { queue } => put_tag(29, Some(*queue)),
         Command::DeleteQueue { queue } => put_tag(22, Some(*queue)),
         Command::PurgeQueue { queue } => put_tag(23, Some(*queue)),
         Command::PurgeUntracked { queue } => put_tag(24, Some(*queue)),
@@ -267,7 +275,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
         6 => Command::Release {
             queue: read_queue_id(input)?,
             lease_owner: LeaseOwnerId(input.varint()?),
-            counted: read_counted_attempts(input)?,
+            ended_by: read_stream_end(input)?,
             limit: input.varint_u32()?,
         },
         7 => Command::Resume {
@@ -299,8 +307,16 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
             queue: read_queue_id(input)?,
             sequences: read_list(input, 1, |input| input.varint().map(Sequence))?,
         },
+        18 => Command::Detach {
+            queue: read_queue_id(input)?,
+            lease_owner: LeaseOwnerId(input.varint()?),
+            ended_by: read_stream_end(input)?,
+            wait: Duration(input.varint()?),
+            limit: input.varint_u32()?,
+        },
         20 => Command::CreateQueue { name: read_queue_name(input)?, settings: read_settings(input)? },
         21 => Command::UpdateQueue { queue: read_queue_id(input)?, settings: read_settings(input)? },
+        29 => Command::CreateDeadLetterQueue { queue: read_queue_id(input)? },
         22 => Command::DeleteQueue { queue: read_queue_id(input)? },
         23 => Command::PurgeQueue { queue: read_queue_id(input)? },
         24 => Command::PurgeUntracked { queue: read_queue_id(input)? },
@@ -315,42 +331,13 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
     })
 }
 
-/// Encodes which delivery attempts count towards `max_attempts`: 0 for none, 1 for all, or 2 followed by a
-/// list of delta-encoded sequences.
-fn put_counted_attempts(out: &mut Vec<u8>, counted: &CountedAttempts) {
-    match counted {
-        CountedAttempts::None => out.push(0),
-        CountedAttempts::All => out.push(1),
-        CountedAttempts::Only(sequences) => {
-            out.push(2);
-            put_varint(out, to_u64(sequences.len()));
-            let mut previous = 0;
-            for sequence in sequences.iter() {
-                put_varint(out, sequence.0 - previous);
-                previous = sequence.0;
-            }
-        }
-    }
+/// Encodes who ended a stream: 0 for the server, 1 for the consumer.
+fn put_stream_end(out: &mut Vec<u8>, ended_by: StreamEnd) {
+    out.push(u8::from(ended_by == StreamEnd::Consumer));
 }
 
-fn read_counted_attempts(input: &mut Input<'_>) -> Result<CountedAttempts, Malformed> {
-    match input.u8()? {
-        0 => Ok(CountedAttempts::None),
-        1 => Ok(CountedAttempts::All),
-        2 => {
-            let (count, mut previous) = (input.count(1)?, 0_u64);
-            let read_next = |_| {
-                previous =
-                    previous.checked_add(input.varint()?).ok_or(Malformed("a sequence is too large"))?;
-                Ok(Sequence(previous))
-            };
-            (0..count)
-                .map(read_next)
-                .collect::<Result<Vec<_>, _>>()
-                .map(|sequences| CountedAttempts::Only(sequences.into()))
-        }
-        _ => Err(Malformed("unknown kind of counted attempts")),
-    }
+fn read_stream_end(input: &mut Input<'_>) -> Result<StreamEnd, Malformed> {
+    Ok(if read_flag(input)? { StreamEnd::Consumer } else { StreamEnd::Server })
 }
 
 fn put_lease_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
@@ -381,7 +368,8 @@ fn read_message_ref(input: &mut Input<'_>) -> Result<MessageRef, Malformed> {
     })
 }
 
-/// Encodes a retry policy: 0 for the queue's backoff, 1 and a delay, 2 for never, or 3 for not started.
+/// Encodes a retry policy: 0 for the queue's backoff, 1 and a delay, 2 for never, 3 for not started, or
+/// 4 and the delay of a snooze.
 fn put_retry(out: &mut Vec<u8>, retry: Retry) {
     match retry {
         Retry::Backoff => out.push(0),
@@ -391,6 +379,10 @@ fn put_retry(out: &mut Vec<u8>, retry: Retry) {
         }
         Retry::Never => out.push(2),
         Retry::Unstarted => out.push(3),
+        Retry::Snooze(delay) => {
+            out.push(4);
+            put_varint(out, delay.0);
+        }
     }
 }
 
@@ -400,6 +392,7 @@ fn read_retry(input: &mut Input<'_>) -> Result<Retry, Malformed> {
         1 => Retry::After(Duration(input.varint()?)),
         2 => Retry::Never,
         3 => Retry::Unstarted,
+        4 => Retry::Snooze(Duration(input.varint()?)),
         _ => return Err(Malformed("unknown retry policy")),
     })
 }

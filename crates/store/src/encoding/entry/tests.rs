@@ -61,7 +61,7 @@ fn commands() -> Vec<Command> {
         },
         Command::Nack { queue, lease_refs: vec![lease_ref(1)], retry: Retry::Unstarted, reason: "".into() },
         Command::Extend { queue, lease_refs: vec![lease_ref(4)], duration: Duration(5) },
-        Command::Release { queue, lease_owner: LeaseOwnerId(6), counted: CountedAttempts::All, limit: 7 },
+        Command::Release { queue, lease_owner: LeaseOwnerId(6), ended_by: StreamEnd::Consumer, limit: 7 },
         Command::ReleaseOldStreams { limit: 3, sessions: false },
         Command::PurgeUntracked { queue },
         Command::PurgeTracked { queue, from: Sequence(2), until: Sequence(9), limit: 5 },
@@ -224,20 +224,31 @@ fn session_commands_match_golden_bytes_and_round_trip() {
         duration: Duration(3),
         consumer: consumer.into(),
     };
-    let counted = CountedAttempts::Only([Sequence(4), Sequence(9)].into());
     let commands = [
         Command::StartEpoch { limit: 9, grace: Duration(5) },
         Command::ReleaseOldStreams { limit: 3, sessions: true },
-        Command::Release { queue, lease_owner, counted, limit: 1 },
+        Command::Release { queue, lease_owner, ended_by: StreamEnd::Server, limit: 1 },
+        Command::Detach { queue, lease_owner, ended_by: StreamEnd::Consumer, wait: Duration(300), limit: 2 },
+        Command::Nack {
+            queue,
+            lease_refs: vec![lease_ref(1)],
+            retry: Retry::Snooze(Duration(9)),
+            reason: "".into(),
+        },
         Command::Resume { queue, terms, lease_refs: vec![lease_ref(8)] },
     ];
     let bytes = encode(1, &commands);
-    let golden: [&[u8]; 5] = [
-        &[1, 0, 0, 0, 0, 0, 0, 0, 1, 11, 9, 5, 12, 3, 1, 6, 7, 6, 2, 2, 4, 5, 1, 7, 7, 1, 6, 3, 0, 0, 35],
+    let golden: [&[u8]; 10] = [
+        &[1, 0, 0, 0, 0, 0, 0, 0, 1],
+        &[11, 9, 5],
+        &[12, 3, 1],
+        &[6, 7, 6, 0, 1],
+        &[18, 7, 6, 1, 0xac, 2, 2],
+        &[4, 7, 1, 1, 2, 3, 4, 9, 0],
+        &[7, 7, 1, 6, 3, 0, 0, 35],
         b"h2 0000000000000001",
         b"0000000000000002",
-        &[1, 8],
-        &bytes[bytes.len() - 2..],
+        &[1, 8, 2, 3],
     ];
     assert_eq!(bytes, golden.concat());
     assert_eq!(decode(&bytes), Ok((Timestamp(1), commands.to_vec())));
@@ -279,4 +290,12 @@ fn no_input_makes_decoding_panic() {
         let entry = [&[1, 0, 0, 0, 0, 0, 0, 0, 0, bytes[0] % 34][..], &bytes[1..]].concat();
         _ = decode(&entry.into());
     }
+}
+
+#[test]
+fn creating_a_dead_letter_queue_matches_golden_bytes_and_round_trips() {
+    let commands = [Command::CreateDeadLetterQueue { queue: QueueId(7) }];
+    let bytes = encode(1, &commands);
+    assert_eq!(bytes[9..], [29, 7]);
+    assert_eq!(read_command(&mut Input::new(&bytes[9..]), &bytes), Ok(commands[0].clone()));
 }

@@ -116,7 +116,7 @@ type AdminServiceClient interface {
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
 	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Deletes all messages that are not leased.
+	// Deletes all messages that are not leased, and forgets all deduplication IDs but those of leased messages.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
@@ -127,10 +127,11 @@ type AdminServiceClient interface {
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready immediately, by sequence number or filter.
+	// Makes delayed messages ready immediately, by sequence number or filter. The queue's `delay` ends in
+	// publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
-	// stop.
+	// stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`; the rest stays where it is.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*connect.ServerStreamForClient[v1.RedriveMessagesResponse], error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
@@ -583,7 +584,7 @@ type AdminServiceHandler interface {
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
 	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Deletes all messages that are not leased.
+	// Deletes all messages that are not leased, and forgets all deduplication IDs but those of leased messages.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
@@ -594,10 +595,11 @@ type AdminServiceHandler interface {
 	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready immediately, by sequence number or filter.
+	// Makes delayed messages ready immediately, by sequence number or filter. The queue's `delay` ends in
+	// publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
-	// stop.
+	// stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`; the rest stays where it is.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)

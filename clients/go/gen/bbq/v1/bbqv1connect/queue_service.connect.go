@@ -54,17 +54,18 @@ type QueueServiceClient interface {
 	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
 	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
-	// requeued.
+	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
+	// messages are ready at once and the attempt counts. With one, the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
 	// Acknowledges messages, which removes them from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Returns messages to the queue for another attempt, or dead-letters them.
+	// Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
-	// Resets leases to expire `lease_duration` from now.
+	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
+	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid.
@@ -205,17 +206,18 @@ type QueueServiceHandler interface {
 	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
 	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
-	// requeued.
+	// Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
+	// messages are ready at once and the attempt counts. With one, the leases outlive the stream.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
 	// Acknowledges messages, which removes them from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Returns messages to the queue for another attempt, or dead-letters them.
+	// Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
-	// Resets leases to expire `lease_duration` from now.
+	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
+	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid.

@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/admin_service.proto.
  */
 export const file_bbq_v1_admin_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSKrAQoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZSJJChFMaXN0TGVhc2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglwYWdlX3NpemUYAiABKA0SEgoKcGFnZV90b2tlbhgDIAEoCSJMChJMaXN0TGVhc2VzUmVzcG9uc2USHQoGbGVhc2VzGAEgAygLMg0uYmJxLnYxLkxlYXNlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLWAQoFTGVhc2USEAoIc2VxdWVuY2UYASABKAQSDwoHYXR0ZW1wdBgCIAEoDRIVCg1jb25zdW1lcl9uYW1lGAMgASgJEgwKBHBlZXIYBCABKAkSEQoJdHJhbnNwb3J0GAUgASgJEi0KCWxlYXNlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKZXhwaXJlc19hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEwoLdmlhX3JlY2VpdmUYCCABKAgiOQoWRXhwbGFpbkRlbGl2ZXJ5UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghzZXF1ZW5jZRgCIAEoBCJtChdFeHBsYWluRGVsaXZlcnlSZXNwb25zZRItCg5ibG9ja2VkX3JlYXNvbhgBIAEoDjIVLmJicS52MS5CbG9ja2VkUmVhc29uEhMKC2V4cGxhbmF0aW9uGAIgASgJEg4KBmFkdmljZRgDIAEoCSKiAQoNTWVzc2FnZUZpbHRlchIjCgVzdGF0ZRgBIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSOQoKYXR0cmlidXRlcxgCIAMoCzIlLmJicS52MS5NZXNzYWdlRmlsdGVyLkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJ0ChVEZWxldGVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJc2VxdWVuY2VzGAIgAygEEiUKBmZpbHRlchgDIAEoCzIVLmJicS52MS5NZXNzYWdlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YBCABKAkiQgoWRGVsZXRlTWVzc2FnZXNSZXNwb25zZRIPCgdkZWxldGVkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJ1ChZQcm9tb3RlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXNlcXVlbmNlcxgCIAMoBBIlCgZmaWx0ZXIYAyABKAsyFS5iYnEudjEuTWVzc2FnZUZpbHRlchISCgpwYWdlX3Rva2VuGAQgASgJIkQKF1Byb21vdGVNZXNzYWdlc1Jlc3BvbnNlEhAKCHByb21vdGVkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJ8ChZSZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhQKDG1heF9tZXNzYWdlcxgCIAEoBBIUCgxzb3VyY2VfcXVldWUYAyABKAkSFAoMdGFyZ2V0X3F1ZXVlGAQgASgJEhEKCXNlcXVlbmNlcxgFIAMoBCI7ChdSZWRyaXZlTWVzc2FnZXNSZXNwb25zZRINCgVtb3ZlZBgBIAEoBBIRCglyZW1haW5pbmcYAiABKAQiaAoFVG9waWMSDAoEbmFtZRgBIAEoCRIhCghiaW5kaW5ncxgCIAMoCzIPLmJicS52MS5CaW5kaW5nEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIpEBCgdCaW5kaW5nEg0KBXF1ZXVlGAEgASgJEg8KB3BhdHRlcm4YAiABKAkSMwoKYXR0cmlidXRlcxgDIAMoCzIfLmJicS52MS5CaW5kaW5nLkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIiChJDcmVhdGVUb3BpY1JlcXVlc3QSDAoEbmFtZRgBIAEoCSIzChNDcmVhdGVUb3BpY1Jlc3BvbnNlEhwKBXRvcGljGAEgASgLMg0uYmJxLnYxLlRvcGljIjoKEUxpc3RUb3BpY3NSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJIkwKEkxpc3RUb3BpY3NSZXNwb25zZRIdCgZ0b3BpY3MYASADKAsyDS5iYnEudjEuVG9waWMSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIiIKEkRlbGV0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIhUKE0RlbGV0ZVRvcGljUmVzcG9uc2UiRwoUQ3JlYXRlQmluZGluZ1JlcXVlc3QSDQoFdG9waWMYASABKAkSIAoHYmluZGluZxgCIAEoCzIPLmJicS52MS5CaW5kaW5nIhcKFUNyZWF0ZUJpbmRpbmdSZXNwb25zZSJHChREZWxldGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVRGVsZXRlQmluZGluZ1Jlc3BvbnNlIl8KEVdhdGNoU3RhdHNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEisKCGludGVydmFsGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg4KBnByZWZpeBgDIAEoCSJ0ChJXYXRjaFN0YXRzUmVzcG9uc2USJgoCYXQYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiMKBnF1ZXVlcxgCIAMoCzITLmJicS52MS5RdWV1ZVJlcG9ydBIRCgl0cnVuY2F0ZWQYAyABKAgitQEKC1F1ZXVlUmVwb3J0Eg0KBXF1ZXVlGAEgASgJEiEKBXN0YXRzGAIgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMSHAoUcHVibGlzaGVkX3Blcl9zZWNvbmQYAyABKAESHAoUZGVsaXZlcmVkX3Blcl9zZWNvbmQYBCABKAESGAoQYWNrZWRfcGVyX3NlY29uZBgFIAEoARIeChZyZWRlbGl2ZXJlZF9wZXJfc2Vjb25kGAYgASgBIkYKBUdyYW50EiYKCnBlcm1pc3Npb24YASABKA4yEi5iYnEudjEuUGVybWlzc2lvbhIVCg1xdWV1ZV9wYXR0ZXJuGAIgASgJIuwBCgVUb2tlbhIKCgJpZBgBIAEoCRIMCgRuYW1lGAIgASgJEh0KBmdyYW50cxgDIAMoCzINLmJicS52MS5HcmFudBIuCgpjcmVhdGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIYChBjZXJ0aWZpY2F0ZV9uYW1lGAYgASgJEjAKDGxhc3RfdXNlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAijAEKEkNyZWF0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJEh0KBmdyYW50cxgCIAMoCzINLmJicS52MS5HcmFudBIvCgx0aW1lX3RvX2xpdmUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGAoQY2VydGlmaWNhdGVfbmFtZRgEIAEoCSJDChNDcmVhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSI6ChFMaXN0VG9rZW5zUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCSJMChJMaXN0VG9rZW5zUmVzcG9uc2USHQoGdG9rZW5zGAEgAygLMg0uYmJxLnYxLlRva2VuEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJMChJSb3RhdGVUb2tlblJlcXVlc3QSCgoCaWQYASABKAkSKgoHb3ZlcmxhcBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJDChNSb3RhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSIgChJSZXZva2VUb2tlblJlcXVlc3QSCgoCaWQYASABKAkiFQoTUmV2b2tlVG9rZW5SZXNwb25zZSIPCg1CYWNrdXBSZXF1ZXN0IjMKDkJhY2t1cFJlc3BvbnNlEgwKBGRhdGEYASABKAwSEwoLdG90YWxfYnl0ZXMYAiABKAQqrgEKDE1lc3NhZ2VTdGF0ZRIdChlNRVNTQUdFX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTTUVTU0FHRV9TVEFURV9SRUFEWRABEhkKFU1FU1NBR0VfU1RBVEVfREVMQVlFRBACEhgKFE1FU1NBR0VfU1RBVEVfTEVBU0VEEAMSGQoVTUVTU0FHRV9TVEFURV9CTE9DS0VEEAQSFgoSTUVTU0FHRV9TVEFURV9ERUFEEAUqugIKDUJsb2NrZWRSZWFzb24SHgoaQkxPQ0tFRF9SRUFTT05fVU5TUEVDSUZJRUQQABIYChRCTE9DS0VEX1JFQVNPTl9FTVBUWRABEhcKE0JMT0NLRURfUkVBU09OX0dPTkUQAhIZChVCTE9DS0VEX1JFQVNPTl9QQVVTRUQQAxIeChpCTE9DS0VEX1JFQVNPTl9OT19DT05TVU1FUhAEEhcKE0JMT0NLRURfUkVBU09OX0JVU1kQBRIZChVCTE9DS0VEX1JFQVNPTl9MRUFTRUQQBhIaChZCTE9DS0VEX1JFQVNPTl9ERUxBWUVEEAcSGAoUQkxPQ0tFRF9SRUFTT05fT1JERVIQCBIXChNCTE9DS0VEX1JFQVNPTl9ERUFEEAkSGAoUQkxPQ0tFRF9SRUFTT05fTElNSVQQCiqFAQoKUGVybWlzc2lvbhIaChZQRVJNSVNTSU9OX1VOU1BFQ0lGSUVEEAASFgoSUEVSTUlTU0lPTl9QVUJMSVNIEAESFgoSUEVSTUlTU0lPTl9DT05TVU1FEAISFQoRUEVSTUlTU0lPTl9NQU5BR0UQAxIUChBQRVJNSVNTSU9OX0FETUlOEAQysA4KDEFkbWluU2VydmljZRJFCglHZXRTZXJ2ZXISGC5iYnEudjEuR2V0U2VydmVyUmVxdWVzdBoZLmJicS52MS5HZXRTZXJ2ZXJSZXNwb25zZSIDkAIBEksKC0NyZWF0ZVF1ZXVlEhouYmJxLnYxLkNyZWF0ZVF1ZXVlUmVxdWVzdBobLmJicS52MS5DcmVhdGVRdWV1ZVJlc3BvbnNlIgOQAgISQgoIR2V0UXVldWUSFy5iYnEudjEuR2V0UXVldWVSZXF1ZXN0GhguYmJxLnYxLkdldFF1ZXVlUmVzcG9uc2UiA5ACARJICgpMaXN0UXVldWVzEhkuYmJxLnYxLkxpc3RRdWV1ZXNSZXF1ZXN0GhouYmJxLnYxLkxpc3RRdWV1ZXNSZXNwb25zZSIDkAIBEksKC1VwZGF0ZVF1ZXVlEhouYmJxLnYxLlVwZGF0ZVF1ZXVlUmVxdWVzdBobLmJicS52MS5VcGRhdGVRdWV1ZVJlc3BvbnNlIgOQAgISRgoLRGVsZXRlUXVldWUSGi5iYnEudjEuRGVsZXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLkRlbGV0ZVF1ZXVlUmVzcG9uc2USQwoKUHVyZ2VRdWV1ZRIZLmJicS52MS5QdXJnZVF1ZXVlUmVxdWVzdBoaLmJicS52MS5QdXJnZVF1ZXVlUmVzcG9uc2USTgoMUGVla01lc3NhZ2VzEhsuYmJxLnYxLlBlZWtNZXNzYWdlc1JlcXVlc3QaHC5iYnEudjEuUGVla01lc3NhZ2VzUmVzcG9uc2UiA5ACARJICgpMaXN0TGVhc2VzEhkuYmJxLnYxLkxpc3RMZWFzZXNSZXF1ZXN0GhouYmJxLnYxLkxpc3RMZWFzZXNSZXNwb25zZSIDkAIBElcKD0V4cGxhaW5EZWxpdmVyeRIeLmJicS52MS5FeHBsYWluRGVsaXZlcnlSZXF1ZXN0Gh8uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlc3BvbnNlIgOQAgESVAoORGVsZXRlTWVzc2FnZXMSHS5iYnEudjEuRGVsZXRlTWVzc2FnZXNSZXF1ZXN0Gh4uYmJxLnYxLkRlbGV0ZU1lc3NhZ2VzUmVzcG9uc2UiA5ACAhJXCg9Qcm9tb3RlTWVzc2FnZXMSHi5iYnEudjEuUHJvbW90ZU1lc3NhZ2VzUmVxdWVzdBofLmJicS52MS5Qcm9tb3RlTWVzc2FnZXNSZXNwb25zZSIDkAICElQKD1JlZHJpdmVNZXNzYWdlcxIeLmJicS52MS5SZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Gh8uYmJxLnYxLlJlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlMAESSwoLQ3JlYXRlVG9waWMSGi5iYnEudjEuQ3JlYXRlVG9waWNSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVRvcGljUmVzcG9uc2UiA5ACAhJICgpMaXN0VG9waWNzEhkuYmJxLnYxLkxpc3RUb3BpY3NSZXF1ZXN0GhouYmJxLnYxLkxpc3RUb3BpY3NSZXNwb25zZSIDkAIBEkYKC0RlbGV0ZVRvcGljEhouYmJxLnYxLkRlbGV0ZVRvcGljUmVxdWVzdBobLmJicS52MS5EZWxldGVUb3BpY1Jlc3BvbnNlElEKDUNyZWF0ZUJpbmRpbmcSHC5iYnEudjEuQ3JlYXRlQmluZGluZ1JlcXVlc3QaHS5iYnEudjEuQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIgOQAgISTAoNRGVsZXRlQmluZGluZxIcLmJicS52MS5EZWxldGVCaW5kaW5nUmVxdWVzdBodLmJicS52MS5EZWxldGVCaW5kaW5nUmVzcG9uc2USSgoKV2F0Y2hTdGF0cxIZLmJicS52MS5XYXRjaFN0YXRzUmVxdWVzdBoaLmJicS52MS5XYXRjaFN0YXRzUmVzcG9uc2UiA5ACATABEkYKC0NyZWF0ZVRva2VuEhouYmJxLnYxLkNyZWF0ZVRva2VuUmVxdWVzdBobLmJicS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkgKCkxpc3RUb2tlbnMSGS5iYnEudjEuTGlzdFRva2Vuc1JlcXVlc3QaGi5iYnEudjEuTGlzdFRva2Vuc1Jlc3BvbnNlIgOQAgESRgoLUm90YXRlVG9rZW4SGi5iYnEudjEuUm90YXRlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLlJvdGF0ZVRva2VuUmVzcG9uc2USRgoLUmV2b2tlVG9rZW4SGi5iYnEudjEuUmV2b2tlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLlJldm9rZVRva2VuUmVzcG9uc2USPgoGQmFja3VwEhUuYmJxLnYxLkJhY2t1cFJlcXVlc3QaFi5iYnEudjEuQmFja3VwUmVzcG9uc2UiA5ACATABQkMKBmJicS52MUIRQWRtaW5TZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
+  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLSAQoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZRIlCgxsYXN0X2ZhaWx1cmUYBiABKAsyDy5iYnEudjEuRmFpbHVyZSJsCgdGYWlsdXJlEg0KBWVycm9yGAEgASgJEhUKDWNvbnN1bWVyX25hbWUYAiABKAkSDAoEcGVlchgDIAEoCRItCglmYWlsZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkkKEUxpc3RMZWFzZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIkwKEkxpc3RMZWFzZXNSZXNwb25zZRIdCgZsZWFzZXMYASADKAsyDS5iYnEudjEuTGVhc2USFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJItYBCgVMZWFzZRIQCghzZXF1ZW5jZRgBIAEoBBIPCgdhdHRlbXB0GAIgASgNEhUKDWNvbnN1bWVyX25hbWUYAyABKAkSDAoEcGVlchgEIAEoCRIRCgl0cmFuc3BvcnQYBSABKAkSLQoJbGVhc2VkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBITCgt2aWFfcmVjZWl2ZRgIIAEoCCI5ChZFeHBsYWluRGVsaXZlcnlSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIm0KF0V4cGxhaW5EZWxpdmVyeVJlc3BvbnNlEi0KDmJsb2NrZWRfcmVhc29uGAEgASgOMhUuYmJxLnYxLkJsb2NrZWRSZWFzb24SEwoLZXhwbGFuYXRpb24YAiABKAkSDgoGYWR2aWNlGAMgASgJIqIBCg1NZXNzYWdlRmlsdGVyEiMKBXN0YXRlGAEgASgOMhQuYmJxLnYxLk1lc3NhZ2VTdGF0ZRI5CgphdHRyaWJ1dGVzGAIgAygLMiUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXIuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBInQKFURlbGV0ZU1lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglzZXF1ZW5jZXMYAiADKAQSJQoGZmlsdGVyGAMgASgLMhUuYmJxLnYxLk1lc3NhZ2VGaWx0ZXISEgoKcGFnZV90b2tlbhgEIAEoCSJCChZEZWxldGVNZXNzYWdlc1Jlc3BvbnNlEg8KB2RlbGV0ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInUKFlByb21vdGVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJc2VxdWVuY2VzGAIgAygEEiUKBmZpbHRlchgDIAEoCzIVLmJicS52MS5NZXNzYWdlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YBCABKAkiRAoXUHJvbW90ZU1lc3NhZ2VzUmVzcG9uc2USEAoIcHJvbW90ZWQYASABKAQSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJInwKFlJlZHJpdmVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgEEhQKDHNvdXJjZV9xdWV1ZRgDIAEoCRIUCgx0YXJnZXRfcXVldWUYBCABKAkSEQoJc2VxdWVuY2VzGAUgAygEIlYKF1JlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlEg0KBW1vdmVkGAEgASgEEhEKCXJlbWFpbmluZxgCIAEoBBIZChFkZWFkX2xldHRlcl9xdWV1ZRgDIAEoCSJoCgVUb3BpYxIMCgRuYW1lGAEgASgJEiEKCGJpbmRpbmdzGAIgAygLMg8uYmJxLnYxLkJpbmRpbmcSLgoKY3JlYXRlZF9hdBgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAikQEKB0JpbmRpbmcSDQoFcXVldWUYASABKAkSDwoHcGF0dGVybhgCIAEoCRIzCgphdHRyaWJ1dGVzGAMgAygLMh8uYmJxLnYxLkJpbmRpbmcuQXR0cmlidXRlc0VudHJ5GjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIiIKEkNyZWF0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIjMKE0NyZWF0ZVRvcGljUmVzcG9uc2USHAoFdG9waWMYASABKAsyDS5iYnEudjEuVG9waWMiOgoRTGlzdFRvcGljc1JlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgNEhIKCnBhZ2VfdG9rZW4YAiABKAkiTAoSTGlzdFRvcGljc1Jlc3BvbnNlEh0KBnRvcGljcxgBIAMoCzINLmJicS52MS5Ub3BpYxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiIgoSRGVsZXRlVG9waWNSZXF1ZXN0EgwKBG5hbWUYASABKAkiFQoTRGVsZXRlVG9waWNSZXNwb25zZSJHChRDcmVhdGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIkcKFERlbGV0ZUJpbmRpbmdSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiAKB2JpbmRpbmcYAiABKAsyDy5iYnEudjEuQmluZGluZyIXChVEZWxldGVCaW5kaW5nUmVzcG9uc2UiXwoRV2F0Y2hTdGF0c1JlcXVlc3QSDQoFcXVldWUYASABKAkSKwoIaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDgoGcHJlZml4GAMgASgJInQKEldhdGNoU3RhdHNSZXNwb25zZRImCgJhdBgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASIwoGcXVldWVzGAIgAygLMhMuYmJxLnYxLlF1ZXVlUmVwb3J0EhEKCXRydW5jYXRlZBgDIAEoCCK1AQoLUXVldWVSZXBvcnQSDQoFcXVldWUYASABKAkSIQoFc3RhdHMYAiABKAsyEi5iYnEudjEuUXVldWVTdGF0cxIcChRwdWJsaXNoZWRfcGVyX3NlY29uZBgDIAEoARIcChRkZWxpdmVyZWRfcGVyX3NlY29uZBgEIAEoARIYChBhY2tlZF9wZXJfc2Vjb25kGAUgASgBEh4KFnJlZGVsaXZlcmVkX3Blcl9zZWNvbmQYBiABKAEiRgoFR3JhbnQSJgoKcGVybWlzc2lvbhgBIAEoDjISLmJicS52MS5QZXJtaXNzaW9uEhUKDXF1ZXVlX3BhdHRlcm4YAiABKAki7AEKBVRva2VuEgoKAmlkGAEgASgJEgwKBG5hbWUYAiABKAkSHQoGZ3JhbnRzGAMgAygLMg0uYmJxLnYxLkdyYW50Ei4KCmNyZWF0ZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCmV4cGlyZXNfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhgKEGNlcnRpZmljYXRlX25hbWUYBiABKAkSMAoMbGFzdF91c2VkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCKMAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EgwKBG5hbWUYASABKAkSHQoGZ3JhbnRzGAIgAygLMg0uYmJxLnYxLkdyYW50Ei8KDHRpbWVfdG9fbGl2ZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBjZXJ0aWZpY2F0ZV9uYW1lGAQgASgJIkMKE0NyZWF0ZVRva2VuUmVzcG9uc2USHAoFdG9rZW4YASABKAsyDS5iYnEudjEuVG9rZW4SDgoGc2VjcmV0GAIgASgJIjoKEUxpc3RUb2tlbnNSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJIkwKEkxpc3RUb2tlbnNSZXNwb25zZRIdCgZ0b2tlbnMYASADKAsyDS5iYnEudjEuVG9rZW4SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIkwKElJvdGF0ZVRva2VuUmVxdWVzdBIKCgJpZBgBIAEoCRIqCgdvdmVybGFwGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIkMKE1JvdGF0ZVRva2VuUmVzcG9uc2USHAoFdG9rZW4YASABKAsyDS5iYnEudjEuVG9rZW4SDgoGc2VjcmV0GAIgASgJIiAKElJldm9rZVRva2VuUmVxdWVzdBIKCgJpZBgBIAEoCSIVChNSZXZva2VUb2tlblJlc3BvbnNlIg8KDUJhY2t1cFJlcXVlc3QiMwoOQmFja3VwUmVzcG9uc2USDAoEZGF0YRgBIAEoDBITCgt0b3RhbF9ieXRlcxgCIAEoBCquAQoMTWVzc2FnZVN0YXRlEh0KGU1FU1NBR0VfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNNRVNTQUdFX1NUQVRFX1JFQURZEAESGQoVTUVTU0FHRV9TVEFURV9ERUxBWUVEEAISGAoUTUVTU0FHRV9TVEFURV9MRUFTRUQQAxIZChVNRVNTQUdFX1NUQVRFX0JMT0NLRUQQBBIWChJNRVNTQUdFX1NUQVRFX0RFQUQQBSq6AgoNQmxvY2tlZFJlYXNvbhIeChpCTE9DS0VEX1JFQVNPTl9VTlNQRUNJRklFRBAAEhgKFEJMT0NLRURfUkVBU09OX0VNUFRZEAESFwoTQkxPQ0tFRF9SRUFTT05fR09ORRACEhkKFUJMT0NLRURfUkVBU09OX1BBVVNFRBADEh4KGkJMT0NLRURfUkVBU09OX05PX0NPTlNVTUVSEAQSFwoTQkxPQ0tFRF9SRUFTT05fQlVTWRAFEhkKFUJMT0NLRURfUkVBU09OX0xFQVNFRBAGEhoKFkJMT0NLRURfUkVBU09OX0RFTEFZRUQQBxIYChRCTE9DS0VEX1JFQVNPTl9PUkRFUhAIEhcKE0JMT0NLRURfUkVBU09OX0RFQUQQCRIYChRCTE9DS0VEX1JFQVNPTl9MSU1JVBAKKoUBCgpQZXJtaXNzaW9uEhoKFlBFUk1JU1NJT05fVU5TUEVDSUZJRUQQABIWChJQRVJNSVNTSU9OX1BVQkxJU0gQARIWChJQRVJNSVNTSU9OX0NPTlNVTUUQAhIVChFQRVJNSVNTSU9OX01BTkFHRRADEhQKEFBFUk1JU1NJT05fQURNSU4QBDKwDgoMQWRtaW5TZXJ2aWNlEkUKCUdldFNlcnZlchIYLmJicS52MS5HZXRTZXJ2ZXJSZXF1ZXN0GhkuYmJxLnYxLkdldFNlcnZlclJlc3BvbnNlIgOQAgESSwoLQ3JlYXRlUXVldWUSGi5iYnEudjEuQ3JlYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJCCghHZXRRdWV1ZRIXLmJicS52MS5HZXRRdWV1ZVJlcXVlc3QaGC5iYnEudjEuR2V0UXVldWVSZXNwb25zZSIDkAIBEkgKCkxpc3RRdWV1ZXMSGS5iYnEudjEuTGlzdFF1ZXVlc1JlcXVlc3QaGi5iYnEudjEuTGlzdFF1ZXVlc1Jlc3BvbnNlIgOQAgESSwoLVXBkYXRlUXVldWUSGi5iYnEudjEuVXBkYXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLlVwZGF0ZVF1ZXVlUmVzcG9uc2UiA5ACAhJGCgtEZWxldGVRdWV1ZRIaLmJicS52MS5EZWxldGVRdWV1ZVJlcXVlc3QaGy5iYnEudjEuRGVsZXRlUXVldWVSZXNwb25zZRJDCgpQdXJnZVF1ZXVlEhkuYmJxLnYxLlB1cmdlUXVldWVSZXF1ZXN0GhouYmJxLnYxLlB1cmdlUXVldWVSZXNwb25zZRJOCgxQZWVrTWVzc2FnZXMSGy5iYnEudjEuUGVla01lc3NhZ2VzUmVxdWVzdBocLmJicS52MS5QZWVrTWVzc2FnZXNSZXNwb25zZSIDkAIBEkgKCkxpc3RMZWFzZXMSGS5iYnEudjEuTGlzdExlYXNlc1JlcXVlc3QaGi5iYnEudjEuTGlzdExlYXNlc1Jlc3BvbnNlIgOQAgESVwoPRXhwbGFpbkRlbGl2ZXJ5Eh4uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlcXVlc3QaHy5iYnEudjEuRXhwbGFpbkRlbGl2ZXJ5UmVzcG9uc2UiA5ACARJUCg5EZWxldGVNZXNzYWdlcxIdLmJicS52MS5EZWxldGVNZXNzYWdlc1JlcXVlc3QaHi5iYnEudjEuRGVsZXRlTWVzc2FnZXNSZXNwb25zZSIDkAICElcKD1Byb21vdGVNZXNzYWdlcxIeLmJicS52MS5Qcm9tb3RlTWVzc2FnZXNSZXF1ZXN0Gh8uYmJxLnYxLlByb21vdGVNZXNzYWdlc1Jlc3BvbnNlIgOQAgISVAoPUmVkcml2ZU1lc3NhZ2VzEh4uYmJxLnYxLlJlZHJpdmVNZXNzYWdlc1JlcXVlc3QaHy5iYnEudjEuUmVkcml2ZU1lc3NhZ2VzUmVzcG9uc2UwARJLCgtDcmVhdGVUb3BpYxIaLmJicS52MS5DcmVhdGVUb3BpY1JlcXVlc3QaGy5iYnEudjEuQ3JlYXRlVG9waWNSZXNwb25zZSIDkAICEkgKCkxpc3RUb3BpY3MSGS5iYnEudjEuTGlzdFRvcGljc1JlcXVlc3QaGi5iYnEudjEuTGlzdFRvcGljc1Jlc3BvbnNlIgOQAgESRgoLRGVsZXRlVG9waWMSGi5iYnEudjEuRGVsZXRlVG9waWNSZXF1ZXN0GhsuYmJxLnYxLkRlbGV0ZVRvcGljUmVzcG9uc2USUQoNQ3JlYXRlQmluZGluZxIcLmJicS52MS5DcmVhdGVCaW5kaW5nUmVxdWVzdBodLmJicS52MS5DcmVhdGVCaW5kaW5nUmVzcG9uc2UiA5ACAhJMCg1EZWxldGVCaW5kaW5nEhwuYmJxLnYxLkRlbGV0ZUJpbmRpbmdSZXF1ZXN0Gh0uYmJxLnYxLkRlbGV0ZUJpbmRpbmdSZXNwb25zZRJKCgpXYXRjaFN0YXRzEhkuYmJxLnYxLldhdGNoU3RhdHNSZXF1ZXN0GhouYmJxLnYxLldhdGNoU3RhdHNSZXNwb25zZSIDkAIBMAESRgoLQ3JlYXRlVG9rZW4SGi5iYnEudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USSAoKTGlzdFRva2VucxIZLmJicS52MS5MaXN0VG9rZW5zUmVxdWVzdBoaLmJicS52MS5MaXN0VG9rZW5zUmVzcG9uc2UiA5ACARJGCgtSb3RhdGVUb2tlbhIaLmJicS52MS5Sb3RhdGVUb2tlblJlcXVlc3QaGy5iYnEudjEuUm90YXRlVG9rZW5SZXNwb25zZRJGCgtSZXZva2VUb2tlbhIaLmJicS52MS5SZXZva2VUb2tlblJlcXVlc3QaGy5iYnEudjEuUmV2b2tlVG9rZW5SZXNwb25zZRI+CgZCYWNrdXASFS5iYnEudjEuQmFja3VwUmVxdWVzdBoWLmJicS52MS5CYWNrdXBSZXNwb25zZSIDkAIBMAFCQwoGYmJxLnYxQhFBZG1pblNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message bbq.v1.GetServerRequest
@@ -494,14 +494,15 @@ export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
   state: MessageState;
 
   /**
-   * The number of attempts counted so far.
+   * The number of attempts counted so far. For a dead letter that has not been delivered from this queue, the
+   * number of attempts in the queue that it came from.
    *
    * @generated from field: uint32 attempt = 3;
    */
   attempt: number;
 
   /**
-   * When the server accepted the message.
+   * When the server first accepted the message. Dead-lettering and redrive do not change it.
    *
    * @generated from field: google.protobuf.Timestamp published_at = 4;
    */
@@ -513,6 +514,13 @@ export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
    * @generated from field: bbq.v1.Message message = 5;
    */
   message?: Message$1 | undefined;
+
+  /**
+   * The message's most recent failed attempt. Unset if there was none.
+   *
+   * @generated from field: bbq.v1.Failure last_failure = 6;
+   */
+  lastFailure?: Failure | undefined;
 };
 
 /**
@@ -521,6 +529,48 @@ export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
  */
 export const PeekedMessageSchema: GenMessage<PeekedMessage> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 17);
+
+/**
+ * A failed attempt to process a message.
+ *
+ * @generated from message bbq.v1.Failure
+ */
+export type Failure = Message<"bbq.v1.Failure"> & {
+  /**
+   * The `reason` of the nack, or the server's description of how the lease ended.
+   *
+   * @generated from field: string error = 1;
+   */
+  error: string;
+
+  /**
+   * The `consumer_name` from the consumer's request.
+   *
+   * @generated from field: string consumer_name = 2;
+   */
+  consumerName: string;
+
+  /**
+   * The consumer's network address.
+   *
+   * @generated from field: string peer = 3;
+   */
+  peer: string;
+
+  /**
+   * When the attempt failed.
+   *
+   * @generated from field: google.protobuf.Timestamp failed_at = 4;
+   */
+  failedAt?: Timestamp | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.Failure.
+ * Use `create(FailureSchema)` to create a new message.
+ */
+export const FailureSchema: GenMessage<Failure> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_admin_service, 18);
 
 /**
  * @generated from message bbq.v1.ListLeasesRequest
@@ -553,7 +603,7 @@ export type ListLeasesRequest = Message<"bbq.v1.ListLeasesRequest"> & {
  * Use `create(ListLeasesRequestSchema)` to create a new message.
  */
 export const ListLeasesRequestSchema: GenMessage<ListLeasesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 18);
+  messageDesc(file_bbq_v1_admin_service, 19);
 
 /**
  * @generated from message bbq.v1.ListLeasesResponse
@@ -579,7 +629,7 @@ export type ListLeasesResponse = Message<"bbq.v1.ListLeasesResponse"> & {
  * Use `create(ListLeasesResponseSchema)` to create a new message.
  */
 export const ListLeasesResponseSchema: GenMessage<ListLeasesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 19);
+  messageDesc(file_bbq_v1_admin_service, 20);
 
 /**
  * A consumer's lease on one message.
@@ -649,7 +699,7 @@ export type Lease = Message<"bbq.v1.Lease"> & {
  * Use `create(LeaseSchema)` to create a new message.
  */
 export const LeaseSchema: GenMessage<Lease> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 20);
+  messageDesc(file_bbq_v1_admin_service, 21);
 
 /**
  * @generated from message bbq.v1.ExplainDeliveryRequest
@@ -675,7 +725,7 @@ export type ExplainDeliveryRequest = Message<"bbq.v1.ExplainDeliveryRequest"> & 
  * Use `create(ExplainDeliveryRequestSchema)` to create a new message.
  */
 export const ExplainDeliveryRequestSchema: GenMessage<ExplainDeliveryRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 21);
+  messageDesc(file_bbq_v1_admin_service, 22);
 
 /**
  * @generated from message bbq.v1.ExplainDeliveryResponse
@@ -689,7 +739,8 @@ export type ExplainDeliveryResponse = Message<"bbq.v1.ExplainDeliveryResponse"> 
   blockedReason: BlockedReason;
 
   /**
-   * A human-readable description with the relevant names, counts and times.
+   * A human-readable description with the relevant names, counts and times, and the last failure of a
+   * waiting message.
    *
    * @generated from field: string explanation = 2;
    */
@@ -708,7 +759,7 @@ export type ExplainDeliveryResponse = Message<"bbq.v1.ExplainDeliveryResponse"> 
  * Use `create(ExplainDeliveryResponseSchema)` to create a new message.
  */
 export const ExplainDeliveryResponseSchema: GenMessage<ExplainDeliveryResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 22);
+  messageDesc(file_bbq_v1_admin_service, 23);
 
 /**
  * Selects messages. A message must match every field that is set.
@@ -736,7 +787,7 @@ export type MessageFilter = Message<"bbq.v1.MessageFilter"> & {
  * Use `create(MessageFilterSchema)` to create a new message.
  */
 export const MessageFilterSchema: GenMessage<MessageFilter> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 23);
+  messageDesc(file_bbq_v1_admin_service, 24);
 
 /**
  * @generated from message bbq.v1.DeleteMessagesRequest
@@ -777,7 +828,7 @@ export type DeleteMessagesRequest = Message<"bbq.v1.DeleteMessagesRequest"> & {
  * Use `create(DeleteMessagesRequestSchema)` to create a new message.
  */
 export const DeleteMessagesRequestSchema: GenMessage<DeleteMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 24);
+  messageDesc(file_bbq_v1_admin_service, 25);
 
 /**
  * @generated from message bbq.v1.DeleteMessagesResponse
@@ -803,7 +854,7 @@ export type DeleteMessagesResponse = Message<"bbq.v1.DeleteMessagesResponse"> & 
  * Use `create(DeleteMessagesResponseSchema)` to create a new message.
  */
 export const DeleteMessagesResponseSchema: GenMessage<DeleteMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 25);
+  messageDesc(file_bbq_v1_admin_service, 26);
 
 /**
  * @generated from message bbq.v1.PromoteMessagesRequest
@@ -843,7 +894,7 @@ export type PromoteMessagesRequest = Message<"bbq.v1.PromoteMessagesRequest"> & 
  * Use `create(PromoteMessagesRequestSchema)` to create a new message.
  */
 export const PromoteMessagesRequestSchema: GenMessage<PromoteMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 26);
+  messageDesc(file_bbq_v1_admin_service, 27);
 
 /**
  * @generated from message bbq.v1.PromoteMessagesResponse
@@ -869,14 +920,16 @@ export type PromoteMessagesResponse = Message<"bbq.v1.PromoteMessagesResponse"> 
  * Use `create(PromoteMessagesResponseSchema)` to create a new message.
  */
 export const PromoteMessagesResponseSchema: GenMessage<PromoteMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 27);
+  messageDesc(file_bbq_v1_admin_service, 28);
 
 /**
  * @generated from message bbq.v1.RedriveMessagesRequest
  */
 export type RedriveMessagesRequest = Message<"bbq.v1.RedriveMessagesRequest"> & {
   /**
-   * The name of the dead-letter queue.
+   * A dead-letter queue, or a queue whose dead letters are to be moved out of its dead-letter queue. A queue
+   * counts as a dead-letter queue if it is one now, if its first messages include a dead letter, or if
+   * `source_queue` names another queue.
    *
    * @generated from field: string queue = 1;
    */
@@ -917,7 +970,7 @@ export type RedriveMessagesRequest = Message<"bbq.v1.RedriveMessagesRequest"> & 
  * Use `create(RedriveMessagesRequestSchema)` to create a new message.
  */
 export const RedriveMessagesRequestSchema: GenMessage<RedriveMessagesRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 28);
+  messageDesc(file_bbq_v1_admin_service, 29);
 
 /**
  * @generated from message bbq.v1.RedriveMessagesResponse
@@ -936,6 +989,13 @@ export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> 
    * @generated from field: uint64 remaining = 2;
    */
   remaining: bigint;
+
+  /**
+   * The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
+   *
+   * @generated from field: string dead_letter_queue = 3;
+   */
+  deadLetterQueue: string;
 };
 
 /**
@@ -943,7 +1003,7 @@ export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> 
  * Use `create(RedriveMessagesResponseSchema)` to create a new message.
  */
 export const RedriveMessagesResponseSchema: GenMessage<RedriveMessagesResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 29);
+  messageDesc(file_bbq_v1_admin_service, 30);
 
 /**
  * A topic, which copies published messages to the queues that are bound to it.
@@ -978,7 +1038,7 @@ export type Topic = Message<"bbq.v1.Topic"> & {
  * Use `create(TopicSchema)` to create a new message.
  */
 export const TopicSchema: GenMessage<Topic> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 30);
+  messageDesc(file_bbq_v1_admin_service, 31);
 
 /**
  * Selects the messages of a topic that one queue receives.
@@ -1014,7 +1074,7 @@ export type Binding = Message<"bbq.v1.Binding"> & {
  * Use `create(BindingSchema)` to create a new message.
  */
 export const BindingSchema: GenMessage<Binding> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 31);
+  messageDesc(file_bbq_v1_admin_service, 32);
 
 /**
  * @generated from message bbq.v1.CreateTopicRequest
@@ -1033,7 +1093,7 @@ export type CreateTopicRequest = Message<"bbq.v1.CreateTopicRequest"> & {
  * Use `create(CreateTopicRequestSchema)` to create a new message.
  */
 export const CreateTopicRequestSchema: GenMessage<CreateTopicRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 32);
+  messageDesc(file_bbq_v1_admin_service, 33);
 
 /**
  * @generated from message bbq.v1.CreateTopicResponse
@@ -1052,7 +1112,7 @@ export type CreateTopicResponse = Message<"bbq.v1.CreateTopicResponse"> & {
  * Use `create(CreateTopicResponseSchema)` to create a new message.
  */
 export const CreateTopicResponseSchema: GenMessage<CreateTopicResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 33);
+  messageDesc(file_bbq_v1_admin_service, 34);
 
 /**
  * @generated from message bbq.v1.ListTopicsRequest
@@ -1078,7 +1138,7 @@ export type ListTopicsRequest = Message<"bbq.v1.ListTopicsRequest"> & {
  * Use `create(ListTopicsRequestSchema)` to create a new message.
  */
 export const ListTopicsRequestSchema: GenMessage<ListTopicsRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 34);
+  messageDesc(file_bbq_v1_admin_service, 35);
 
 /**
  * @generated from message bbq.v1.ListTopicsResponse
@@ -1104,7 +1164,7 @@ export type ListTopicsResponse = Message<"bbq.v1.ListTopicsResponse"> & {
  * Use `create(ListTopicsResponseSchema)` to create a new message.
  */
 export const ListTopicsResponseSchema: GenMessage<ListTopicsResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 35);
+  messageDesc(file_bbq_v1_admin_service, 36);
 
 /**
  * @generated from message bbq.v1.DeleteTopicRequest
@@ -1123,7 +1183,7 @@ export type DeleteTopicRequest = Message<"bbq.v1.DeleteTopicRequest"> & {
  * Use `create(DeleteTopicRequestSchema)` to create a new message.
  */
 export const DeleteTopicRequestSchema: GenMessage<DeleteTopicRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 36);
+  messageDesc(file_bbq_v1_admin_service, 37);
 
 /**
  * @generated from message bbq.v1.DeleteTopicResponse
@@ -1136,7 +1196,7 @@ export type DeleteTopicResponse = Message<"bbq.v1.DeleteTopicResponse"> & {
  * Use `create(DeleteTopicResponseSchema)` to create a new message.
  */
 export const DeleteTopicResponseSchema: GenMessage<DeleteTopicResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 37);
+  messageDesc(file_bbq_v1_admin_service, 38);
 
 /**
  * @generated from message bbq.v1.CreateBindingRequest
@@ -1162,7 +1222,7 @@ export type CreateBindingRequest = Message<"bbq.v1.CreateBindingRequest"> & {
  * Use `create(CreateBindingRequestSchema)` to create a new message.
  */
 export const CreateBindingRequestSchema: GenMessage<CreateBindingRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 38);
+  messageDesc(file_bbq_v1_admin_service, 39);
 
 /**
  * @generated from message bbq.v1.CreateBindingResponse
@@ -1175,7 +1235,7 @@ export type CreateBindingResponse = Message<"bbq.v1.CreateBindingResponse"> & {
  * Use `create(CreateBindingResponseSchema)` to create a new message.
  */
 export const CreateBindingResponseSchema: GenMessage<CreateBindingResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 39);
+  messageDesc(file_bbq_v1_admin_service, 40);
 
 /**
  * @generated from message bbq.v1.DeleteBindingRequest
@@ -1201,7 +1261,7 @@ export type DeleteBindingRequest = Message<"bbq.v1.DeleteBindingRequest"> & {
  * Use `create(DeleteBindingRequestSchema)` to create a new message.
  */
 export const DeleteBindingRequestSchema: GenMessage<DeleteBindingRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 40);
+  messageDesc(file_bbq_v1_admin_service, 41);
 
 /**
  * @generated from message bbq.v1.DeleteBindingResponse
@@ -1214,7 +1274,7 @@ export type DeleteBindingResponse = Message<"bbq.v1.DeleteBindingResponse"> & {
  * Use `create(DeleteBindingResponseSchema)` to create a new message.
  */
 export const DeleteBindingResponseSchema: GenMessage<DeleteBindingResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 41);
+  messageDesc(file_bbq_v1_admin_service, 42);
 
 /**
  * @generated from message bbq.v1.WatchStatsRequest
@@ -1247,7 +1307,7 @@ export type WatchStatsRequest = Message<"bbq.v1.WatchStatsRequest"> & {
  * Use `create(WatchStatsRequestSchema)` to create a new message.
  */
 export const WatchStatsRequestSchema: GenMessage<WatchStatsRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 42);
+  messageDesc(file_bbq_v1_admin_service, 43);
 
 /**
  * @generated from message bbq.v1.WatchStatsResponse
@@ -1280,7 +1340,7 @@ export type WatchStatsResponse = Message<"bbq.v1.WatchStatsResponse"> & {
  * Use `create(WatchStatsResponseSchema)` to create a new message.
  */
 export const WatchStatsResponseSchema: GenMessage<WatchStatsResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 43);
+  messageDesc(file_bbq_v1_admin_service, 44);
 
 /**
  * A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
@@ -1337,7 +1397,7 @@ export type QueueReport = Message<"bbq.v1.QueueReport"> & {
  * Use `create(QueueReportSchema)` to create a new message.
  */
 export const QueueReportSchema: GenMessage<QueueReport> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 44);
+  messageDesc(file_bbq_v1_admin_service, 45);
 
 /**
  * A permission on a set of queues and topics.
@@ -1365,7 +1425,7 @@ export type Grant = Message<"bbq.v1.Grant"> & {
  * Use `create(GrantSchema)` to create a new message.
  */
 export const GrantSchema: GenMessage<Grant> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 45);
+  messageDesc(file_bbq_v1_admin_service, 46);
 
 /**
  * A token, without its secret.
@@ -1428,7 +1488,7 @@ export type Token = Message<"bbq.v1.Token"> & {
  * Use `create(TokenSchema)` to create a new message.
  */
 export const TokenSchema: GenMessage<Token> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 46);
+  messageDesc(file_bbq_v1_admin_service, 47);
 
 /**
  * @generated from message bbq.v1.CreateTokenRequest
@@ -1470,7 +1530,7 @@ export type CreateTokenRequest = Message<"bbq.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 47);
+  messageDesc(file_bbq_v1_admin_service, 48);
 
 /**
  * @generated from message bbq.v1.CreateTokenResponse
@@ -1496,7 +1556,7 @@ export type CreateTokenResponse = Message<"bbq.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 48);
+  messageDesc(file_bbq_v1_admin_service, 49);
 
 /**
  * @generated from message bbq.v1.ListTokensRequest
@@ -1522,7 +1582,7 @@ export type ListTokensRequest = Message<"bbq.v1.ListTokensRequest"> & {
  * Use `create(ListTokensRequestSchema)` to create a new message.
  */
 export const ListTokensRequestSchema: GenMessage<ListTokensRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 49);
+  messageDesc(file_bbq_v1_admin_service, 50);
 
 /**
  * @generated from message bbq.v1.ListTokensResponse
@@ -1548,7 +1608,7 @@ export type ListTokensResponse = Message<"bbq.v1.ListTokensResponse"> & {
  * Use `create(ListTokensResponseSchema)` to create a new message.
  */
 export const ListTokensResponseSchema: GenMessage<ListTokensResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 50);
+  messageDesc(file_bbq_v1_admin_service, 51);
 
 /**
  * @generated from message bbq.v1.RotateTokenRequest
@@ -1574,7 +1634,7 @@ export type RotateTokenRequest = Message<"bbq.v1.RotateTokenRequest"> & {
  * Use `create(RotateTokenRequestSchema)` to create a new message.
  */
 export const RotateTokenRequestSchema: GenMessage<RotateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 51);
+  messageDesc(file_bbq_v1_admin_service, 52);
 
 /**
  * @generated from message bbq.v1.RotateTokenResponse
@@ -1600,7 +1660,7 @@ export type RotateTokenResponse = Message<"bbq.v1.RotateTokenResponse"> & {
  * Use `create(RotateTokenResponseSchema)` to create a new message.
  */
 export const RotateTokenResponseSchema: GenMessage<RotateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 52);
+  messageDesc(file_bbq_v1_admin_service, 53);
 
 /**
  * @generated from message bbq.v1.RevokeTokenRequest
@@ -1619,7 +1679,7 @@ export type RevokeTokenRequest = Message<"bbq.v1.RevokeTokenRequest"> & {
  * Use `create(RevokeTokenRequestSchema)` to create a new message.
  */
 export const RevokeTokenRequestSchema: GenMessage<RevokeTokenRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 53);
+  messageDesc(file_bbq_v1_admin_service, 54);
 
 /**
  * @generated from message bbq.v1.RevokeTokenResponse
@@ -1632,7 +1692,7 @@ export type RevokeTokenResponse = Message<"bbq.v1.RevokeTokenResponse"> & {
  * Use `create(RevokeTokenResponseSchema)` to create a new message.
  */
 export const RevokeTokenResponseSchema: GenMessage<RevokeTokenResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 54);
+  messageDesc(file_bbq_v1_admin_service, 55);
 
 /**
  * @generated from message bbq.v1.BackupRequest
@@ -1645,7 +1705,7 @@ export type BackupRequest = Message<"bbq.v1.BackupRequest"> & {
  * Use `create(BackupRequestSchema)` to create a new message.
  */
 export const BackupRequestSchema: GenMessage<BackupRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 55);
+  messageDesc(file_bbq_v1_admin_service, 56);
 
 /**
  * @generated from message bbq.v1.BackupResponse
@@ -1671,7 +1731,7 @@ export type BackupResponse = Message<"bbq.v1.BackupResponse"> & {
  * Use `create(BackupResponseSchema)` to create a new message.
  */
 export const BackupResponseSchema: GenMessage<BackupResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_admin_service, 56);
+  messageDesc(file_bbq_v1_admin_service, 57);
 
 /**
  * The delivery state of a message.
@@ -1770,7 +1830,8 @@ export enum BlockedReason {
   NO_CONSUMER = 4,
 
   /**
-   * All eligible consumers have reached their in-flight limit.
+   * All eligible consumers have reached their in-flight limit, or their limit of one message that is
+   * suspected of crashing consumers.
    *
    * @generated from enum value: BLOCKED_REASON_BUSY = 5;
    */
@@ -1791,7 +1852,7 @@ export enum BlockedReason {
   DELAYED = 7,
 
   /**
-   * The queue is ordered, and an earlier message must be settled first.
+   * The queue is ordered, and another message of the queue or key must be settled first.
    *
    * @generated from enum value: BLOCKED_REASON_ORDER = 8;
    */
@@ -1940,7 +2001,7 @@ export const AdminService: GenService<{
     output: typeof DeleteQueueResponseSchema;
   },
   /**
-   * Deletes all messages that are not leased.
+   * Deletes all messages that are not leased, and forgets all deduplication IDs but those of leased messages.
    *
    * @generated from rpc bbq.v1.AdminService.PurgeQueue
    */
@@ -1991,7 +2052,8 @@ export const AdminService: GenService<{
     output: typeof DeleteMessagesResponseSchema;
   },
   /**
-   * Makes delayed messages ready immediately, by sequence number or filter.
+   * Makes delayed messages ready immediately, by sequence number or filter. The queue's `delay` ends in
+   * publish order: ending it for one message ends it for all earlier ones too.
    *
    * @generated from rpc bbq.v1.AdminService.PromoteMessages
    */
@@ -2002,7 +2064,7 @@ export const AdminService: GenService<{
   },
   /**
    * Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
-   * stop.
+   * stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`; the rest stays where it is.
    *
    * @generated from rpc bbq.v1.AdminService.RedriveMessages
    */

@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIpwCCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkaMQoPQXR0cmlidXRlc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEikgIKCERlbGl2ZXJ5Eg8KB3JlY2VpcHQYASABKAkSEAoIc2VxdWVuY2UYAiABKAQSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEjQKEGxlYXNlX2V4cGlyZXNfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBiABKAsyDy5iYnEudjEuTWVzc2FnZRIyCg9sZWFzZV9yZW1haW5pbmcYByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbGFzdF9hdHRlbXB0GAggASgIIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKs4BChRSZWNlaXB0RmFpbHVyZVJlYXNvbhImCiJSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1VOU1BFQ0lGSUVEEAASJQohUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9TVVBFUlNFREVEEAESIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9FWFBJUkVEEAISHwobUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9HT05FEAMSIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9JTlZBTElEEARCPgoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIpwCCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkaMQoPQXR0cmlidXRlc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEixQIKCERlbGl2ZXJ5Eg8KB3JlY2VpcHQYASABKAkSEAoIc2VxdWVuY2UYAiABKAQSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEjQKEGxlYXNlX2V4cGlyZXNfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBiABKAsyDy5iYnEudjEuTWVzc2FnZRIyCg9sZWFzZV9yZW1haW5pbmcYByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbGFzdF9hdHRlbXB0GAggASgIEjEKDmxlYXNlX2R1cmF0aW9uGAkgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKp4CChRSZWNlaXB0RmFpbHVyZVJlYXNvbhImCiJSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1VOU1BFQ0lGSUVEEAASJQohUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9TVVBFUlNFREVEEAESIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9FWFBJUkVEEAISHwobUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9HT05FEAMSIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9JTlZBTElEEAQSKAokUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9ERUFEX0xFVFRFUkVEEAUSJAogUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9USU1FRF9PVVQQBkI+CgZiYnEudjFCDE1lc3NhZ2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message as a producer publishes it and a consumer receives it.
@@ -54,7 +54,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
-   * means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED.
+   * means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues reject a
+   * delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
    *
    * @generated from field: google.protobuf.Duration delay = 5;
    */
@@ -70,7 +71,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
-   * empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED.
+   * empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
+   * is forgotten if its message is purged, deleted, dropped or discarded, or expires.
    *
    * @generated from field: string deduplication_id = 7;
    */
@@ -105,15 +107,15 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   sequence: bigint;
 
   /**
-   * The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
-   * number can repeat.
+   * The attempt number, starting at 1. A snooze, a shutdown and a delivery that was never started are not
+   * counted, so a number can repeat.
    *
    * @generated from field: uint32 attempt = 3;
    */
   attempt: number;
 
   /**
-   * When the server accepted the message.
+   * When the server first accepted the message. Dead-lettering and redrive do not change it.
    *
    * @generated from field: google.protobuf.Timestamp published_at = 4;
    */
@@ -147,6 +149,14 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
    * @generated from field: bool last_attempt = 8;
    */
   lastAttempt: boolean;
+
+  /**
+   * The length of the lease. Extend it by this much, about three times per lease. Unset in AT_MOST_ONCE
+   * queues.
+   *
+   * @generated from field: google.protobuf.Duration lease_duration = 9;
+   */
+  leaseDuration?: Duration | undefined;
 };
 
 /**
@@ -205,15 +215,14 @@ export enum ReceiptFailureReason {
   SUPERSEDED = 1,
 
   /**
-   * The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this state.
+   * The lease has ended, and the message is waiting for redelivery. A late Ack still succeeds in this state.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_EXPIRED = 2;
    */
   EXPIRED = 2,
 
   /**
-   * The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
-   * state.
+   * The message has been acked, purged or dropped. A repeated Ack still succeeds in this state.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_GONE = 3;
    */
@@ -225,6 +234,21 @@ export enum ReceiptFailureReason {
    * @generated from enum value: RECEIPT_FAILURE_REASON_INVALID = 4;
    */
   INVALID = 4,
+
+  /**
+   * The message has become a dead letter, for example because the lease of its last attempt ended.
+   *
+   * @generated from enum value: RECEIPT_FAILURE_REASON_DEAD_LETTERED = 5;
+   */
+  DEAD_LETTERED = 5,
+
+  /**
+   * The queue's `processing_timeout` has ended the lease. A late Ack still succeeds until the message is
+   * leased again.
+   *
+   * @generated from enum value: RECEIPT_FAILURE_REASON_TIMED_OUT = 6;
+   */
+  TIMED_OUT = 6,
 }
 
 /**

@@ -12,30 +12,32 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue.proto.
  */
 export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
-  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKQBAoNUXVldWVTZXR0aW5ncxIiCghvcmRlcmluZxgBIAEoDjIQLmJicS52MS5PcmRlcmluZxImCghkZWxpdmVyeRgCIAEoDjIULmJicS52MS5EZWxpdmVyeU1vZGUSJgoKZHVyYWJpbGl0eRgDIAEoDjISLmJicS52MS5EdXJhYmlsaXR5EjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDG1heF9hdHRlbXB0cxgFIAEoDRIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCSKRAQoFUXVldWUSDAoEbmFtZRgBIAEoCRInCghzZXR0aW5ncxgCIAEoCzIVLmJicS52MS5RdWV1ZVNldHRpbmdzEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiEKBXN0YXRzGAQgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMitgEKClF1ZXVlU3RhdHMSDQoFcmVhZHkYASABKAQSDwoHZGVsYXllZBgCIAEoBBIOCgZsZWFzZWQYAyABKAQSDQoFYnl0ZXMYBCABKAQSEQoJY29uc3VtZXJzGAUgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgwKBGRlYWQYByABKAQSDwoHYmxvY2tlZBgIIAEoBCpkCghPcmRlcmluZxIYChRPUkRFUklOR19VTlNQRUNJRklFRBAAEhYKEk9SREVSSU5HX1VOT1JERVJFRBABEhEKDU9SREVSSU5HX0ZJRk8QAhITCg9PUkRFUklOR19CWV9LRVkQAypuCgxEZWxpdmVyeU1vZGUSHQoZREVMSVZFUllfTU9ERV9VTlNQRUNJRklFRBAAEh8KG0RFTElWRVJZX01PREVfQVRfTEVBU1RfT05DRRABEh4KGkRFTElWRVJZX01PREVfQVRfTU9TVF9PTkNFEAIqWAoKRHVyYWJpbGl0eRIaChZEVVJBQklMSVRZX1VOU1BFQ0lGSUVEEAASFQoRRFVSQUJJTElUWV9TWU5DRUQQARIXChNEVVJBQklMSVRZX0JVRkZFUkVEEAIqUwoIT3ZlcmZsb3cSGAoUT1ZFUkZMT1dfVU5TUEVDSUZJRUQQABITCg9PVkVSRkxPV19SRUpFQ1QQARIYChRPVkVSRkxPV19EUk9QX09MREVTVBACQjwKBmJicS52MUIKUXVldWVQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLCBQoNUXVldWVTZXR0aW5ncxIiCghvcmRlcmluZxgBIAEoDjIQLmJicS52MS5PcmRlcmluZxImCghkZWxpdmVyeRgCIAEoDjIULmJicS52MS5EZWxpdmVyeU1vZGUSJgoKZHVyYWJpbGl0eRgDIAEoDjISLmJicS52MS5EdXJhYmlsaXR5EjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhkKDG1heF9hdHRlbXB0cxgFIAEoDUgAiAEBEisKDXJldHJ5X2JhY2tvZmYYBiABKAsyFC5iYnEudjEuUmV0cnlCYWNrb2ZmEhkKEWRlYWRfbGV0dGVyX3F1ZXVlGAcgASgJEi8KDHRpbWVfdG9fbGl2ZRgIIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxtYXhfbWVzc2FnZXMYCSABKAQSEQoJbWF4X2J5dGVzGAogASgEEiIKCG92ZXJmbG93GAsgASgOMhAuYmJxLnYxLk92ZXJmbG93EjcKFGRlZHVwbGljYXRpb25fd2luZG93GAwgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh4KFnNpbmdsZV9hY3RpdmVfY29uc3VtZXIYDSABKAgSDgoGcGF1c2VkGA4gASgIEhMKC2Rlc2NyaXB0aW9uGA8gASgJEjUKEnByb2Nlc3NpbmdfdGltZW91dBgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIoCgVkZWxheRgRIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIcChRkaXNjYXJkX2RlYWRfbGV0dGVycxgSIAEoCBIbChNkZWFkX2xldHRlcl9leHBpcmVkGBMgASgIQg8KDV9tYXhfYXR0ZW1wdHMikQEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzIrYBCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEg8KB2RlbGF5ZWQYAiABKAQSDgoGbGVhc2VkGAMgASgEEg0KBWJ5dGVzGAQgASgEEhEKCWNvbnN1bWVycxgFIAEoBBI3ChNvbGRlc3RfcHVibGlzaGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRkZWFkGAcgASgEEg8KB2Jsb2NrZWQYCCABKAQqZAoIT3JkZXJpbmcSGAoUT1JERVJJTkdfVU5TUEVDSUZJRUQQABIWChJPUkRFUklOR19VTk9SREVSRUQQARIRCg1PUkRFUklOR19GSUZPEAISEwoPT1JERVJJTkdfQllfS0VZEAMqbgoMRGVsaXZlcnlNb2RlEh0KGURFTElWRVJZX01PREVfVU5TUEVDSUZJRUQQABIfChtERUxJVkVSWV9NT0RFX0FUX0xFQVNUX09OQ0UQARIeChpERUxJVkVSWV9NT0RFX0FUX01PU1RfT05DRRACKlgKCkR1cmFiaWxpdHkSGgoWRFVSQUJJTElUWV9VTlNQRUNJRklFRBAAEhUKEURVUkFCSUxJVFlfU1lOQ0VEEAESFwoTRFVSQUJJTElUWV9CVUZGRVJFRBACKlMKCE92ZXJmbG93EhgKFE9WRVJGTE9XX1VOU1BFQ0lGSUVEEAASEwoPT1ZFUkZMT1dfUkVKRUNUEAESGAoUT1ZFUkZMT1dfRFJPUF9PTERFU1QQAkI8CgZiYnEudjFCClF1ZXVlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
- * Exponential backoff between attempts, applied after a nack or an expired lease.
+ * Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
+ * delay is lengthened by up to 50 % (jitter), and stays between `initial` and `max`.
  *
  * @generated from message bbq.v1.RetryBackoff
  */
 export type RetryBackoff = Message<"bbq.v1.RetryBackoff"> & {
   /**
-   * The delay after the first attempt: at least 1 ms.
+   * The delay after the first attempt: at most 30 days. Default: 1 s. Zero disables the backoff; retries then
+   * take turns with new messages.
    *
    * @generated from field: google.protobuf.Duration initial = 1;
    */
   initial?: Duration | undefined;
 
   /**
-   * The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1.
+   * The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2.
    *
    * @generated from field: double multiplier = 2;
    */
   multiplier: number;
 
   /**
-   * The upper bound on the delay: at most 12 h. Unset means 12 h.
+   * The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if that is longer.
    *
    * @generated from field: google.protobuf.Duration max = 3;
    */
@@ -77,29 +79,31 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   durability: Durability;
 
   /**
-   * The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s.
+   * How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
+   * Default: 30 s.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
-   * queue. 0 means no limit.
+   * The number of attempts after which a message is dead-lettered. 0 means no limit. Default: 25 in an
+   * UNORDERED queue, and no limit in FIFO and BY_KEY queues, where giving up would break the order.
    *
-   * @generated from field: uint32 max_attempts = 5;
+   * @generated from field: optional uint32 max_attempts = 5;
    */
-  maxAttempts: number;
+  maxAttempts?: number | undefined;
 
   /**
-   * The delay between attempts. Default: none.
+   * The delay between attempts. Default: 1 s, doubling up to 1 h.
    *
    * @generated from field: bbq.v1.RetryBackoff retry_backoff = 6;
    */
   retryBackoff?: RetryBackoff | undefined;
 
   /**
-   * The queue that receives failed and expired messages. Must be in the same namespace. Default: none.
+   * The queue that receives dead letters. Must be in the same namespace. Empty means `NAME.dead`, which the
+   * server creates when it is first needed, and which the grants for this queue cover.
    *
    * @generated from field: string dead_letter_queue = 7;
    */
@@ -160,6 +164,37 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
    * @generated from field: string description = 15;
    */
   description: string;
+
+  /**
+   * The longest time from a delivery to its ack or nack: 1 s to 30 days. After it the attempt fails, however
+   * often the lease was extended. Default: no limit.
+   *
+   * @generated from field: google.protobuf.Duration processing_timeout = 16;
+   */
+  processingTimeout?: Duration | undefined;
+
+  /**
+   * The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
+   * it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back.
+   * Default: none.
+   *
+   * @generated from field: google.protobuf.Duration delay = 17;
+   */
+  delay?: Duration | undefined;
+
+  /**
+   * If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`.
+   *
+   * @generated from field: bool discard_dead_letters = 18;
+   */
+  discardDeadLetters: boolean;
+
+  /**
+   * If true, a message whose time to live has passed becomes a dead letter. By default it is deleted.
+   *
+   * @generated from field: bool dead_letter_expired = 19;
+   */
+  deadLetterExpired: boolean;
 };
 
 /**
@@ -253,16 +288,17 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   consumers: bigint;
 
   /**
-   * When the oldest message that has never been delivered was published or, if it was delayed, became ready.
-   * Unset if there is no such message. Only GetQueue and WatchStats set this field.
+   * When the oldest waiting message was published or, if it was delayed, first became ready. A message waits
+   * if it is ready, blocked, or in a retry backoff or snooze. Unset if there is no such message. Only
+   * GetQueue and WatchStats set this field.
    *
    * @generated from field: google.protobuf.Timestamp oldest_published_at = 6;
    */
   oldestPublishedAt?: Timestamp | undefined;
 
   /**
-   * The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue does
-   * not exist.
+   * The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
+   * full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
    *
    * @generated from field: uint64 dead = 7;
    */
@@ -407,14 +443,15 @@ export enum Overflow {
   UNSPECIFIED = 0,
 
   /**
-   * The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL).
+   * A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in their source queue.
    *
    * @generated from enum value: OVERFLOW_REJECT = 1;
    */
   REJECT = 1,
 
   /**
-   * The oldest ready messages are dropped until the publish fits.
+   * New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
+   * room, but never more than came in, and never the only ready message. A redrive stops at the limit.
    *
    * @generated from enum value: OVERFLOW_DROP_OLDEST = 2;
    */

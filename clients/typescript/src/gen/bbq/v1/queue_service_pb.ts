@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue_service.proto.
  */
 export const file_bbq_v1_queue_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxIscBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IlsKDVB1Ymxpc2hSZXN1bHQSEAoIc2VxdWVuY2UYASABKAQSEQoJZHVwbGljYXRlGAIgASgIEiUKBnJvdXRlZBgDIAMoCzIVLmJicS52MS5Sb3V0ZWRNZXNzYWdlIjAKDVJvdXRlZE1lc3NhZ2USDQoFcXVldWUYASABKAkSEAoIc2VxdWVuY2UYAiABKAQi6AEKEFN1YnNjcmliZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFQoNbWF4X2luX2ZsaWdodBgCIAEoDRIbChNtYXhfaW5fZmxpZ2h0X2J5dGVzGAMgASgEEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkSEwoLY29uY3VycmVuY3kYBiABKA0SDwoHc2Vzc2lvbhgHIAEoCRIQCghyZWNlaXB0cxgIIAMoCRIPCgdjbG9zaW5nGAkgASgIIl8KEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSItCgpBY2tSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIpABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIIjgKDE5hY2tSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSJjCg1FeHRlbmRSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJEjEKDmxlYXNlX2R1cmF0aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjoKDkV4dGVuZFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlInYKD1RyYW5zYWN0UmVxdWVzdBIgCgRhY2tzGAEgAygLMhIuYmJxLnYxLkFja1JlcXVlc3QSKQoJcHVibGlzaGVzGAIgAygLMhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0EhYKDnRyYW5zYWN0aW9uX2lkGAMgASgJIj4KEFRyYW5zYWN0UmVzcG9uc2USKgoJcHVibGlzaGVzGAEgAygLMhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZTK0AwoMUXVldWVTZXJ2aWNlEjoKB1B1Ymxpc2gSFi5iYnEudjEuUHVibGlzaFJlcXVlc3QaFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlEkIKCVN1YnNjcmliZRIYLmJicS52MS5TdWJzY3JpYmVSZXF1ZXN0GhkuYmJxLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESOgoHUmVjZWl2ZRIWLmJicS52MS5SZWNlaXZlUmVxdWVzdBoXLmJicS52MS5SZWNlaXZlUmVzcG9uc2USMwoDQWNrEhIuYmJxLnYxLkFja1JlcXVlc3QaEy5iYnEudjEuQWNrUmVzcG9uc2UiA5ACAhI2CgROYWNrEhMuYmJxLnYxLk5hY2tSZXF1ZXN0GhQuYmJxLnYxLk5hY2tSZXNwb25zZSIDkAICEjwKBkV4dGVuZBIVLmJicS52MS5FeHRlbmRSZXF1ZXN0GhYuYmJxLnYxLkV4dGVuZFJlc3BvbnNlIgOQAgISPQoIVHJhbnNhY3QSFy5iYnEudjEuVHJhbnNhY3RSZXF1ZXN0GhguYmJxLnYxLlRyYW5zYWN0UmVzcG9uc2VCQwoGYmJxLnYxQhFRdWV1ZVNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_google_protobuf_duration]);
+  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxIscBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IlsKDVB1Ymxpc2hSZXN1bHQSEAoIc2VxdWVuY2UYASABKAQSEQoJZHVwbGljYXRlGAIgASgIEiUKBnJvdXRlZBgDIAMoCzIVLmJicS52MS5Sb3V0ZWRNZXNzYWdlIjAKDVJvdXRlZE1lc3NhZ2USDQoFcXVldWUYASABKAkSEAoIc2VxdWVuY2UYAiABKAQi6AEKEFN1YnNjcmliZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFQoNbWF4X2luX2ZsaWdodBgCIAEoDRIbChNtYXhfaW5fZmxpZ2h0X2J5dGVzGAMgASgEEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkSEwoLY29uY3VycmVuY3kYBiABKA0SDwoHc2Vzc2lvbhgHIAEoCRIQCghyZWNlaXB0cxgIIAMoCRIPCgdjbG9zaW5nGAkgASgIIl8KEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSItCgpBY2tSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIqABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIEg4KBnNub296ZRgHIAEoCCI4CgxOYWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiYwoNRXh0ZW5kUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIxCg5sZWFzZV9kdXJhdGlvbhgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI6Cg5FeHRlbmRSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSJ2Cg9UcmFuc2FjdFJlcXVlc3QSIAoEYWNrcxgBIAMoCzISLmJicS52MS5BY2tSZXF1ZXN0EikKCXB1Ymxpc2hlcxgCIAMoCzIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBIWCg50cmFuc2FjdGlvbl9pZBgDIAEoCSI+ChBUcmFuc2FjdFJlc3BvbnNlEioKCXB1Ymxpc2hlcxgBIAMoCzIXLmJicS52MS5QdWJsaXNoUmVzcG9uc2UytAMKDFF1ZXVlU2VydmljZRI6CgdQdWJsaXNoEhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0GhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZRJCCglTdWJzY3JpYmUSGC5iYnEudjEuU3Vic2NyaWJlUmVxdWVzdBoZLmJicS52MS5TdWJzY3JpYmVSZXNwb25zZTABEjoKB1JlY2VpdmUSFi5iYnEudjEuUmVjZWl2ZVJlcXVlc3QaFy5iYnEudjEuUmVjZWl2ZVJlc3BvbnNlEjMKA0FjaxISLmJicS52MS5BY2tSZXF1ZXN0GhMuYmJxLnYxLkFja1Jlc3BvbnNlIgOQAgISNgoETmFjaxITLmJicS52MS5OYWNrUmVxdWVzdBoULmJicS52MS5OYWNrUmVzcG9uc2UiA5ACAhI8CgZFeHRlbmQSFS5iYnEudjEuRXh0ZW5kUmVxdWVzdBoWLmJicS52MS5FeHRlbmRSZXNwb25zZSIDkAICEj0KCFRyYW5zYWN0EhcuYmJxLnYxLlRyYW5zYWN0UmVxdWVzdBoYLmJicS52MS5UcmFuc2FjdFJlc3BvbnNlQkMKBmJicS52MUIRUXVldWVTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_bbq_v1_message, file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.PublishRequest
@@ -217,30 +217,34 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   consumerName: string;
 
   /**
-   * The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
-   * counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
-   * receives the next message of the queue or key only after it has settled the previous one.
+   * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
+   * receives the next message of the queue or key only after it has settled the previous one. In a queue with
+   * a `processing_timeout`, it holds at most this many messages, so that none times out before it starts.
    *
-   * 0 means that an attempt is counted for every delivery, and that the consumer itself processes ordered
-   * messages sequentially.
+   * 0 means that the consumer itself processes ordered messages sequentially.
    *
    * @generated from field: uint32 concurrency = 6;
    */
   concurrency: number;
 
   /**
-   * A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
-   * its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
-   * over. Empty means no session.
+   * A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and
+   * a new stream with the same session takes them over. Until then they last:
+   *
+   * - `broker.session_reconnect_ms` (3 s), if the stream was cancelled or its connection closed;
+   * - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
+   * - until they expire, if the connection fell silent.
+   *
+   * Empty means no session.
    *
    * @generated from field: string session = 7;
    */
   session: string;
 
   /**
-   * Requires `session`. The receipts from the previous stream that the consumer is still processing: at most
-   * 10,000. It keeps these leases. The session's other messages are requeued immediately, without counting an
-   * attempt.
+   * Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
+   * keeps these leases, even expired ones, unless their messages were leased again. The session's other
+   * messages are requeued immediately, without counting an attempt.
    *
    * @generated from field: repeated string receipts = 8;
    */
@@ -248,7 +252,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
 
   /**
    * Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
-   * new ones, regardless of `max_in_flight`.
+   * new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
+   * counted, and the stream ends with OK.
    *
    * @generated from field: bool closing = 9;
    */
@@ -421,21 +426,24 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   receipts: string[];
 
   /**
-   * The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`.
+   * The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
+   * `retry_backoff`. Ignored with `dead_letter` and `unstarted`.
    *
    * @generated from field: google.protobuf.Duration delay = 3;
    */
   delay?: Duration | undefined;
 
   /**
-   * If true, the messages are dead-lettered instead of retried.
+   * If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
+   * `snooze` may be set.
    *
    * @generated from field: bool dead_letter = 4;
    */
   deadLetter: boolean;
 
   /**
-   * Stored with a dead-lettered message: at most 1 KiB.
+   * Why the attempt failed; cut to 1 KiB. It is shown as the message's last failure, and stored with a dead
+   * letter. Ignored with `unstarted` and `snooze`.
    *
    * @generated from field: string reason = 5;
    */
@@ -443,11 +451,19 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
 
   /**
    * If true, the consumer has not started to process the messages: they are ready immediately and the attempt
-   * is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`.
+   * is not counted.
    *
    * @generated from field: bool unstarted = 6;
    */
   unstarted: boolean;
+
+  /**
+   * If true, the messages did not fail but cannot be processed yet: they come back after `delay` (1 s if
+   * unset), and the attempt is not counted.
+   *
+   * @generated from field: bool snooze = 7;
+   */
+  snooze: boolean;
 };
 
 /**
@@ -495,7 +511,8 @@ export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
   receipts: string[];
 
   /**
-   * The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's `lease_duration`.
+   * The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
+   * queue's `lease_duration`. A lease never outlasts the queue's `processing_timeout`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 3;
    */
@@ -605,8 +622,8 @@ export const QueueService: GenService<{
     output: typeof PublishResponseSchema;
   },
   /**
-   * Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
-   * requeued.
+   * Streams leased messages. Without a `session`, the stream owns the leases: when it ends, its unsettled
+   * messages are ready at once and the attempt counts. With one, the leases outlive the stream.
    *
    * @generated from rpc bbq.v1.QueueService.Subscribe
    */
@@ -637,7 +654,7 @@ export const QueueService: GenService<{
     output: typeof AckResponseSchema;
   },
   /**
-   * Returns messages to the queue for another attempt, or dead-letters them.
+   * Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
    *
    * @generated from rpc bbq.v1.QueueService.Nack
    */
@@ -647,7 +664,8 @@ export const QueueService: GenService<{
     output: typeof NackResponseSchema;
   },
   /**
-   * Resets leases to expire `lease_duration` from now.
+   * Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
+   * expired still counts, unless the message was leased again or dead-lettered.
    *
    * @generated from rpc bbq.v1.QueueService.Extend
    */

@@ -29,7 +29,8 @@ final class Backoff {
         ? Optional.empty() : Optional.of(delay.compareTo(longest) < 0 ? delay : longest);
   }
 
-  void reset() {
-    bound = INITIAL_MS;
+  /** Makes the next delay at most this long, plus the server's {@code RetryInfo}. */
+  void limit(long milliseconds) {
+    bound = Math.min(bound, milliseconds);
   }
 }

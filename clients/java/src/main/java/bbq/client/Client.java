@@ -46,6 +46,7 @@ import java.util.function.Function;
  * retried with backoff and jitter where that is safe. The server deduplicates retries, so a message is stored
  * once. A call that still fails throws {@link CallException}, which says whether anything was stored.
  */
+@SuppressWarnings("overloads") // See Handler.Async.
 public final class Client implements AutoCloseable {
   /** The default deadline of a call. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
@@ -53,8 +54,13 @@ public final class Client implements AutoCloseable {
   private static final int RECEIPTS_MAX = 10_000;
   /** How long {@code close} waits for unconfirmed publishes. Abandoning one can lose a message. */
   private static final Duration CLOSE_PUBLISHERS = Duration.ofSeconds(10);
-  /** How long {@code close} waits for pending acks and nacks. Abandoning one only causes a redelivery. */
-  private static final Duration CLOSE_SETTLERS = Duration.ofSeconds(1);
+  /**
+   * How long {@code close} waits for pending acks and nacks, and then for a session to end. Abandoning either
+   * only causes a redelivery.
+   */
+  static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(2);
+  /** The deadline of a worker's acks and nacks: the longest lease, so that they outlast an outage. */
+  private static final Duration WORKER_SETTLE_DEADLINE = Duration.ofHours(12);
   /** How long {@code close} waits for cancelled publishes to report their failure. */
   private static final Duration CLOSE_CANCELLED = Duration.ofSeconds(1);
 
@@ -268,12 +274,22 @@ public final class Client implements AutoCloseable {
     work(queue, handler, new WorkOptions());
   }
 
+  /** Like {@link #work(String, Handler)}, and waits for the future that the handler returns. */
+  public void work(String queue, Handler.Async handler) {
+    work(queue, handler, new WorkOptions());
+  }
+
+  /** Like {@link #work(String, Handler, WorkOptions)}, and waits for the future that the handler returns. */
+  public void work(String queue, Handler.Async handler, WorkOptions options) {
+    work(queue, (Handler) handler, options);
+  }
+
   /**
    * Runs {@code handler} for each message of a queue, and blocks until the worker is stopped.
    *
    * <p>On a stop the worker accepts no more messages, returns those that no handler has started, and gives
-   * running handlers the grace period to finish. Then it interrupts them and returns their messages too. It
-   * survives lost connections and server restarts.
+   * running handlers the grace period to finish. Then it interrupts them and returns their messages too. No
+   * returned message loses an attempt. The worker survives lost connections and server restarts.
    *
    * @throws CallException on a permanent error, such as a missing queue or a token that may not consume from
    *     it
@@ -281,9 +297,10 @@ public final class Client implements AutoCloseable {
   public void work(String queue, Handler handler, WorkOptions options) {
     // A null handler would fail, and so use up, every attempt of every message.
     Objects.requireNonNull(handler, "handler");
-    Subscription subscription = Subscription.openInBackground(
-        this, connection, settler(queue), options.subscription(), outstanding.subscriptions());
-    new Worker(this, queue, subscription, new Transactor(connection, deadline), handler, options).run();
+    Settler settler = withDeadline(WORKER_SETTLE_DEADLINE).settler(queue);
+    Subscription subscription =
+        new Subscription(this, connection, settler, options.subscription(), outstanding.subscriptions());
+    new Worker(settler, subscription, new Transactor(connection, deadline), handler, options).run();
   }
 
   /** Opens a subscription with default options. */
@@ -293,8 +310,8 @@ public final class Client implements AutoCloseable {
 
   /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return Subscription.open(
-        this, connection, settler(queue), options, outstanding.subscriptions(), deadline);
+    return new Subscription(this, connection, settler(queue), options, outstanding.subscriptions())
+        .open(deadline);
   }
 
   /**
@@ -343,7 +360,8 @@ public final class Client implements AutoCloseable {
         .setQueue(queue)
         .setDeadLetter(how.deadLetter())
         .setReason(how.reason())
-        .setUnstarted(how.unstarted());
+        .setUnstarted(how.unstarted())
+        .setSnooze(how.snooze());
     if (how.delay() != null) {
       request.setDelay(Times.wire(how.delay()));
     }
@@ -380,9 +398,9 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Waits up to 1 s for pending acks and nacks and up to 10 s for unconfirmed publishes, then cancels all
-   * calls and subscriptions and closes the connection. The server requeues the messages that they held. Later
-   * calls fail with {@code CANCELLED}, also on clients from {@link #withDeadline}.
+   * Closes all subscriptions like {@link Subscription#close}, which interrupts the handlers of workers. Waits
+   * up to 10 s for unconfirmed publishes, then cancels all calls and closes the connection. Later calls fail
+   * with {@code CANCELLED}, also on clients from {@link #withDeadline}.
    *
    * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not confirmed
    */
@@ -397,8 +415,9 @@ public final class Client implements AutoCloseable {
     publishers.forEach(publisher -> publisher.stopAccepting("client"));
     List<Optional<BbqException>> before = publishers.stream().map(Publisher::lastFailure).toList();
     SerialRunner.handOff();
-    outstanding.subscriptions().forEach(Subscription::returnBuffered);
-    awaitQuietly(CLOSE_SETTLERS, futures(outstanding.settlers(), Settler::flush));
+    CompletableFuture<?>[] left = futures(outstanding.subscriptions(), Subscription::leave);
+    awaitQuietly(CLOSE_TIMEOUT, futures(outstanding.settlers(), Settler::flush));
+    CompletableFuture.allOf(left).join();
     awaitQuietly(publishersMax, futures(publishers, Publisher::whenDrained));
     connection.close();
     awaitQuietly(CLOSE_CANCELLED, futures(publishers, Publisher::whenDrained));

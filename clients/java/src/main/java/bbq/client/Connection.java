@@ -14,6 +14,8 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
+import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
+import io.grpc.netty.shaded.io.netty.channel.ChannelOption;
 import io.grpc.protobuf.ProtoMethodDescriptorSupplier;
 import io.grpc.stub.ClientCalls;
 import java.io.ByteArrayInputStream;
@@ -89,6 +91,11 @@ final class Connection {
   private static final long PING_TIMEOUT_S = 7;
   /** The timeout of one connection attempt to a single server. */
   private static final Duration CONNECT = Duration.ofSeconds(10);
+  /**
+   * The timeout of the TCP handshake. The kernel's retransmissions soon get further apart than the 3 s for
+   * which the server waits for a session, whereas a new attempt starts at once.
+   */
+  private static final int TCP_CONNECT_MS = 3_000;
   /** A liveness probe. It needs no token, and any response counts as success. */
   static final MethodDescriptor<byte[], byte[]> PROBE = MethodDescriptor.<byte[], byte[]>newBuilder()
       .setType(MethodDescriptor.MethodType.UNARY)
@@ -202,7 +209,7 @@ final class Connection {
     if (node.getState(false) == ConnectivityState.READY) {
       return Optional.empty();
     }
-    reconnect();
+    Nodes.reconnect(node);
     boolean hasTime = timeout.compareTo(attemptMax) >= 0;
     Duration left = left(end);
     Duration attempt = left.compareTo(attemptMax) > 0 ? attemptMax : left;
@@ -246,11 +253,6 @@ final class Connection {
     call.request(1);
     call.sendMessage(request);
     call.halfClose();
-  }
-
-  /** Resets grpc-java's reconnect backoff, because this client applies its own. */
-  void reconnect() {
-    Nodes.reconnect(nodes.currentChannel());
   }
 
   CallException error(StatusRuntimeException failed) {
@@ -346,6 +348,9 @@ final class Connection {
         .keepAliveTimeout(PING_TIMEOUT_S, TimeUnit.SECONDS)
         .keepAliveWithoutCalls(true)
         .intercept(new Unsent.Interceptor());
+    if (channel instanceof NettyChannelBuilder netty) {
+      netty.withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, TCP_CONNECT_MS);
+    }
     return new Nodes.Target(address, channel);
   }
 

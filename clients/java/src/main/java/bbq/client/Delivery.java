@@ -13,6 +13,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
 
 /**
  * A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
@@ -25,20 +26,23 @@ public final class Delivery {
   private final Client client;
   private final Settler settler;
   /** Null if the message came from {@code receive}. */
-  private final Subscription subscription;
+  private final Leases leases;
   /** The settlement that counts. It is replaced only if its call failed. */
   private volatile CompletableFuture<Void> settlement;
   /** Null unless a worker runs several handlers concurrently. */
   private Transactor transactor;
   private long batchUntil;
-  private boolean lost;
-  private Runnable onLost = () -> {};
+  /** Why the lease has ended, or null. It is lost only if no settlement is the cause. */
+  private String leaseEnd;
+  private boolean isLost;
+  /** Cancels the handler; null outside a worker. */
+  private Consumer<String> onLost;
 
-  Delivery(bbq.v1.Delivery wire, Client client, Settler settler, Subscription subscription) {
+  Delivery(bbq.v1.Delivery wire, Client client, Settler settler, Leases leases) {
     this.wire = wire;
     this.client = client;
     this.settler = settler;
-    this.subscription = subscription;
+    this.leases = leases;
   }
 
   /** Returns the message as it was published. */
@@ -79,7 +83,7 @@ public final class Delivery {
     return wire.getSequence();
   }
 
-  /** Returns the attempt number, starting at 1. Deliveries that were returned unstarted do not count. */
+  /** Returns the attempt number, starting at 1. A snooze or a return at shutdown does not count. */
   public int attempt() {
     return wire.getAttempt();
   }
@@ -123,6 +127,11 @@ public final class Delivery {
   /** Nacks the message as {@code how} specifies, and waits for the response. Throws like {@link #ack}. */
   public void nack(Nack how) {
     Client.await(nackAsync(how));
+  }
+
+  /** Postpones the message by {@code delay} without counting the attempt, and waits for the response. */
+  public void snooze(Duration delay) {
+    nack(Nack.snooze(delay));
   }
 
   /** Moves the message to the dead-letter queue with this reason, and waits for the response. */
@@ -177,8 +186,11 @@ public final class Delivery {
       return published;
     } catch (CallException error) {
       done.completeExceptionally(error);
-      if (!error.isUnprocessed() || error.isStaleReceipt()) {
+      if (error.isStaleReceipt()) {
         release();
+        markLost("its lease is lost: " + error.getMessage());
+      } else {
+        cancelIfLost();
       }
       throw error;
     }
@@ -196,7 +208,8 @@ public final class Delivery {
   }
 
   /**
-   * Makes the lease end {@code lease} from now: 1 s to 12 h.
+   * Makes the lease end {@code lease} from now: 1 s to 12 h. It is for messages from {@code receive}; a
+   * subscription's next extension overrides it.
    *
    * @throws ReceiptException if the receipt is no longer valid
    */
@@ -204,13 +217,9 @@ public final class Delivery {
     if (receipt().isEmpty()) {
       return;
     }
-    long since = System.nanoTime();
     List<ReceiptFailure> failures = client.extend(queue(), List.of(receipt()), lease);
     if (!failures.isEmpty()) {
       throw new ReceiptException(failures.get(0));
-    }
-    if (subscription != null) {
-      subscription.extended(this, since, lease);
     }
   }
 
@@ -221,35 +230,41 @@ public final class Delivery {
   }
 
   /**
-   * Whether the lease ended before the message was settled, so that another consumer may have it. Always
-   * false for messages from {@code receive}.
+   * Whether the lease was lost, or given up at the end of a worker's grace period, before the message was
+   * settled. Another consumer may then have it. A handler that ignores interrupts can poll this. Always false
+   * for messages from {@code receive}.
    */
   public synchronized boolean isLost() {
-    return lost;
+    return isLost;
   }
 
-  /** Marks the lease as lost, unless a settlement is in flight, whose response then decides. */
-  void markLost() {
-    Runnable callback;
-    synchronized (this) {
-      if (lost || isSettled()) {
-        return;
-      }
-      lost = true;
-      callback = onLost;
-    }
-    callback.run();
+  /** Whether a handler or a settlement is using the delivery. */
+  synchronized boolean isInUse() {
+    return onLost != null || isSettled();
   }
 
-  /** Sets the callback for a lost lease. It runs immediately if the lease is already lost. */
-  void onLost(Runnable callback) {
-    synchronized (this) {
-      onLost = callback;
-      if (!lost) {
-        return;
+  /** Records why the lease has ended. */
+  synchronized void markLost(String why) {
+    leaseEnd = leaseEnd == null ? why : leaseEnd;
+    cancelIfLost();
+  }
+
+  /** Sets the callback that gets the reason for a lost lease. It runs immediately if that has happened. */
+  synchronized void onLost(Consumer<String> callback) {
+    onLost = callback;
+    if (isLost) {
+      callback.accept(leaseEnd);
+    }
+  }
+
+  /** Spares a handler that has settled its message, because the settlement itself ends the lease. */
+  private synchronized void cancelIfLost() {
+    if (leaseEnd != null && !isLost && !isSettled()) {
+      isLost = true;
+      if (onLost != null) {
+        onLost.accept(leaseEnd);
       }
     }
-    callback.run();
   }
 
   private CompletableFuture<Void> settle(String name, Optional<Nack> how) {
@@ -266,17 +281,15 @@ public final class Delivery {
       span.endWith(started);
       settlement = started;
     }
-    if (subscription != null && (attempt() > 1 || isLastAttempt())) {
-      subscription.pauseUntil(started);
-    }
     // Keep extending the lease until the response arrives.
     started.whenComplete((done, error) -> release());
     return started;
   }
 
-  private void release() {
-    if (subscription != null) {
-      subscription.release(this);
+  /** Stops extending the lease. */
+  void release() {
+    if (leases != null) {
+      leases.release(receipt());
     }
   }
 

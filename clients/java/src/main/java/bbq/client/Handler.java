@@ -1,6 +1,6 @@
 package bbq.client;
 
-import java.util.Objects;
+import java.util.concurrent.CompletionStage;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 
@@ -9,32 +9,38 @@ import java.util.concurrent.Future;
 public interface Handler {
   /**
    * Handles one message. The message is acked when this method returns, and nacked when it throws.
-   * {@link Permanent} dead-letters the message, and {@link RetryAfter} sets the retry delay. If the handler
-   * settles the message itself, the worker does nothing more.
+   * {@link Permanent} dead-letters it, {@link RetryAfter} sets the retry delay, and {@link Snooze} postpones
+   * it. If the handler settles the message itself, the worker does nothing more.
    *
-   * <p><b>The work must be finished when this method returns.</b> Java accepts {@code job -> sendAsync(job)}
-   * as a handler and discards the future, so the message would be acked before the work is done. Wrap such a
-   * function in {@link #awaiting}.
-   *
-   * <p>The thread is interrupted if the lease is lost, or if the worker's grace period ends.
+   * <p>The thread is interrupted if the lease is lost, or if the worker's grace period ends. Returning or
+   * throwing then settles nothing: the message is redelivered, unless the handler has settled it itself.
    */
   void handle(Delivery job) throws Exception;
 
-  /** A handler that starts asynchronous work. */
-  @FunctionalInterface
-  interface Async {
-    /** Starts handling one message, and returns the future of that work. */
-    Future<?> start(Delivery job) throws Exception;
-  }
-
   /**
-   * Returns a handler that waits for the future of {@code handler}. The message is acked if the future
-   * succeeds; its failure is treated as if the handler had thrown it. An interrupt cancels the future.
+   * A handler with a result. If that is a {@link Future} or a {@link CompletionStage}, the worker waits for
+   * it, and its outcome settles the message. An interrupt cancels the future. Other results are ignored.
+   *
+   * <p>As the subtype, it wins overload resolution for every lambda whose body is an expression. So
+   * {@code client.work(queue, job -> sendAsync(job))} cannot discard the future. The price is that a call to
+   * a void method needs braces: <code>job -&gt; { send(job); }</code>.
    */
-  static Handler awaiting(Async handler) {
-    Objects.requireNonNull(handler, "handler");
-    return job -> {
-      Future<?> work = handler.start(job);
+  @FunctionalInterface
+  interface Async extends Handler {
+    /** Starts handling one message, and returns the future of that work. */
+    Object start(Delivery job) throws Exception;
+
+    @Override
+    default void handle(Delivery job) throws Exception {
+      Object result = start(job);
+      if (result instanceof CompletionStage<?> stage) {
+        await(stage.toCompletableFuture());
+      } else if (result instanceof Future<?> work) {
+        await(work);
+      }
+    }
+
+    private static void await(Future<?> work) throws Exception {
       try {
         work.get();
       } catch (ExecutionException failed) {
@@ -43,6 +49,6 @@ public interface Handler {
         work.cancel(true);
         throw interrupted;
       }
-    };
+    }
   }
 }

@@ -1,178 +1,199 @@
 package bbq.client;
 
 import bbq.v1.ReceiptFailure;
+import bbq.v1.ReceiptFailureReason;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.Collection;
+import java.time.Instant;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.Executor;
 import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.function.BiFunction;
+import java.util.function.Consumer;
 import java.util.function.LongSupplier;
 
 /**
- * Tracks the leases of one subscription, and extends each at half its duration until its message is settled.
+ * Tracks the leases of one session. It extends them all three times per lease duration, whatever the state of
+ * the stream, and marks a delivery as lost when the server says so or when its lease runs out.
  *
- * <p>Invariant: an expired lease is removed and its delivery marked as lost. All times are nanoseconds of the
- * monotonic clock, because the server's wall clock may differ from ours.
+ * <p>All times are nanoseconds of the monotonic clock, because the server's wall clock may differ from ours.
  */
 final class Leases {
   /** The shortest lease that the server grants. */
-  static final Duration LEASE_MIN = Duration.ofSeconds(1);
-
-  /** Makes the Extend call. */
-  interface Extender {
-    List<ReceiptFailure> extend(List<String> receipts, Duration length);
-  }
+  private static final long LEASE_MIN = TimeUnit.SECONDS.toNanos(1);
+  private static final long NEVER = Long.MAX_VALUE;
 
   private static final class Lease {
     final Delivery delivery;
     long expiresAt;
-    long extendAt;
+    /** Whether the application has got the delivery. */
+    boolean isTaken;
+    /** Whether it arrived late by our wall clock, as after a freeze, and no Extend has confirmed it yet. */
+    boolean isStale;
 
-    Lease(Delivery delivery, long now, long duration) {
+    Lease(Delivery delivery, long expiresAt) {
       this.delivery = delivery;
-      renew(now, duration);
-    }
-
-    void renew(long now, long duration) {
-      expiresAt = now + duration;
-      extendAt = now + duration / 2;
-    }
-
-    /** A lease with a settlement in flight never expires here: the server's response decides. */
-    boolean isExpired(long now) {
-      return expiresAt <= now && !delivery.isSettled();
+      this.expiresAt = expiresAt;
     }
   }
 
-  private final Extender extender;
+  /** Makes the Extend call. */
+  private final BiFunction<List<String>, Duration, List<ReceiptFailure>> extender;
   private final ScheduledExecutorService timer;
   private final Executor calls;
   private final LongSupplier clock;
+  /** Runs, without the lock, when a stale lease may have been confirmed or given up. */
+  private final Runnable onDecided;
   /** Keyed by receipt, in delivery order. */
   private final Map<String, Lease> held = new LinkedHashMap<>();
-  /** The lease duration: the requested one or the longest seen, whichever is greater. */
+  /** The lease duration of the latest delivery. */
   private long length;
+  private long extendAt = NEVER;
   private ScheduledFuture<?> tickTask;
-  private long nextTickAt = Long.MAX_VALUE;
+  private long nextTickAt = NEVER;
 
-  /** {@code length} is the requested lease duration, or null for the queue's. */
-  Leases(Extender extender, Duration length, ScheduledExecutorService timer, Executor calls,
-      LongSupplier clock) {
+  Leases(BiFunction<List<String>, Duration, List<ReceiptFailure>> extender, ScheduledExecutorService timer,
+      Executor calls, LongSupplier clock, Runnable onDecided) {
     this.extender = extender;
-    this.length = (length == null ? LEASE_MIN : length).toNanos();
     this.timer = timer;
     this.calls = calls;
     this.clock = clock;
+    this.onDecided = onDecided;
   }
 
-  /** Tracks a lease that expires {@code remaining} from now; null means the current lease duration. */
-  synchronized void hold(Delivery delivery, Duration remaining) {
-    long duration = remaining == null ? length : remaining.toNanos();
-    length = Math.max(length, duration);
-    Lease lease = new Lease(delivery, clock.getAsLong(), duration);
+  /** Tracks the lease of a new delivery. */
+  synchronized void hold(Delivery delivery, bbq.v1.Delivery wire) {
+    long now = clock.getAsLong();
+    long remaining = Times.duration(wire.getLeaseRemaining()).toNanos();
+    length = Math.max(Times.duration(wire.getLeaseDuration()).toNanos(), LEASE_MIN);
+    Lease lease = new Lease(delivery, now + remaining);
+    lease.isStale =
+        delivery.leaseExpiresAt().filter(Instant.now().plusNanos(remaining / 2)::isAfter).isPresent();
     held.put(delivery.receipt(), lease);
-    scheduleTick(lease.extendAt);
+    extendAt = Math.min(extendAt, lease.isStale ? now : now + remaining / 3);
+    scheduleTick(extendAt);
   }
 
+  /** Whether the delivery must stay in the buffer, because another consumer may have its message. */
+  synchronized boolean isStale(String receipt) {
+    return held.containsKey(receipt) && held.get(receipt).isStale;
+  }
+
+  /** Records that the application gets a buffered delivery. Returns false if the lease is over. */
+  synchronized boolean take(String receipt) {
+    Lease lease = held.get(receipt);
+    if (lease == null) {
+      return false;
+    }
+    lease.isTaken = clock.getAsLong() < lease.expiresAt;
+    if (!lease.isTaken) {
+      expire(lease);
+    }
+    return lease.isTaken;
+  }
+
+  /** Stops extending a lease. */
   synchronized void release(String receipt) {
     held.remove(receipt);
   }
 
-  /** Whether the lease is tracked and has not expired. */
-  synchronized boolean holds(String receipt) {
-    Lease lease = held.get(receipt);
-    return lease != null && !lease.isExpired(clock.getAsLong());
+  /** Stops extending the leases of the deliveries that the application has not taken. */
+  synchronized void releaseBuffered() {
+    held.values().removeIf(lease -> !lease.isTaken);
   }
 
-  synchronized boolean isEmpty() {
-    return held.isEmpty();
+  /** Gives up all leases, because the session ends. */
+  synchronized void releaseAll() {
+    held.values().forEach(lease -> lease.delivery.markLost("the subscription has ended"));
+    held.clear();
   }
 
   synchronized List<String> receipts() {
     return List.copyOf(held.keySet());
   }
 
-  /** Records a successful Extend call that started at {@code since}. */
-  synchronized void extended(String receipt, long since, Duration duration) {
-    Lease lease = held.get(receipt);
+  /** Handles the server's report that a lease is lost. */
+  synchronized void lose(ReceiptFailure failure) {
+    Lease lease = held.remove(failure.getReceipt());
+    ReceiptFailureReason reason = failure.getReason();
     if (lease != null) {
-      lease.renew(since, duration.toNanos());
-      scheduleTick(lease.extendAt);
-    }
-  }
-
-  /** Records that a stream opened at {@code since} has resumed the session, which renews every lease. */
-  synchronized void resumed(long since) {
-    for (Lease lease : held.values()) {
-      if (lease.expiresAt < since + length) {
-        lease.renew(since, length);
+      lease.delivery.markLost("its lease is lost: " + ReceiptException.explain(reason));
+      if (reason == ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED
+          || reason == ReceiptFailureReason.RECEIPT_FAILURE_REASON_TIMED_OUT) {
+        refundIfBuffered(lease);
       }
     }
   }
 
-  /** Stops tracking these leases and marks their deliveries as lost. */
-  void markLost(Collection<String> receipts) {
-    List<Delivery> lost = new ArrayList<>();
-    synchronized (this) {
-      for (String receipt : receipts) {
-        Lease lease = held.remove(receipt);
-        if (lease != null) {
-          lost.add(lease.delivery);
-        }
-      }
+  /**
+   * Handles a lease that has run out by our clock. While a handler or a settlement is still at work, the
+   * extensions go on, because a late one keeps the message from a second consumer.
+   */
+  private void expire(Lease lease) {
+    lease.expiresAt = NEVER;
+    lease.delivery.markLost("its lease is lost: no extension succeeded within its duration");
+    if (!lease.delivery.isInUse()) {
+      held.remove(lease.delivery.receipt());
+      refundIfBuffered(lease);
     }
-    lost.forEach(Delivery::markLost);
   }
 
-  /** Drops expired leases, and extends in one call all that are due or nearly due. */
+  /** Tells the server not to count the attempt of a message that was never started. */
+  private static void refundIfBuffered(Lease lease) {
+    if (!lease.isTaken) {
+      lease.delivery.nackAsync(Nack.notStarted());
+    }
+  }
+
+  /**
+   * Records that a stream which was requested at {@code sent} has taken over these leases. The server renews
+   * them by the queue's current lease duration, which may have changed, so an Extend follows immediately.
+   */
+  synchronized void resumed(List<String> receipts, long sent) {
+    if (!receipts.isEmpty()) {
+      forEachHeld(receipts, lease -> lease.expiresAt = Math.max(lease.expiresAt, sent + length));
+      extendAt = sent;
+      scheduleTick(extendAt);
+    }
+  }
+
+  private synchronized void forEachHeld(List<String> receipts, Consumer<Lease> action) {
+    receipts.stream().map(held::get).filter(Objects::nonNull).forEach(action);
+  }
+
+  /** Expires and extends leases. The next tick is scheduled first, so a call that hangs delays nothing. */
   void tick() {
     long now = clock.getAsLong();
-    List<String> expired = new ArrayList<>();
-    List<String> due = new ArrayList<>();
-    long duration;
+    List<String> due = List.of();
+    Duration duration;
     synchronized (this) {
-      nextTickAt = Long.MAX_VALUE;
-      duration = length;
-      held.forEach((receipt, lease) -> {
-        if (lease.isExpired(now)) {
-          expired.add(receipt);
-        } else if (lease.extendAt <= now + duration / 8) {
-          due.add(receipt);
-          lease.extendAt = now + duration / 2;
-        }
-      });
-    }
-    markLost(expired);
-    scheduleNextTick();
-    if (!due.isEmpty()) {
-      extend(due, now, duration);
-    }
-  }
-
-  /** The server starts the new lease after {@code now}, so counting from {@code now} is conservative. */
-  private void extend(List<String> due, long now, long duration) {
-    try {
-      markLost(
-          extender.extend(due, Duration.ofNanos(duration)).stream().map(ReceiptFailure::getReceipt).toList());
-      due.forEach(receipt -> extended(receipt, now, Duration.ofNanos(duration)));
-    } catch (BbqException failed) {
-      long retryAt = clock.getAsLong() + duration / 8;
-      synchronized (this) {
-        due.stream().map(held::get).filter(lease -> lease != null).forEach(lease -> lease.extendAt = retryAt);
+      held.values().stream().filter(lease -> lease.expiresAt <= now).toList().forEach(this::expire);
+      if (extendAt <= now) {
+        due = receipts();
+        extendAt = due.isEmpty() ? NEVER : now + length / 3;
       }
-      scheduleNextTick();
+      duration = Duration.ofNanos(length);
+      nextTickAt = NEVER;
+      scheduleTick(held.values().stream().mapToLong(lease -> lease.expiresAt).reduce(extendAt, Math::min));
     }
-  }
-
-  private synchronized void scheduleNextTick() {
-    for (Lease lease : held.values()) {
-      scheduleTick(lease.delivery.isSettled() ? lease.extendAt : Math.min(lease.extendAt, lease.expiresAt));
+    onDecided.run();
+    try {
+      if (!due.isEmpty()) {
+        extender.apply(due, duration).forEach(this::lose);
+        // The server starts the new lease after `now`, so counting from there is conservative.
+        forEachHeld(due, lease -> {
+          lease.expiresAt = Math.max(lease.expiresAt, now + duration.toNanos());
+          lease.isStale = false;
+        });
+        onDecided.run();
+      }
+    } catch (BbqException failed) {
+      // A later tick tries again, or expires the leases.
     }
   }
 
@@ -189,7 +210,6 @@ final class Leases {
           timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
     } catch (RejectedExecutionException closed) {
       // The client is closed, and so are its subscriptions.
-      nextTickAt = Long.MAX_VALUE;
     }
   }
 }

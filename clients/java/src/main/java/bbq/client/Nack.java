@@ -6,48 +6,66 @@ import java.time.Duration;
 /**
  * The options of a nack, which returns messages to their queue.
  *
- * @param delay the time before the next attempt; null means the queue's backoff
+ * @param delay the time before the next delivery, clamped to the range from 0 to 30 days; null means the
+ *     queue's backoff
  * @param deadLetter whether to dead-letter the messages instead of retrying them
- * @param reason stored with dead-lettered messages; at most 1 KiB
+ * @param reason kept as the messages' last failure, and with their dead letters; truncated to 1 KiB
  * @param unstarted whether processing never began, so that the attempt does not count and the messages are
  *     ready immediately
+ * @param snooze whether the messages have not failed but are postponed, so that the attempt does not count
  */
-public record Nack(Duration delay, boolean deadLetter, String reason, boolean unstarted) {
+public record Nack(Duration delay, boolean deadLetter, String reason, boolean unstarted, boolean snooze) {
   /** The server's limit on the length of a reason. */
   private static final int REASON_BYTES_MAX = 1_024;
+  /** The server's limit on the delay. */
+  private static final Duration DELAY_MAX = Duration.ofDays(30);
+
+  /** Clamps the delay and truncates the reason, so that neither can make the call fail. */
+  public Nack {
+    if (delay != null) {
+      delay = delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
+    }
+    reason = reason == null ? "" : truncate(reason);
+  }
 
   /** Retries after the queue's backoff. */
   public static Nack withBackoff() {
-    return new Nack(null, false, "", false);
+    return after(null);
   }
 
-  /** Retries after this delay, at most 12 h. */
+  /** Retries after this delay. The attempt counts. */
   public static Nack after(Duration delay) {
-    return new Nack(delay, false, "", false);
+    return new Nack(delay, false, "", false, false);
   }
 
-  /** Dead-letters the messages. The reason is truncated to 1 KiB. */
+  /** Postpones the messages by this delay, without counting the attempt. */
+  public static Nack snooze(Duration delay) {
+    return new Nack(delay, false, "", false, true);
+  }
+
+  /** Dead-letters the messages. */
   public static Nack toDeadLetters(String reason) {
-    return new Nack(null, true, truncate(reason), false);
+    return new Nack(null, true, reason, false, false);
   }
 
   /** Returns messages whose processing never began, without counting the attempt. */
   public static Nack notStarted() {
-    return new Nack(null, false, "", true);
+    return new Nack(null, false, "", true, false);
   }
 
   /** Maps a handler's exception to a nack. */
   static Nack forFailure(Throwable failure) {
-    if (failure instanceof Permanent) {
-      return toDeadLetters(textOf(failure));
+    if (failure instanceof Snooze later) {
+      return snooze(later.delay());
     }
     Duration delay = failure instanceof RetryAfter retry ? retry.delay() : null;
-    return new Nack(delay, false, truncate(textOf(failure)), false);
+    return new Nack(delay, failure instanceof Permanent, textOf(failure), false, false);
   }
 
-  private static String textOf(Throwable failure) {
+  /** Returns the text of an exception, truncated like a reason. */
+  static String textOf(Throwable failure) {
     boolean isOurs = failure instanceof Permanent || failure instanceof RetryAfter;
-    return isOurs && failure.getMessage() != null ? failure.getMessage() : failure.toString();
+    return truncate(isOurs && failure.getMessage() != null ? failure.getMessage() : failure.toString());
   }
 
   /** Truncates to {@code REASON_BYTES_MAX} at a UTF-8 character boundary. */

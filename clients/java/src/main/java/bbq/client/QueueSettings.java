@@ -43,133 +43,131 @@ public final class QueueSettings {
   public enum Overflow {
     /** Publishing fails. */
     REJECT,
-    /** The oldest messages that are not leased are dropped. */
+    /** Publishing succeeds, and the oldest ready messages of the lowest priority are dropped. */
     DROP_OLDEST
   }
 
-  /** The server's limit on a retry delay. */
-  private static final Duration BACKOFF_MAX = Duration.ofHours(12);
-
   private final bbq.v1.QueueSettings wire;
-  private final Set<Integer> setFields;
+  private final Set<FieldDescriptor> setFields;
 
   /** Creates settings in which nothing is set. */
   public QueueSettings() {
     this(bbq.v1.QueueSettings.getDefaultInstance(), Set.of());
   }
 
-  private QueueSettings(bbq.v1.QueueSettings wire, Set<Integer> setFields) {
+  private QueueSettings(bbq.v1.QueueSettings wire, Set<FieldDescriptor> setFields) {
     this.wire = wire;
     this.setFields = setFields;
   }
 
   /** UNORDERED by default. An existing queue must be empty to change it. */
   public QueueSettings ordering(Ordering ordering) {
-    return with(
-        bbq.v1.QueueSettings.ORDERING_FIELD_NUMBER,
-        wire.toBuilder().setOrdering(bbq.v1.Ordering.valueOf("ORDERING_" + ordering)));
+    return with("ordering", bbq.v1.Ordering.valueOf("ORDERING_" + ordering).getValueDescriptor());
   }
 
   /** AT_LEAST_ONCE by default. An existing queue must be empty to change it. */
   public QueueSettings delivery(DeliveryMode mode) {
-    return with(
-        bbq.v1.QueueSettings.DELIVERY_FIELD_NUMBER,
-        wire.toBuilder().setDelivery(bbq.v1.DeliveryMode.valueOf("DELIVERY_MODE_" + mode)));
+    return with("delivery", bbq.v1.DeliveryMode.valueOf("DELIVERY_MODE_" + mode).getValueDescriptor());
   }
 
   /** SYNCED by default. */
   public QueueSettings durability(Durability durability) {
-    return with(
-        bbq.v1.QueueSettings.DURABILITY_FIELD_NUMBER,
-        wire.toBuilder().setDurability(bbq.v1.Durability.valueOf("DURABILITY_" + durability)));
+    return with("durability", bbq.v1.Durability.valueOf("DURABILITY_" + durability).getValueDescriptor());
   }
 
   /** How long a lease lasts unless it is extended: 1 s to 12 h, 30 s by default. */
   public QueueSettings leaseDuration(Duration lease) {
-    return with(bbq.v1.QueueSettings.LEASE_DURATION_FIELD_NUMBER,
-        wire.toBuilder().setLeaseDuration(Times.wire(lease)));
+    return with("lease_duration", lease);
   }
 
   /**
-   * The attempts after which a message is dead-lettered, or dropped if there is no dead-letter queue. 0, the
-   * default, means no limit.
+   * The attempts after which a message is dead-lettered; 0 means no limit. The default is 25 in an UNORDERED
+   * queue, and no limit in others.
    */
   public QueueSettings maxAttempts(int attempts) {
-    return with(bbq.v1.QueueSettings.MAX_ATTEMPTS_FIELD_NUMBER, wire.toBuilder().setMaxAttempts(attempts));
+    return with("max_attempts", attempts);
   }
 
-  /** A constant delay before a failed message is retried. There is none by default. */
+  /** A constant delay before a failed message is retried; zero means none. */
   public QueueSettings retryBackoff(Duration delay) {
-    return retryBackoff(delay, 1, BACKOFF_MAX);
+    return retryBackoff(delay, 1, delay);
   }
 
   /**
-   * An exponential retry delay: {@code initial}, growing by {@code multiplier} up to {@code max} (at most 12
-   * h).
+   * An exponential retry delay with jitter: {@code initial}, growing by {@code multiplier} up to {@code max}
+   * (at most 30 days). An {@code initial} of zero means none. The default is 1 s, doubling up to 1 h.
    */
   public QueueSettings retryBackoff(Duration initial, double multiplier, Duration max) {
-    bbq.v1.RetryBackoff.Builder backoff = bbq.v1.RetryBackoff.newBuilder()
-        .setInitial(Times.wire(initial))
-        .setMultiplier(multiplier)
-        .setMax(Times.wire(max));
-    return with(bbq.v1.QueueSettings.RETRY_BACKOFF_FIELD_NUMBER, wire.toBuilder().setRetryBackoff(backoff));
+    bbq.v1.RetryBackoff.Builder backoff = bbq.v1.RetryBackoff.newBuilder().setInitial(Times.wire(initial));
+    if (!initial.isZero()) {
+      backoff.setMultiplier(multiplier).setMax(Times.wire(max));
+    }
+    return with("retry_backoff", backoff.build());
   }
 
-  /** The queue that receives dead letters. Empty, the default, means none. */
+  /** An attempt fails after this time, even if its lease is extended. Null, the default, means never. */
+  public QueueSettings processingTimeout(Duration timeout) {
+    return with("processing_timeout", timeout);
+  }
+
+  /** The time from a publish until the message is ready, at most 30 days. Null, the default, means none. */
+  public QueueSettings delay(Duration delay) {
+    return with("delay", delay);
+  }
+
+  /** The queue that receives dead letters. Empty, the default, means {@code NAME.dead}. */
   public QueueSettings deadLetterQueue(String queue) {
-    return with(
-        bbq.v1.QueueSettings.DEAD_LETTER_QUEUE_FIELD_NUMBER, wire.toBuilder().setDeadLetterQueue(queue));
+    return with("dead_letter_queue", queue);
+  }
+
+  /** Whether dead letters are deleted instead of kept. False by default. */
+  public QueueSettings discardDeadLetters(boolean discard) {
+    return with("discard_dead_letters", discard);
+  }
+
+  /** Whether an expired message is dead-lettered instead of deleted. False by default. */
+  public QueueSettings deadLetterExpired(boolean deadLetter) {
+    return with("dead_letter_expired", deadLetter);
   }
 
   /** A message expires if it is not delivered within this time. Null, the default, means never. */
   public QueueSettings timeToLive(Duration time) {
-    bbq.v1.QueueSettings.Builder settings = wire.toBuilder().clearTimeToLive();
-    if (time != null) {
-      settings.setTimeToLive(Times.wire(time));
-    }
-    return with(bbq.v1.QueueSettings.TIME_TO_LIVE_FIELD_NUMBER, settings);
+    return with("time_to_live", time);
   }
 
   /** The most messages that the queue holds; 0, the default, means no limit. */
   public QueueSettings maxMessages(long messages) {
-    return with(bbq.v1.QueueSettings.MAX_MESSAGES_FIELD_NUMBER, wire.toBuilder().setMaxMessages(messages));
+    return with("max_messages", messages);
   }
 
   /** The most bytes that the queue holds; 0, the default, means no limit. */
   public QueueSettings maxBytes(long bytes) {
-    return with(bbq.v1.QueueSettings.MAX_BYTES_FIELD_NUMBER, wire.toBuilder().setMaxBytes(bytes));
+    return with("max_bytes", bytes);
   }
 
   /** REJECT by default. */
   public QueueSettings overflow(Overflow overflow) {
-    return with(
-        bbq.v1.QueueSettings.OVERFLOW_FIELD_NUMBER,
-        wire.toBuilder().setOverflow(bbq.v1.Overflow.valueOf("OVERFLOW_" + overflow)));
+    return with("overflow", bbq.v1.Overflow.valueOf("OVERFLOW_" + overflow).getValueDescriptor());
   }
 
   /** How long deduplication ids are remembered, at most 24 h. Null, the default, disables deduplication. */
   public QueueSettings deduplicationWindow(Duration window) {
-    bbq.v1.QueueSettings.Builder settings = wire.toBuilder().clearDeduplicationWindow();
-    if (window != null) {
-      settings.setDeduplicationWindow(Times.wire(window));
-    }
-    return with(bbq.v1.QueueSettings.DEDUPLICATION_WINDOW_FIELD_NUMBER, settings);
+    return with("deduplication_window", window);
   }
 
   /** Whether only one consumer at a time gets messages while the others stand by. False by default. */
   public QueueSettings singleActiveConsumer(boolean single) {
-    return with(bbq.v1.QueueSettings.SINGLE_ACTIVE_CONSUMER_FIELD_NUMBER,
-        wire.toBuilder().setSingleActiveConsumer(single));
+    return with("single_active_consumer", single);
   }
 
   /** Whether delivery is paused. A paused queue still accepts messages. False by default. */
   public QueueSettings paused(boolean paused) {
-    return with(bbq.v1.QueueSettings.PAUSED_FIELD_NUMBER, wire.toBuilder().setPaused(paused));
+    return with("paused", paused);
   }
 
   /** Free text that describes the queue, at most 256 bytes. */
   public QueueSettings description(String description) {
-    return with(bbq.v1.QueueSettings.DESCRIPTION_FIELD_NUMBER, wire.toBuilder().setDescription(description));
+    return with("description", description);
   }
 
   bbq.v1.QueueSettings wire() {
@@ -179,8 +177,7 @@ public final class QueueSettings {
   /** Returns the mask of the explicitly set fields that differ from {@code present}. */
   FieldMask differencesFrom(bbq.v1.QueueSettings present) {
     FieldMask.Builder mask = FieldMask.newBuilder();
-    for (int number : setFields) {
-      FieldDescriptor field = bbq.v1.QueueSettings.getDescriptor().findFieldByNumber(number);
+    for (FieldDescriptor field : setFields) {
       if (!wire.getField(field).equals(present.getField(field))) {
         mask.addPaths(field.getName());
       }
@@ -188,8 +185,14 @@ public final class QueueSettings {
     return mask.build();
   }
 
-  private QueueSettings with(int field, bbq.v1.QueueSettings.Builder changed) {
-    Set<Integer> all = new TreeSet<>(setFields);
+  /** Returns a copy in which the protobuf field {@code name} has this value; null clears it. */
+  private QueueSettings with(String name, Object value) {
+    FieldDescriptor field = bbq.v1.QueueSettings.getDescriptor().findFieldByName(name);
+    bbq.v1.QueueSettings.Builder changed = wire.toBuilder().clearField(field);
+    if (value != null) {
+      changed.setField(field, value instanceof Duration duration ? Times.wire(duration) : value);
+    }
+    Set<FieldDescriptor> all = new TreeSet<>(setFields);
     all.add(field);
     return new QueueSettings(changed.build(), all);
   }

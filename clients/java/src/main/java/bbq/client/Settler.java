@@ -36,7 +36,7 @@ final class Settler {
 
   private record Entry(String receipt, CompletableFuture<Void> settled, Tracing.Span span) {}
 
-  /** The settler keeps itself in {@code busy} while it has pending settlements. */
+  /** The settler keeps itself in {@code busy} while it runs. */
   Settler(Client client, Set<Settler> busy, String queue, Executor calls) {
     this.client = client;
     this.busy = busy;
@@ -53,20 +53,13 @@ final class Settler {
     CompletableFuture<Void> settled = new CompletableFuture<>();
     next.computeIfAbsent(how, key -> new ArrayList<>()).add(new Entry(receipt, settled, span));
     pending.add(settled);
-    busy.add(this);
-    settled.whenComplete((done, error) -> removePending(settled));
+    settled.whenComplete((done, error) -> pending.remove(settled));
     if (!running) {
       running = true;
+      busy.add(this);
       SerialRunner.start(calls, this::step);
     }
     return settled;
-  }
-
-  private synchronized void removePending(CompletableFuture<Void> settled) {
-    pending.remove(settled);
-    if (pending.isEmpty()) {
-      busy.remove(this);
-    }
   }
 
   /** Completes when every settlement submitted so far has an outcome. */
@@ -94,6 +87,9 @@ final class Settler {
    */
   private synchronized boolean startRound() {
     running = !next.isEmpty();
+    if (!running) {
+      busy.remove(this);
+    }
     round = next.entrySet().iterator();
     next = new LinkedHashMap<>();
     return running;

@@ -7,8 +7,7 @@ import java.time.Duration;
  *
  * @param maxInFlight the most messages leased at once: 1 to 10,000; 0 means 100
  * @param maxInFlightBytes the most bytes leased at once; 0 means 16 MiB. One message is always allowed
- * @param concurrency how many messages the program processes at once; 1 by default. If it crashes, only that
- *     many messages are charged an attempt
+ * @param concurrency how many messages the program processes at once; 1 by default.
  * @param lease how long the program may be disconnected before its messages are redelivered: 1 s to 12 h;
  *     null means the queue's lease duration
  * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes

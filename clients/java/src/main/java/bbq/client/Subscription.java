@@ -1,7 +1,7 @@
 package bbq.client;
 
+import bbq.client.Connection.RetryPolicy;
 import bbq.v1.QueueServiceGrpc;
-import bbq.v1.ReceiptFailure;
 import bbq.v1.SubscribeRequest;
 import bbq.v1.SubscribeResponse;
 import io.grpc.CallOptions;
@@ -12,38 +12,38 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
 import java.util.Iterator;
-import java.util.List;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
 
 /**
  * A stream of leased messages. Iterate over it or call {@link #next()}. Thread-safe.
  *
- * <p>After a transient failure it opens a new stream and keeps its leases. It ends with an error on a
- * permanent one, such as a missing queue or a token that may not consume from it.
+ * <p>Its leases belong to a session, so after a transient failure it opens a new stream and keeps them. It
+ * ends with an error on a permanent one, such as a missing queue or a token that may not consume from it.
  *
  * <p>A message is returned only while its lease is valid. The lease is then extended until the message is
- * settled, the subscription is cancelled, or the client is closed.
+ * settled or the subscription is closed.
  */
 public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private static final Logger LOGGER = System.getLogger("bbq.client");
   /** The server's default for {@code max_in_flight}. */
   private static final int IN_FLIGHT_DEFAULT = 100;
-  /** A stream that lasted this long resets the reconnect backoff. */
-  private static final Duration STABLE = Duration.ofSeconds(10);
+  /** How long the server waits for a session after it has seen its connection close. */
+  private static final Duration RECONNECT_WINDOW = Duration.ofSeconds(3);
+  /** Bounds the delay between attempts to resubscribe while leases are at stake. */
+  private static final long URGENT_BACKOFF_MAX_MS = 400;
 
   static final Duration FOREVER = Duration.ofNanos(Long.MAX_VALUE);
 
   private enum Phase {
     OPEN,
     /** Receives no more messages, but keeps the leases of those that the application has. */
-    CLOSING,
+    DRAINING,
     ENDED
   }
 
@@ -55,64 +55,53 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final String session = RandomId.generate();
   private final Leases leases;
   private final Client client;
-  private final Backoff backoff = new Backoff();
   private final Deque<Delivery> ready = new ArrayDeque<>();
-  /** Completes when the subscription is cancelled or has finished closing. */
-  private final CompletableFuture<Void> end = new CompletableFuture<>();
+  /** Completes when the session is over. */
+  private final CompletableFuture<Void> left = new CompletableFuture<>();
+  private Backoff backoff = new Backoff();
   private Phase phase = Phase.OPEN;
-  private Stream stream;
-  /** The stream that {@code stream} is replacing. It is cancelled once the new one has opened. */
+  /** The latest stream; null before the first. */
+  private volatile Stream stream;
+  /** The stream that a drain has replaced. The server ends it when it accepts the new one. */
   private Stream previous;
   private CallException error;
-  /** The number of in-flight settlements that block {@code ready}; see {@link #pauseUntil}. */
-  private int pauses;
-  /** Whether a failure to connect is retried. True for workers, and after the first stream has opened. */
-  private boolean retriesConnect;
+  /** Whether the latest attempt to open a stream has failed. */
+  private volatile boolean isUnreachable;
+  /** When the last accepted stream ended. */
+  private long brokeAt = System.nanoTime() - RECONNECT_WINDOW.toNanos();
 
-  private Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options,
+  Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options,
       Set<Subscription> all) {
     this.client = client;
     this.connection = connection;
     this.settler = settler;
     this.options = options;
     this.all = all;
-    // An extension is sent at half the lease, so a later response would come too late.
-    Leases.Extender extender =
-        (receipts, length) ->
-            client.withDeadline(length.dividedBy(2)).extend(settler.queue(), receipts, length);
-    this.leases = new Leases(extender, options.lease(), connection.timer, connection.calls, System::nanoTime);
+    this.leases = new Leases(
+        (receipts, length) -> client.withDeadline(length).extend(settler.queue(), receipts, length),
+        connection.timer, connection.calls, System::nanoTime, this::wake);
     all.add(this);
   }
 
-  /** Opens a subscription, waiting up to {@code deadline} for the server to accept it. */
-  static Subscription open(
-      Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all,
-      Duration deadline) {
-    connection.connect(deadline);
-    Subscription subscription = new Subscription(client, connection, settler, options, all);
-    CompletableFuture<Void> opened =
-        subscription.start().opened.orTimeout(deadline.toNanos(), TimeUnit.NANOSECONDS);
+  /** Opens the first stream, waiting up to {@code deadline} for the server to accept it. */
+  Subscription open(Duration deadline) {
     try {
-      Client.await(opened);
+      connection.connect(deadline);
+      Client.await(start().orTimeout(deadline.toNanos(), TimeUnit.NANOSECONDS));
+      return this;
     } catch (BbqException failed) {
-      subscription.cancel();
+      leave();
       throw failed;
     }
-    return subscription;
   }
 
-  /** Opens a subscription in the background, retrying for as long as the server is unreachable. */
-  static Subscription openInBackground(
-      Client client, Connection connection, Settler settler, SubscribeOptions options,
-      Set<Subscription> all) {
-    Subscription subscription = new Subscription(client, connection, settler, options, all);
-    subscription.retriesConnect = true;
-    connection.nodes.choose().thenRun(subscription::start);
-    return subscription;
+  /** Opens the next stream in the background, on a node that is reachable if there is one. */
+  void openInBackground() {
+    connection.nodes.choose().thenRun(this::start);
   }
 
   /**
-   * Waits for the next message. Returns empty once the subscription is closed or cancelled.
+   * Waits for the next message. Returns empty once the subscription is closed.
    *
    * @throws CallException if an error ended the subscription
    */
@@ -131,12 +120,10 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   synchronized Optional<Delivery> take(Duration timeout) {
     long end = System.nanoTime() + timeout.toNanos();
     while (true) {
-      Delivery delivery = pauses == 0 ? ready.poll() : null;
-      if (delivery != null) {
-        if (stream != null) {
-          stream.requestIfReady();
-        }
-        if (delivery.receipt().isEmpty() || leases.holds(delivery.receipt())) {
+      if (!ready.isEmpty() && !leases.isStale(ready.element().receipt())) {
+        Delivery delivery = ready.remove();
+        stream.requestIfReady();
+        if (delivery.receipt().isEmpty() || leases.take(delivery.receipt())) {
           return Optional.of(delivery);
         }
         continue;
@@ -144,16 +131,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       if (error != null) {
         throw error;
       }
-      long left = end - System.nanoTime();
-      if (phase != Phase.OPEN || left <= 0) {
+      long wait = end - System.nanoTime();
+      if (phase != Phase.OPEN || wait <= 0) {
         return Optional.empty();
       }
       try {
-        TimeUnit.NANOSECONDS.timedWait(this, left);
+        TimeUnit.NANOSECONDS.timedWait(this, wait);
       } catch (InterruptedException interrupted) {
         throw Connection.interrupted();
       }
     }
+  }
+
+  private synchronized void wake() {
+    notifyAll();
   }
 
   /** Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}. */
@@ -163,121 +154,102 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         .iterator();
   }
 
-  /** Ends the subscription immediately. The server requeues all its messages, even those being processed. */
-  public void cancel() {
-    synchronized (this) {
-      phase = Phase.ENDED;
-      ready.clear();
-      cancel(stream);
-      cancel(previous);
-      stream = null;
-      previous = null;
-      notifyAll();
+  /**
+   * Runs {@code action} for each message until the subscription ends. If it throws, the message is nacked
+   * first, so that a poison message uses up its attempts. {@link #close} alone cannot see the exception.
+   */
+  @Override
+  public void forEach(Consumer<? super Delivery> action) {
+    for (Delivery delivery : this) {
+      try {
+        action.accept(delivery);
+      } catch (Throwable failure) {
+        delivery.nackAsync(Nack.forFailure(failure));
+        throw failure;
+      }
     }
-    all.remove(this);
-    leases.markLost(leases.receipts());
-    end.complete(null);
   }
 
   /**
-   * Stops receiving, returns the buffered messages to the queue, and waits for pending settlements. Messages
-   * that the application has already taken stay leased until they are settled.
+   * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without counting
+   * their attempt. Waits up to 2 s for each of the two steps, even if the thread is interrupted.
    */
   @Override
   public void close() {
-    stopReceiving();
-    Client.await(settler.flush());
-  }
-
-  /** Like {@link #close()}, but waits at most {@code timeout} and then cancels the subscription. */
-  void close(Duration timeout) {
-    stopReceiving();
-    Client.awaitQuietly(timeout, settler.flush(), end);
-    cancel();
-  }
-
-  /** Stops receiving, and returns the buffered messages to the queue. */
-  void stopReceiving() {
-    List<Delivery> unstarted = new ArrayList<>();
-    synchronized (this) {
-      if (phase != Phase.OPEN) {
-        return;
-      }
-      phase = Phase.CLOSING;
-      ready.stream().filter(delivery -> leases.holds(delivery.receipt())).forEach(unstarted::add);
-      ready.clear();
-      notifyAll();
-      if (stream != null && !leases.isEmpty()) {
-        // The current stream would receive the nacked messages again. A stream with `closing` set gets none.
-        previous = stream;
-        start();
-      }
-    }
-    unstarted.forEach(delivery -> delivery.nackAsync(Nack.notStarted()));
-    endIfDone();
-  }
-
-  /** Called before the client closes: returns the buffered messages, if any, to the queue. */
-  void returnBuffered() {
-    synchronized (this) {
-      if (ready.isEmpty()) {
-        return;
-      }
-    }
-    stopReceiving();
+    SerialRunner.handOff();
+    leave().join();
   }
 
   /**
-   * Withholds messages until the settlement of a retried or last attempt completes. If the next message
-   * crashed the process first, the finished one would be charged another attempt.
+   * Starts closing. The last stream stays open until the session is left, because the server takes a session
+   * that just disappears for a crash.
    */
-  void pauseUntil(CompletableFuture<Void> settlement) {
-    addPauses(1);
-    settlement.whenComplete((done, failed) -> addPauses(-1));
+  synchronized CompletableFuture<Void> leave() {
+    if (phase != Phase.ENDED) {
+      stopReceiving(Phase.ENDED);
+      connection.calls.execute(this::endSession);
+    }
+    return left;
   }
 
-  private synchronized void addPauses(int count) {
-    pauses += count;
+  private void endSession() {
+    try {
+      Client.awaitQuietly(Client.CLOSE_TIMEOUT, settler.flush());
+      leases.releaseAll();
+      if (stream != null && !isUnreachable) {
+        long end = System.nanoTime() + Client.CLOSE_TIMEOUT.toNanos();
+        // A stream that is still being opened could overtake the last one, and get new messages.
+        Client.awaitQuietly(Client.CLOSE_TIMEOUT, stream.opened);
+        connection.unary(
+            QueueServiceGrpc.getSubscribeMethod(), request(), RetryPolicy.IDEMPOTENT, Connection.left(end));
+      }
+    } catch (CallException ended) {
+      // Success looks like this too, because the stream ends without a response. Otherwise the leases lapse.
+    } finally {
+      cancelStreams();
+    }
+  }
+
+  private synchronized void cancelStreams() {
+    for (Stream each : new Stream[] {stream, previous}) {
+      if (each != null) {
+        each.call.cancel("the subscription has ended", null);
+      }
+    }
+    all.remove(this);
+    left.complete(null);
+  }
+
+  /** Returns the buffered messages to the queue, but keeps the leases of those that the application has. */
+  synchronized void drain() {
+    if (phase == Phase.OPEN) {
+      stopReceiving(Phase.DRAINING);
+      previous = stream;
+      start();
+    }
+  }
+
+  /** At-most-once messages cannot be returned to their queue, so they stay available. */
+  private void stopReceiving(Phase next) {
+    phase = next;
+    ready.removeIf(delivery -> !delivery.receipt().isEmpty());
+    leases.releaseBuffered();
     notifyAll();
   }
 
-  /** Stops extending the lease of a settled message. */
-  void release(Delivery delivery) {
-    leases.release(delivery.receipt());
-    endIfDone();
-  }
-
-  /** Records an Extend call that the application started at {@code since}. */
-  void extended(Delivery delivery, long since, Duration lease) {
-    leases.extended(delivery.receipt(), since, lease);
-  }
-
-  private void endIfDone() {
-    synchronized (this) {
-      if (phase != Phase.CLOSING || previous != null || !leases.isEmpty()) {
-        return;
-      }
+  /** Opens a stream that takes over the session's leases, and returns {@link Stream#opened}. */
+  private synchronized CompletableFuture<Void> start() {
+    SubscribeRequest request = request();
+    if (phase == Phase.ENDED || (request.getClosing() && request.getReceiptsCount() == 0)) {
+      return leave();
     }
-    cancel();
+    Nodes.reconnect(connection.nodes.currentChannel());
+    stream = new Stream(request);
+    Connection.start(stream.call, request, stream);
+    return stream.opened;
   }
 
-  private static void cancel(Stream stream) {
-    if (stream != null) {
-      stream.call.cancel("the subscription has ended", null);
-    }
-  }
-
-  private synchronized Stream start() {
-    Stream next = new Stream();
-    if (phase != Phase.ENDED) {
-      stream = next;
-      connection.reconnect();
-      Connection.start(next.call, request(), next);
-    }
-    return next;
-  }
-
-  private SubscribeRequest request() {
+  private synchronized SubscribeRequest request() {
     SubscribeRequest.Builder request = SubscribeRequest.newBuilder()
         .setQueue(settler.queue())
         .setMaxInFlight(options.maxInFlight())
@@ -294,96 +266,89 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   /** Handles a stream's response headers, which mean that it has taken over the session's leases. */
-  private void opened(Stream from) {
-    synchronized (this) {
-      if (from != stream) {
-        return;
-      }
-      retriesConnect = true;
-      leases.resumed(from.since);
-      cancel(previous);
-      previous = null;
-    }
-    endIfDone();
+  private synchronized void accepted(Stream from) {
+    from.isAccepted = true;
+    isUnreachable = false;
+    leases.resumed(from.request.getReceiptsList(), from.since);
+    from.opened.complete(null);
   }
 
-  private void take(Stream from, SubscribeResponse response) {
-    synchronized (this) {
-      if (from != stream) {
-        return;
-      }
-      // The server has leased the whole batch, so track every lease before any message is taken.
-      for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
-        Delivery delivery = new Delivery(wire, client, settler, this);
-        if (!wire.getReceipt().isEmpty()) {
-          leases.hold(delivery, wire.hasLeaseRemaining() ? Times.duration(wire.getLeaseRemaining()) : null);
-        }
+  private synchronized void buffer(Stream from, SubscribeResponse response) {
+    for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
+      Delivery delivery = new Delivery(wire, client, settler, leases);
+      if (wire.getReceipt().isEmpty()) {
+        ready.add(delivery);
+      } else if (phase == Phase.OPEN) {
+        leases.hold(delivery, wire);
         ready.add(delivery);
       }
-      notifyAll();
-      from.needsRequest = true;
-      from.requestIfReady();
     }
-    if (response.getLostCount() > 0) {
-      leases.markLost(response.getLostList().stream().map(ReceiptFailure::getReceipt).toList());
-      endIfDone();
+    response.getLostList().forEach(leases::lose);
+    if (isFull()) {
+      ready.removeIf(Delivery::isLost);
     }
+    notifyAll();
+    from.needsRequest = true;
+    from.requestIfReady();
   }
 
-  private void ended(Stream from, CallException cause) {
-    synchronized (this) {
-      if (from != stream || phase == Phase.ENDED) {
-        return;
-      }
-      stream = null;
-      if (cause.allowsResubscribe() && !connection.isClosed()
-          && (retriesConnect || !cause.isConnectFailure())) {
-        scheduleReconnect(from, cause);
-        return;
-      }
-      error = connection.isClosed() ? CallException.closed("client") : cause;
-      cancel(previous);
-      notifyAll();
-    }
-    from.opened.completeExceptionally(error);
-    all.remove(this);
-    leases.markLost(leases.receipts());
+  private boolean isFull() {
+    return ready.size() > (options.maxInFlight() == 0 ? IN_FLIGHT_DEFAULT : options.maxInFlight());
   }
 
-  private void scheduleReconnect(Stream from, CallException cause) {
-    retriesConnect = true;
-    if (!from.opened.complete(null)) {
-      LOGGER.log(Level.INFO,
-          "the subscription to " + settler.queue() + " was interrupted, reconnecting: " + cause.getMessage());
+  private synchronized void ended(Stream from, CallException cause) {
+    if (from == stream && phase != Phase.ENDED) {
+      if (cause.allowsResubscribe() && !connection.isClosed()) {
+        scheduleReconnect(cause);
+      } else {
+        error = connection.isClosed() ? CallException.closed("client") : cause;
+        isUnreachable = !from.isAccepted;
+        from.opened.completeExceptionally(error);
+        leave();
+      }
     }
-    if (System.nanoTime() - from.since >= STABLE.toNanos()) {
-      backoff.reset();
+    from.opened.complete(null);
+  }
+
+  private void scheduleReconnect(CallException cause) {
+    if (stream.isAccepted) {
+      brokeAt = System.nanoTime();
+      backoff = new Backoff();
+    } else if (!isUnreachable) {
+      LOGGER.log(Level.WARNING, "cannot subscribe to " + settler.queue() + " yet: " + cause.getMessage());
     }
-    try {
-      Runnable again = () -> connection.nodes.choose().thenRun(this::start);
-      connection.timer.schedule(again, backoff.delay(cause).toMillis(), TimeUnit.MILLISECONDS);
-    } catch (RejectedExecutionException closed) {
-      error = CallException.closed("client");
-      notifyAll();
+    isUnreachable = !stream.isAccepted;
+    // After an outage, the server sees the old connection close only when the network is back. So the window
+    // may open at any time while there are leases.
+    if (System.nanoTime() - brokeAt < RECONNECT_WINDOW.toNanos() || !leases.receipts().isEmpty()) {
+      backoff.limit(URGENT_BACKOFF_MAX_MS);
     }
+    CompletableFuture.delayedExecutor(backoff.delay(cause).toNanos(), TimeUnit.NANOSECONDS, connection.calls)
+        .execute(this::openInBackground);
   }
 
   /** One Subscribe call. */
   private final class Stream extends ClientCall.Listener<SubscribeResponse> {
+    final SubscribeRequest request;
+    /** Completes when the server has answered or the call has ended. Fails if the subscription has. */
     final CompletableFuture<Void> opened = new CompletableFuture<>();
     final long since = System.nanoTime();
     final ClientCall<SubscribeRequest, SubscribeResponse> call =
         connection.channel.newCall(QueueServiceGrpc.getSubscribeMethod(), CallOptions.DEFAULT);
+    boolean isAccepted;
     /** Whether the next response has yet to be requested from gRPC. */
     boolean needsRequest;
+
+    Stream(SubscribeRequest request) {
+      this.request = request;
+    }
 
     /**
      * Requests the next response if the buffer has space. Credit does not limit at-most-once messages, so
      * this leaves them to HTTP/2 flow control.
      */
     void requestIfReady() {
-      int bound = options.maxInFlight() == 0 ? IN_FLIGHT_DEFAULT : options.maxInFlight();
-      if (needsRequest && ready.size() <= bound) {
+      if (needsRequest && !isFull()) {
         needsRequest = false;
         call.request(1);
       }
@@ -391,13 +356,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
     @Override
     public void onHeaders(Metadata headers) {
-      Subscription.this.opened(this);
-      opened.complete(null);
+      accepted(this);
     }
 
     @Override
     public void onMessage(SubscribeResponse response) {
-      take(this, response);
+      buffer(this, response);
     }
 
     @Override

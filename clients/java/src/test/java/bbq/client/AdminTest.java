@@ -16,6 +16,7 @@ import bbq.v1.DeleteQueueResponse;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetQueueResponse;
 import bbq.v1.Queue;
+import bbq.v1.RetryBackoff;
 import bbq.v1.UpdateQueueRequest;
 import bbq.v1.UpdateQueueResponse;
 import bbq.v1.WatchStatsRequest;
@@ -110,6 +111,28 @@ class AdminTest extends AdminServiceImplBase {
     client.ensureQueue("q", new QueueSettings().maxAttempts(5));
     client.ensureQueue("q");
     assertEquals(List.of("create", "get", "create", "get"), List.copyOf(made));
+  }
+
+  @Test
+  void ensureQueueTellsNoLimitAndNoBackoffFromTheDefaults() {
+    QueueSettings settings = new QueueSettings().maxAttempts(0).retryBackoff(Duration.ZERO);
+    assertTrue(settings.wire().hasMaxAttempts() && settings.wire().getRetryBackoff().hasInitial());
+    present = bbq.v1.QueueSettings.newBuilder().setMaxAttempts(0)
+        .setRetryBackoff(RetryBackoff.newBuilder().setInitial(Times.wire(Duration.ZERO))).build();
+    client.ensureQueue("q", settings);
+    assertEquals(List.of("create", "get"), List.copyOf(made));
+  }
+
+  @Test
+  void everyFieldOfTheSettingsHasASetter() {
+    Duration time = Duration.ofSeconds(1);
+    QueueSettings all = new QueueSettings().ordering(QueueSettings.Ordering.FIFO)
+        .delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE).durability(QueueSettings.Durability.BUFFERED)
+        .overflow(QueueSettings.Overflow.DROP_OLDEST).leaseDuration(time).maxAttempts(1).retryBackoff(time)
+        .processingTimeout(time).delay(time).deadLetterQueue("x").discardDeadLetters(true)
+        .deadLetterExpired(true).timeToLive(time).maxMessages(1).maxBytes(1).deduplicationWindow(time)
+        .singleActiveConsumer(true).paused(true).description("x");
+    assertEquals(bbq.v1.QueueSettings.getDescriptor().getFields().size(), all.wire().getAllFields().size());
   }
 
   @Override

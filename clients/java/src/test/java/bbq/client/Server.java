@@ -82,6 +82,14 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   final BlockingQueue<AckRequest> acks = new LinkedBlockingQueue<>();
   final BlockingQueue<NackRequest> nacks = new LinkedBlockingQueue<>();
   final BlockingQueue<ExtendRequest> extensions = new LinkedBlockingQueue<>();
+  /** The requests that ended a session. */
+  final BlockingQueue<SubscribeRequest> leaves = new LinkedBlockingQueue<>();
+  /** Whether Extend calls get no response. */
+  volatile boolean ignoresExtensions;
+  /** The failures in every response to Extend. */
+  volatile List<ReceiptFailure> extendFailures = List.of();
+  /** The errors of the next Ack calls, in order. */
+  final Queue<Throwable> ackFailures = new ConcurrentLinkedQueue<>();
   /** How far the server's wall clock is ahead. */
   Duration ahead = Duration.ZERO;
   /** The seconds until the deadline of each Ack call. */
@@ -137,19 +145,26 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   record ServerStream(SubscribeRequest request, StreamObserver<SubscribeResponse> answer) {
     /** Delivers one message per receipt, with the receipt as its body. */
     void deliver(String... receipts) {
+      deliver(Duration.ofHours(1), receipts);
+    }
+
+    void deliver(Duration lease, String... receipts) {
       SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
       for (String receipt : receipts) {
-        response.addDeliveries(delivery(receipt, LEASE));
+        response.addDeliveries(delivery(receipt, lease));
       }
       answer.onNext(response.build());
     }
 
     /** Reports these leases as lost. */
     void lose(String... receipts) {
+      lose(ReceiptFailureReason.RECEIPT_FAILURE_REASON_SUPERSEDED, receipts);
+    }
+
+    void lose(ReceiptFailureReason reason, String... receipts) {
       SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
       for (String receipt : receipts) {
-        response.addLostBuilder().setReceipt(receipt)
-            .setReason(ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED);
+        response.addLostBuilder().setReceipt(receipt).setReason(reason);
       }
       answer.onNext(response.build());
     }
@@ -273,6 +288,11 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void subscribe(SubscribeRequest request, StreamObserver<SubscribeResponse> answer) {
+    if (request.getClosing() && request.getReceiptsCount() == 0) {
+      leaves.add(request);
+      answer.onCompleted();
+      return;
+    }
     if (streams != null) {
       // An empty response is a heartbeat. Sending it flushes the headers.
       answer.onNext(SubscribeResponse.getDefaultInstance());
@@ -293,6 +313,11 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void ack(AckRequest request, StreamObserver<AckResponse> answer) {
+    Throwable failure = ackFailures.poll();
+    if (failure != null) {
+      answer.onError(failure);
+      return;
+    }
     acks.add(request);
     ackSeconds.add(Context.current().getDeadline().timeRemaining(TimeUnit.SECONDS));
     pass();
@@ -312,7 +337,9 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   @Override
   public void extend(ExtendRequest request, StreamObserver<ExtendResponse> answer) {
     extensions.add(request);
-    answer(answer, ExtendResponse.getDefaultInstance());
+    if (!ignoresExtensions) {
+      answer(answer, ExtendResponse.newBuilder().addAllFailures(extendFailures).build());
+    }
   }
 
   @Override
@@ -359,6 +386,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
         .setReceipt(receipt)
         .setSequence(1)
         .setAttempt(1)
+        .setLeaseDuration(Times.wire(lease))
         .setLeaseRemaining(Times.wire(lease))
         .setMessage(Message.of(receipt).wire())
         .build();

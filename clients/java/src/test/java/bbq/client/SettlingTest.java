@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import bbq.v1.NackRequest;
 import bbq.v1.TransactRequest;
 import io.grpc.Status;
 import java.time.Duration;
@@ -60,19 +61,29 @@ class SettlingTest {
   }
 
   @Test
-  void closingASubscriptionWaitsForPendingSettlements() throws Exception {
+  void aSessionIsLeftOnlyAfterItsPendingSettlementsWereAnsweredOrTimedOut() throws Exception {
     try (Server server = Server.gated(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
-      CompletableFuture<Void> acked = subscription.next().orElseThrow().ackAsync();
-      Thread closing = new Thread(subscription::close);
-      closing.start();
-      while (closing.getState() != Thread.State.WAITING && closing.isAlive()) {
-        Thread.onSpinWait();
-      }
-      assertTrue(closing.isAlive(), "it was closed before the ack was answered");
+      subscription.next().orElseThrow().ackAsync();
+      long since = System.nanoTime();
+      subscription.leave();
+      Server.takeNext(server.leaves);
+      assertTrue(System.nanoTime() - since >= Client.CLOSE_TIMEOUT.toNanos(), "it did not wait for the ack");
       server.gate.countDown();
-      acked.get(60, TimeUnit.SECONDS);
-      closing.join();
+    }
+  }
+
+  @Test
+  void aDelayIsClampedAndAMissingReasonIsEmpty() throws Exception {
+    try (Server server = Server.open(); Client client = server.client()) {
+      client.receive("q", 1, Duration.ZERO).get(0).snooze(Duration.ofSeconds(Long.MAX_VALUE));
+      NackRequest snooze = Server.takeNext(server.nacks);
+      assertTrue(snooze.getSnooze());
+      assertEquals(Duration.ofDays(30), Times.duration(snooze.getDelay()));
+      client.receive("q", 1, Duration.ZERO).get(0).nack(Nack.after(Duration.ofMillis(-1)));
+      assertEquals(Duration.ZERO, Times.duration(Server.takeNext(server.nacks).getDelay()));
+      client.receive("q", 1, Duration.ZERO).get(0).deadLetter(null);
+      assertEquals("", Server.takeNext(server.nacks).getReason());
     }
   }
 

@@ -29,11 +29,7 @@ class SignalsTest {
     int begin = readme.indexOf(WORKER) + WORKER.length();
     String source = readme.substring(begin, readme.indexOf("```", begin));
     // The message is still being handled when the signal comes.
-    String slow = source.replace("job -> System.out.println(\"sending \" + job.text())", """
-        job -> {
-          System.out.println("sending " + job.text());
-          Thread.sleep(1_000);
-        }""");
+    String slow = source.replace("job.text());", "job.text());\nThread.sleep(1_000);");
     assertTrue(slow.contains("sleep"));
     assertEquals(0, exitOf(slow, signal));
   }
@@ -51,7 +47,7 @@ class SignalsTest {
               }
             }).start();
             try (var client = Client.connect()) {
-              client.work("mails", job -> System.out.println(job.text()));
+              client.work("mails", job -> { System.out.println(job.text()); });
             }
           }
         }

@@ -19,6 +19,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Supplier;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
 import org.junit.jupiter.api.AfterEach;
@@ -71,13 +72,14 @@ class WorkerTest {
   }
 
   @Test
-  void anAwaitingHandlerSettlesByTheOutcomeOfItsFuture() throws Exception {
+  void aFutureThatAHandlerReturnsSettlesItsMessage() throws Exception {
     BlockingQueue<CompletableFuture<Void>> started = new LinkedBlockingQueue<>();
-    work(OPTIONS, Handler.awaiting(job -> {
+    Supplier<CompletableFuture<Void>> sendAsync = () -> {
       CompletableFuture<Void> future = new CompletableFuture<>();
       started.add(future);
       return future;
-    }));
+    };
+    run(() -> client.work("q", job -> sendAsync.get(), OPTIONS));
     ServerStream stream = Server.takeNext(server.streams);
     stream.deliver("r1");
     Server.takeNext(started).completeExceptionally(new Permanent("bad"));
@@ -91,10 +93,10 @@ class WorkerTest {
   }
 
   @Test
-  void interruptingAnAwaitingHandlerCancelsItsFuture() {
+  void interruptingAnAsyncHandlerCancelsItsFuture() {
     CompletableFuture<Void> future = new CompletableFuture<>();
     Thread.currentThread().interrupt();
-    assertThrows(InterruptedException.class, () -> Handler.awaiting(job -> future).handle(null));
+    assertThrows(InterruptedException.class, () -> ((Handler.Async) job -> future).handle(null));
     assertTrue(future.isCancelled());
   }
 
@@ -127,7 +129,7 @@ class WorkerTest {
     NackRequest nack = Server.takeNext(server.nacks);
     assertEquals("java.io.IOException: no such\ncustomer", nack.getReason());
     assertFalse(nack.getDeadLetter() || nack.hasDelay() || nack.getUnstarted());
-    assertEquals("message 1 of q failed at attempt 1: java.io.IOException: no such customer",
+    assertEquals("attempt 1 at message 1 of q failed: java.io.IOException: no such customer",
         Server.takeNext(warnings));
     stop();
   }
@@ -146,6 +148,40 @@ class WorkerTest {
     assertFalse(later.getDeadLetter());
     assertEquals(Duration.ofMinutes(5), Times.duration(later.getDelay()));
     stop();
+  }
+
+  @Test
+  void aSnoozeIsNoFailure() throws Exception {
+    work(OPTIONS, job -> {
+      throw new Snooze(Duration.ofMinutes(5));
+    });
+    Server.takeNext(server.streams).deliver("r1");
+    NackRequest nack = Server.takeNext(server.nacks);
+    assertTrue(nack.getSnooze());
+    assertEquals(Duration.ofMinutes(5), Times.duration(nack.getDelay()));
+    stop();
+    assertTrue(warnings.isEmpty(), warnings.toString());
+  }
+
+  @Test
+  void anAckOutlastsTheDeadlineOfOtherCallsAndItsRejectionIsLogged() throws Exception {
+    server.stale = true;
+    server.ackFailures.add(Status.UNAVAILABLE.asRuntimeException());
+    work(client.withDeadline(Duration.ofMillis(1)), OPTIONS, job -> {});
+    Server.takeNext(server.streams).deliver("r1");
+    assertTrue(Server.takeNext(warnings).endsWith("the message has been delivered again since"));
+    stop();
+  }
+
+  @Test
+  void aHandlerIsInterruptedWhileAnExtensionHangsAndItsFailureIsNotNacked() throws Exception {
+    server.ignoresExtensions = true;
+    work(OPTIONS, job -> new CountDownLatch(1).await());
+    Server.takeNext(server.streams).deliver(Server.LEASE, "r1");
+    assertTrue(Server.takeNext(warnings).contains("no extension succeeded within its duration"));
+    assertTrue(Server.takeNext(warnings).contains("its outcome is ignored"));
+    stop();
+    assertTrue(server.acks.isEmpty() && server.nacks.isEmpty());
   }
 
   @Test
@@ -177,11 +213,11 @@ class WorkerTest {
   }
 
   @Test
-  void aHandlerIsInterruptedWhenItsLeaseIsLostAndItsResultDoesNotCount() throws Exception {
+  void aHandlerIsInterruptedWhenItsLeaseIsLostAndThenSettledOnlyByItsOwnCall() throws Exception {
     BlockingQueue<String> interrupted = new LinkedBlockingQueue<>();
     CountDownLatch other = new CountDownLatch(1);
-    CountDownLatch began = new CountDownLatch(2);
-    work(OPTIONS, job -> {
+    CountDownLatch began = new CountDownLatch(3);
+    work(OPTIONS.concurrency(3), job -> {
       began.countDown();
       if (job.text().equals("r2")) {
         other.await();
@@ -191,19 +227,47 @@ class WorkerTest {
         new CountDownLatch(1).await();
       } catch (InterruptedException lost) {
         interrupted.add(job.text() + " " + job.isLost());
+        if (job.text().equals("r3")) {
+          job.ack();
+        }
       }
     });
     ServerStream stream = Server.takeNext(server.streams);
-    stream.deliver("r1", "r2");
+    stream.deliver("r1", "r2", "r3");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     stream.lose("r1");
     assertEquals("r1 true", Server.takeNext(interrupted));
-    assertEquals("message 1 of q lost its lease while it was handled, so the handler was interrupted",
+    assertEquals("attempt 1 at message 1 of q is cancelled, because its lease is lost: "
+        + "the message has been delivered again since; a handler that ignores that keeps running",
         Server.takeNext(warnings));
+    stream.lose("r3");
+    assertEquals(List.of("r3"), Server.takeNext(server.acks).getReceiptsList());
     other.countDown();
     assertEquals(List.of("r2"), Server.takeNext(server.acks).getReceiptsList());
     stop();
     assertTrue(server.acks.isEmpty() && server.nacks.isEmpty());
+  }
+
+  @Test
+  void aCancelledHandlerGivesUpItsSlotAndItsThreadTakesNoMoreMessages() throws Exception {
+    BlockingQueue<Thread> began = new LinkedBlockingQueue<>();
+    CompletableFuture<Void> goOn = new CompletableFuture<>();
+    work(OPTIONS.concurrency(1), job -> {
+      if (job.text().equals("deaf")) {
+        began.add(Thread.currentThread());
+        goOn.join();
+      }
+    });
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("deaf");
+    Thread deaf = Server.takeNext(began);
+    stream.lose("deaf");
+    stream.deliver("r2");
+    assertEquals(Set.of("r2"), acked(1));
+    goOn.complete(null);
+    deaf.join(60_000);
+    assertFalse(deaf.isAlive());
+    stop();
   }
 
   @Test
@@ -224,8 +288,9 @@ class WorkerTest {
     assertEquals(first.request().getSession(), second.request().getSession());
     assertEquals(List.of("r1", "r2", "r3"), second.request().getReceiptsList());
     // The first message was started, and the last was not.
-    second.lose("r1", "r3");
-    assertTrue(Server.takeNext(warnings).contains("lost its lease"));
+    second.lose("r3", "r1");
+    assertTrue(Server.takeNext(warnings).contains("lease is lost"));
+    assertTrue(Server.takeNext(warnings).contains("its outcome is ignored"));
     second.deliver("r4");
     gate.countDown();
     assertEquals(Set.of("r2", "r4"), acked(2));
@@ -245,13 +310,10 @@ class WorkerTest {
     first.deliver("r1", "r2", "r3");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     working.interrupt();
-    NackRequest unstarted = Server.takeNext(server.nacks);
-    assertEquals(List.of("r3"), unstarted.getReceiptsList());
-    assertTrue(unstarted.getUnstarted());
-    // The final stream has the same session and receives nothing new.
+    // The next stream has the same session, keeps only the started messages, and receives nothing new.
     SubscribeRequest last = Server.takeNext(server.streams).request();
     assertEquals(first.request().getSession(), last.getSession());
-    assertTrue(last.getReceiptsList().containsAll(List.of("r1", "r2")));
+    assertEquals(List.of("r1", "r2"), last.getReceiptsList());
     assertTrue(last.getClosing());
     // Their leases are still extended meanwhile.
     assertTrue(Server.takeNext(server.extensions).getReceiptsList().containsAll(List.of("r1", "r2")));
@@ -259,6 +321,8 @@ class WorkerTest {
     gate.countDown();
     returned.get(60, TimeUnit.SECONDS);
     assertEquals(Set.of("r1", "r2"), acked(2));
+    Server.takeNext(server.leaves);
+    assertTrue(server.nacks.isEmpty());
   }
 
   @Test
@@ -276,15 +340,10 @@ class WorkerTest {
     assertTrue(began.await(60, TimeUnit.SECONDS));
     working.interrupt();
     returned.get(60, TimeUnit.SECONDS);
-    Set<String> back = new TreeSet<>();
-    for (NackRequest nack : server.nacks) {
-      back.addAll(nack.getReceiptsList());
-      assertTrue(nack.getUnstarted(), "a restart uses up no attempt");
-    }
-    assertEquals(Set.of("deaf", "r1"), back);
-    assertEquals(
-        "message 1 of q is returned to the queue because its handler did not finish within the grace period",
-        Server.takeNext(warnings));
+    Server.takeNext(server.leaves);
+    assertTrue(server.nacks.isEmpty(), "a restart uses up no attempt");
+    assertEquals("attempt 1 at message 1 of q is cancelled, because the worker's grace period has ended"
+        + "; a handler that ignores that keeps running", Server.takeNext(warnings));
     never.countDown();
   }
 
@@ -314,9 +373,13 @@ class WorkerTest {
   }
 
   private void work(Client with, WorkOptions options, Handler handler) {
+    run(() -> with.work("q", handler, options));
+  }
+
+  private void run(Runnable worker) {
     working = new Thread(() -> {
       try {
-        with.work("q", handler, options);
+        worker.run();
         returned.complete(null);
       } catch (RuntimeException error) {
         returned.completeExceptionally(error);

@@ -8,6 +8,7 @@ import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
+import java.util.stream.Stream;
 
 /** The test process that started this runner. Each request and response is one line of JSON. */
 final class Host {
@@ -23,6 +24,16 @@ final class Host {
     } catch (IOException error) {
       throw new AssertionError(error);
     }
+  }
+
+  /** Sends one line of plain text. */
+  void say(String line) {
+    out.println(line);
+  }
+
+  /** Returns the host's lines, until it closes standard input. */
+  Stream<String> lines() {
+    return in.lines();
   }
 
   /** Asks the host for something and waits until it is done. */

@@ -14,7 +14,8 @@ final class Runner {
     Host host = new Host();
     // A worker may get SIGTERM before it has started.
     Thread early = new Thread(() -> Runtime.getRuntime().halt(0));
-    if (List.of(args).contains("work")) {
+    boolean isWorker = List.of(args).contains("work") || List.of(args).contains("scripted");
+    if (isWorker) {
       Runtime.getRuntime().addShutdownHook(early);
     }
     try {
@@ -25,12 +26,12 @@ final class Runner {
       Check.same("h2", options.get("--transport"), "the transport");
       // A worker may start while the server restarts.
       try (Client client = Client.connectLazily(Profile.find())) {
-        int messages = Integer.parseInt(options.get("--messages"));
+        int messages = Integer.parseInt(options.getOrDefault("--messages", "0"));
         int subscriptions = Integer.parseInt(options.get("--subscriptions"));
         new Scenarios(host, client, options.get("--queue"), messages, subscriptions)
             .run(options.get("--scenario"));
       }
-      if (options.get("--scenario").equals("work")) {
+      if (isWorker) {
         return;
       }
       host.say(Map.of("result", "passed"));

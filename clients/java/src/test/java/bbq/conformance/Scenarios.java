@@ -19,6 +19,8 @@ import bbq.client.Profile;
 import bbq.client.Published;
 import bbq.client.Publisher;
 import bbq.client.ReceiptException;
+import bbq.client.RetryAfter;
+import bbq.client.Snooze;
 import bbq.client.SubscribeOptions;
 import bbq.client.Subscription;
 import bbq.client.WorkOptions;
@@ -49,6 +51,7 @@ import java.util.Optional;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -80,6 +83,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       case "node-lost" -> nodeLost();
       case "idle" -> idle();
       case "work" -> work();
+      case "scripted" -> scripted();
       default -> throw new AssertionError("there is no scenario " + scenario);
     }
   }
@@ -121,17 +125,17 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     client.publishAll(queue, numbered(10));
     Subscription first = client.subscribe(queue, TEN_MINUTES.maxInFlight(10).concurrency(10));
     take(first, 10).subList(0, 3).forEach(Delivery::ack);
-    first.cancel();
+    first.close();
     try (Client other = Client.connect(Profile.find())) {
       List<Delivery> rest = take(other.subscribe(queue, TEN_MINUTES), 7);
       same(List.of(4L, 5L, 6L, 7L, 8L, 9L, 10L), rest.stream().map(Delivery::sequence).toList(),
           "what came back");
-      rest.forEach(delivery -> same(2, delivery.attempt(), "the attempt"));
+      rest.forEach(delivery -> same(1, delivery.attempt(), "the attempt"));
       rest.subList(0, 6).forEach(Delivery::ack);
     }
     try (Subscription third = client.subscribe(queue, TEN_MINUTES)) {
       Delivery last = take(third);
-      same(List.of(10L, 3), List.of(last.sequence(), last.attempt()), "the last one");
+      same(List.of(10L, 1), List.of(last.sequence(), last.attempt()), "the last one");
       last.ack();
       untilCounts(client, queue, 0, 0);
     }
@@ -198,7 +202,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
         .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
         .build()));
     untilCounts(client, queue, 1, 0);
-    stale("EXPIRED", () -> third.extend(Duration.ofSeconds(1)));
+    third.extend(Duration.ofMinutes(1));
+    untilCounts(client, queue, 0, 1);
     third.ack();
     untilCounts(client, queue, 0, 0);
   }
@@ -230,7 +235,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     same(List.of("GONE"), reasons(client.extend(queue, settled, null)), "extend of what is settled");
     same(List.of("INVALID"), reasons(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
     same(List.of("INVALID"), reasons(client.ack(other, List.of(second.receipt()))), "ack in another queue");
-    subscription.cancel();
+    subscription.close();
     Subscription again = client.subscribe(queue, TEN_MINUTES);
     Delivery latest = take(again);
     stale("SUPERSEDED", second::ack);
@@ -476,10 +481,10 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   private void work() {
     client.ensureQueue(queue);
     client.ensureQueue(queue + "-results");
-    client.work(queue, this::work);
+    client.work(queue, this::handle);
   }
 
-  private void work(Delivery job) throws Exception {
+  private void handle(Delivery job) throws Exception {
     String number = job.text().replaceFirst("^\\w+ ", "");
     switch (job.text().substring(0, job.text().length() - number.length()).strip()) {
       case "fail" -> {
@@ -496,6 +501,44 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       }
     }
     job.ackAndPublish(queue + "-results", number);
+  }
+
+  /** Runs a worker whose handlers end as the lines on standard input say. */
+  private void scripted() {
+    Map<String, CompletableFuture<String>> waiting = new ConcurrentHashMap<>();
+    Thread reader = new Thread(() -> {
+      host.lines().map(line -> line.split(" ", 2)).forEach(
+          words -> Optional.ofNullable(waiting.remove(words[0])).ifPresent(job -> job.complete(words[1])));
+      Runtime.getRuntime().halt(0);
+    });
+    reader.setDaemon(true);
+    reader.start();
+    client.work(queue, job -> {
+      String sequence = String.valueOf(job.sequence());
+      CompletableFuture<String> command = new CompletableFuture<>();
+      waiting.put(sequence, command);
+      host.say("start " + sequence + " " + job.attempt());
+      try {
+        obey(command.get().split(" ", 2));
+      } catch (InterruptedException cancelled) {
+        waiting.remove(sequence, command);
+        host.say("cancelled " + sequence);
+      }
+    }, new WorkOptions().concurrency(subscriptions));
+  }
+
+  private static void obey(String[] command) throws IOException {
+    switch (command[0]) {
+      case "fail" -> throw new IOException(command.length > 1 ? command[1] : "");
+      case "permanent" -> throw new Permanent("no attempt can succeed");
+      case "retry-after" -> throw new RetryAfter(milliseconds(command[1]), "retry later");
+      case "snooze" -> throw new Snooze(milliseconds(command[1]));
+      default -> same("ok", command[0], "the command");
+    }
+  }
+
+  private static Duration milliseconds(String text) {
+    return Duration.ofMillis((long) Double.parseDouble(text));
   }
 
   private void create(String name) {

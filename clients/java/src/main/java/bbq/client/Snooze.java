@@ -1,0 +1,20 @@
+package bbq.client;
+
+import java.time.Duration;
+
+/** Thrown by a handler if the message has not failed but cannot be processed yet. Uses up no attempt. */
+public class Snooze extends RuntimeException {
+  private static final long serialVersionUID = 1L;
+  private final Duration delay;
+
+  /** Creates the exception. The delay is clamped to the range from 0 to 30 days. */
+  public Snooze(Duration delay) {
+    super("snooze for " + delay);
+    this.delay = delay;
+  }
+
+  /** Returns the delay before the next delivery. */
+  public Duration delay() {
+    return delay;
+  }
+}

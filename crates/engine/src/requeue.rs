@@ -1,0 +1,240 @@
+//! What happens to a message whose lease ends without an ack: whether the attempt counts, and whether the
+//! message is ready, delayed or dead afterwards.
+//!
+//! A nack, an expired lease and a processing timeout count as attempts. A crash counts only if it can be
+//! attributed to the message: the consumer held no other one, or the message is a *suspect* because two
+//! consumers have already crashed while they held it. A consumer holds at most one suspect.
+//!
+//! Invariant: in a FIFO queue or within an ordering key, requeueing a stream's message revokes the leases of
+//! all later messages. Leases from `Receive` stay, and nothing of the group is delivered until they have
+//! ended.
+
+use std::sync::Arc;
+
+use bbq_types::{
+    Attempt, DeliveryState, DeliveryStatus, Duration, Failure, History, LapsedLease, Lease, LeaseOwner,
+    OnExpiry, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence, Timestamp,
+};
+
+use super::Engine;
+use super::outcome::{Effects, LeaseEnd, Outcome};
+use super::queue::QUEUE_DELAY_TIMER;
+
+/// Why a lease ends without an ack.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequeueCause<'a> {
+    /// The consumer nacked the message, with a reason that may be empty.
+    Nack(Retry, &'a Arc<str>),
+    Expired,
+    /// The attempt took longer than `processing_timeout`.
+    TimedOut,
+    /// The consumer ended a stream that had no session.
+    StreamEnded,
+    /// A session did not return. It held other messages too.
+    Crash,
+    /// A session did not return. It held only this message.
+    CrashAlone,
+    /// The server ended the stream, and its consumer did not resume the lease in time.
+    Unclaimed,
+    /// The consumer gave the message back, or never got it.
+    Returned,
+}
+
+impl RequeueCause<'_> {
+    fn counts_as_attempt(self, state: &DeliveryState) -> bool {
+        match self {
+            Self::Nack(Retry::Backoff | Retry::After(_) | Retry::Never, _)
+            | Self::Expired
+            | Self::TimedOut
+            | Self::StreamEnded
+            | Self::CrashAlone => true,
+            Self::Crash => state.is_suspect(),
+            Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => false,
+        }
+    }
+
+    /// The text of the message's last failure. `None` if the attempt did not fail.
+    fn error(self) -> Option<Arc<str>> {
+        Some(match self {
+            Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => {
+                return None;
+            }
+            Self::Nack(_, reason) if !reason.is_empty() => Arc::clone(reason),
+            Self::Nack(..) => "nacked without a reason".into(),
+            Self::Expired => "the lease expired".into(),
+            Self::TimedOut => "processing_timeout was exceeded".into(),
+            Self::StreamEnded => "the consumer's stream ended".into(),
+            Self::Crash | Self::CrashAlone => "the consumer disconnected and did not return".into(),
+        })
+    }
+
+    /// Whether the consumer may still be working on the message, and can take its lease back.
+    fn is_lapse(self, lease: &Lease) -> bool {
+        match self {
+            Self::Expired | Self::TimedOut | Self::Crash | Self::CrashAlone => true,
+            Self::Unclaimed => lease.consumer.session.is_some(),
+            Self::Nack(..) | Self::StreamEnded | Self::Returned => false,
+        }
+    }
+
+    fn lease_end(self) -> LeaseEnd {
+        match self {
+            Self::Nack(Retry::Unstarted, _) => LeaseEnd::Unstarted,
+            Self::Nack(..) => LeaseEnd::Settled,
+            Self::Expired => LeaseEnd::Expired,
+            Self::TimedOut => LeaseEnd::TimedOut,
+            Self::StreamEnded | Self::Crash | Self::CrashAlone | Self::Unclaimed | Self::Returned => {
+                LeaseEnd::Released
+            }
+        }
+    }
+}
+
+impl Engine {
+    /// Ends a message's lease, if any, and returns how many leases ended, including revoked ones.
+    pub(super) fn requeue(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        cause: RequeueCause<'_>,
+        effects: &mut Effects,
+    ) -> u64 {
+        let Some(queue) = self.queues.get(&id) else { return 0 };
+        let Some(old) = queue.delivery_state(sequence).cloned() else { return 0 };
+        let Some(lease) = old.lease() else { return 0 };
+        let seed = sequence.0 ^ u64::from(id.0) << 40;
+        let state = state_after(cause, &old, lease, queue.settings(), self.record.now, seed);
+        // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later
+        // ones, which would otherwise be charged for the same stall.
+        let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
+        let revokes = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && (ran_out || !state.is_dead());
+        let later = if revokes { queue.leased_after(sequence) } else { Vec::new() };
+        if state.is_dead() && queue.settings().discard_dead_letters {
+            self.remove_tracked(id, sequence, cause.lease_end(), effects);
+            self.log_dead_letter(id, sequence);
+            self.forget_deduplication_id(id, sequence);
+            effects.discarded.push(id);
+        } else {
+            self.remove_from_indexes(id, sequence, &old);
+            self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
+            self.set_delivery_state(id, sequence, state, effects);
+        }
+        later.iter().for_each(|&later| self.revoke(id, later, effects));
+        1 + later.len() as u64
+    }
+
+    /// Ends a lease and invalidates its receipt by skipping an attempt number. Neither the revoked attempt
+    /// nor the skipped one counts.
+    pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
+        let Some(old) = self.delivery_state(id, sequence).cloned() else { return };
+        self.remove_from_indexes(id, sequence, &old);
+        self.report_lease_end(id, sequence, &old, LeaseEnd::Revoked, effects);
+        let attempt = Attempt(old.attempt.0.saturating_add(1));
+        let uncounted = old.uncounted.saturating_add(2);
+        let state = DeliveryState { attempt, uncounted, status: DeliveryStatus::Ready, ..old };
+        self.set_delivery_state(id, sequence, state, effects);
+    }
+
+    pub(super) fn fire_timers(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
+        let mut messages = 0;
+        while messages < u64::from(limit)
+            && let Some((queue, sequence)) = self.timers.first_due(self.record.now)
+        {
+            if sequence == QUEUE_DELAY_TIMER {
+                let now = self.record.now;
+                self.end_queue_delay(queue, effects, |queue| queue.end_due_delays(now));
+                messages += 1;
+            } else {
+                messages += self.fire_timer(queue, sequence, effects);
+            }
+        }
+        Outcome::Requeued { messages }
+    }
+
+    /// Ends a message's lease or delay, and returns how many messages were affected.
+    pub(super) fn fire_timer(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
+        let Some(state) = self.delivery_state(id, sequence).cloned() else { return 0 };
+        let Some(lease) = state.lease() else {
+            self.remove_from_indexes(id, sequence, &state);
+            self.set_delivery_state(
+                id,
+                sequence,
+                DeliveryState { status: DeliveryStatus::Ready, ..state },
+                effects,
+            );
+            return 1;
+        };
+        let is_old_stream =
+            matches!(lease.lease_owner, LeaseOwner::Stream(_)) && lease.epoch < self.record.epoch;
+        let grace_end = self.record.sessions_until;
+        if is_old_stream && lease.consumer.session.is_some() && self.record.now < grace_end {
+            self.update_lease(id, sequence, effects, |_, lease| lease.deadline = grace_end);
+            return 1;
+        }
+        let cause = match lease.on_expiry {
+            // A stream of an earlier epoch had no chance to extend its lease.
+            _ if is_old_stream => RequeueCause::Unclaimed,
+            OnExpiry::Requeue => RequeueCause::Unclaimed,
+            OnExpiry::Crash => RequeueCause::Crash,
+            OnExpiry::CrashAlone => RequeueCause::CrashAlone,
+            OnExpiry::Count if self.check_processing_time(id, sequence).is_err() => RequeueCause::TimedOut,
+            OnExpiry::Count => RequeueCause::Expired,
+        };
+        self.requeue(id, sequence, cause, effects)
+    }
+}
+
+/// The state of a message after `cause` has ended its `lease`. `seed` selects the backoff's jitter.
+fn state_after(
+    cause: RequeueCause<'_>,
+    old: &DeliveryState,
+    lease: &Lease,
+    settings: &QueueSettings,
+    now: Timestamp,
+    seed: u64,
+) -> DeliveryState {
+    let was_counted = cause.counts_as_attempt(old);
+    let uncounted = old.uncounted + u32::from(!was_counted);
+    let attempts = old.attempt.0.saturating_sub(uncounted);
+    let backoff = || settings.retry_backoff.map_or(Duration(0), |backoff| backoff.delay(attempts, seed));
+    let retry_delay = match cause {
+        RequeueCause::Nack(Retry::After(delay) | Retry::Snooze(delay), _) => Some(delay),
+        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Expired | RequeueCause::TimedOut => {
+            Some(backoff())
+        }
+        // A lost machine delays nothing, but a message that keeps crashing consumers does so less often.
+        RequeueCause::Crash | RequeueCause::CrashAlone => old.is_suspect().then(backoff),
+        RequeueCause::Nack(Retry::Never | Retry::Unstarted, _)
+        | RequeueCause::StreamEnded
+        | RequeueCause::Unclaimed
+        | RequeueCause::Returned => None,
+    };
+    let retry_at = retry_delay.map(|delay| now.after(delay));
+
+    let is_last_attempt = was_counted && settings.max_attempts > 0 && attempts >= settings.max_attempts;
+    let dead = |reason: &str, default: &str| DeliveryStatus::Dead {
+        reason: if reason.is_empty() { default.into() } else { reason.into() },
+    };
+    let status = match (cause, retry_at) {
+        (RequeueCause::Nack(Retry::Never, reason), _) => dead(reason, REASON_NACK),
+        (RequeueCause::Nack(_, reason), _) if is_last_attempt => dead(reason, REASON_MAX_ATTEMPTS),
+        _ if is_last_attempt => dead("", REASON_MAX_ATTEMPTS),
+        (_, Some(until)) if until > now => DeliveryStatus::Delayed { until },
+        _ => DeliveryStatus::Ready,
+    };
+
+    let History { crashes: crashes_before, last_failure, .. } =
+        old.history.as_deref().cloned().unwrap_or_default();
+    let crashes = match cause {
+        RequeueCause::Crash | RequeueCause::CrashAlone => crashes_before.saturating_add(1),
+        // The consumer ran the message and survived.
+        RequeueCause::Nack(retry, _) if retry != Retry::Unstarted => 0,
+        _ => crashes_before,
+    };
+    let failure =
+        cause.error().map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
+    let lapsed =
+        cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
+    let history = History { crashes, retry_at, last_failure: failure.or(last_failure), lapsed }.into_shared();
+    DeliveryState { uncounted, history, status, ..*old }
+}

@@ -1,0 +1,306 @@
+//! Crashes: sessions that do not return, and how the message that caused them is narrowed down.
+//!
+//! `detach q s%x 0s` followed by `advance 0s` is a crash of session `x`.
+
+use super::harness::check;
+
+/// Lines in which two consumers in a row lease `count` messages of `q` and crash. That makes them suspects.
+fn two_crashes(count: usize) -> String {
+    format!("lease q {count} by w%w -> ?\n detach q w%w 0s\n advance 0s\n").repeat(2)
+}
+
+#[test]
+fn one_crash_costs_nothing_and_delays_nothing() {
+    check(
+        "queue q defaults attempts:1
+         publish q a b c
+         lease q 2 by s%x -> a#1 b#1
+         detach q s%x 3s  -> 2 detached
+         advance 2999ms
+         depth q          -> 1 ready 2 leased 3 bytes
+         advance 1ms
+         crashes a        -> 1
+         uncounted a      -> 1
+         failure a        -> s%x: the consumer disconnected and did not return
+         lease q 3 by t   -> a#2 b#2 c#1",
+    );
+}
+
+#[test]
+fn a_crash_counts_for_the_only_message_that_the_session_held() {
+    check(
+        "queue q attempts:1 keep-dead
+         publish q a
+         lease q by s%x -> a#1
+         detach q s%x 0s
+         advance 0s
+         reason a       -> max_attempts",
+    );
+}
+
+#[test]
+fn a_consumer_holds_one_suspect_beside_its_other_messages() {
+    check(&format!(
+        "queue q
+         publish q a b c d e
+         {}
+         join q s
+         dispatch q -> s:a#3 s:d#1 s:e#1
+         join q t
+         dispatch q -> t:b#3
+         ack d#1 e#1
+         dispatch q -> none
+         ack a#3
+         dispatch q -> s:c#3",
+        two_crashes(3)
+    ));
+}
+
+#[test]
+fn a_busy_consumer_gets_a_suspect_without_being_drained() {
+    check(&format!(
+        "queue q
+         publish q long a b
+         join q s 3 messages
+         grant q long by other -> long#1
+         {}
+         nack unstarted long#1
+         grant q long by s     -> long#2
+         publish q c
+         dispatch q            -> s:a#3 s:c#1",
+        two_crashes(2)
+    ));
+}
+
+#[test]
+fn only_the_suspect_is_charged_for_a_crash_and_waits_for_its_backoff() {
+    check(&format!(
+        "queue q attempts:2 backoff:5s:1000:5s keep-dead
+         publish q killer a b c
+         {}
+         ack a#2
+         lease q 9 by s%x -> killer#3 b#1 c#1
+         detach q s%x 0s
+         advance 0s
+         uncounted killer -> 2
+         uncounted b      -> 1
+         ready q          -> b#1 c#1
+         advance 5s
+         lease q 9 by t%y -> killer#4 b#2 c#2
+         detach q t%y 0s
+         advance 0s
+         reason killer    -> max_attempts
+         uncounted b      -> 2
+         ready q          -> b#2 c#2",
+        two_crashes(2)
+    ));
+}
+
+#[test]
+fn a_nack_or_a_snooze_clears_the_suspicion_and_an_unstarted_return_does_not() {
+    check(&format!(
+        "queue q
+         publish q a b c
+         {}
+         grant q a b c -> a#3 b#3 c#3
+         nack a#3
+         snooze 0s b#3
+         nack unstarted c#3
+         crashes a     -> 0
+         crashes b     -> 0
+         crashes c     -> 2",
+        two_crashes(3)
+    ));
+}
+
+#[test]
+fn nothing_of_the_same_order_is_leased_behind_a_suspect() {
+    check(&format!(
+        "queue q fifo
+         publish q a b
+         {}
+         crashes b      -> 0
+         lease q 9 by s -> a#3
+         grant q b by s -> none
+         ack a#3
+         lease q 9 by s -> b#5",
+        two_crashes(2)
+    ));
+    check(&format!(
+        "queue q by-key
+         publish q a1@a b1@b
+         {}
+         publish q a2@a c1@c
+         lease q 9 by s  -> a1#3 c1#1
+         grant q a2 by s -> none
+         lease q 9 by t  -> b1#3",
+        two_crashes(2)
+    ));
+}
+
+#[test]
+fn a_crash_is_held_only_against_the_first_message_of_each_key() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a b1@b
+         lease q 3 by s%x -> a1#1 a2#1 b1#1
+         detach q s%x 0s
+         advance 0s
+         crashes a1       -> 1
+         crashes a2       -> 0
+         crashes b1       -> 1
+         failure a2       -> none",
+    );
+}
+
+#[test]
+fn a_suspect_takes_turns_with_new_messages() {
+    check(&format!(
+        "queue q
+         publish q killer a b
+         {}
+         ack a#2
+         lease q by s%x -> killer#3
+         detach q s%x 0s
+         advance 0s
+         lease q by s%x -> killer#4
+         detach q s%x 0s
+         advance 0s
+         lease q by s%x -> b#1",
+        two_crashes(2)
+    ));
+}
+
+#[test]
+fn suspicion_survives_a_restart() {
+    check(&format!(
+        "queue q
+         publish q a b
+         {}
+         restart   -> 0 released
+         lease q 2 -> a#3",
+        two_crashes(2)
+    ));
+}
+
+#[test]
+fn a_restart_during_the_wait_is_no_crash() {
+    check(
+        "queue q attempts:1
+         publish q a
+         lease q by s%x      -> a#1
+         detach q s%x 3s
+         restart waiting 15s -> 0 released
+         advance 14s
+         depth q             -> 0 ready 1 leased 1 bytes
+         advance 1s
+         crashes a           -> 0
+         ready q             -> a#1",
+    );
+}
+
+#[test]
+fn a_stream_that_the_server_ended_is_no_crash() {
+    check(
+        "queue q defaults attempts:1
+         publish q a
+         lease q by s%x -> a#1
+         detach q s%x 15s uncounted
+         advance 15s
+         crashes a      -> 0
+         failure a      -> none
+         ready q        -> a#1",
+    );
+}
+
+#[test]
+fn a_wait_never_lengthens_a_lease() {
+    check(
+        "queue q 30s
+         publish q a
+         lease q by s%x -> a#1
+         detach q s%x 600s
+         deadline       -> 30s",
+    );
+}
+
+#[test]
+fn a_session_can_be_detached_in_steps() {
+    check(
+        "queue q attempts:1
+         publish q a b c
+         lease q 3 by s%x        -> a#1 b#1 c#1
+         detach q s%x 3s up to 2 -> 2 detached
+         detach q s%x 3s up to 2 -> 1 detached
+         detach q s%x 3s up to 2 -> 0 detached
+         advance 3s
+         ready q                 -> a#1 b#1 c#1",
+    );
+}
+
+#[test]
+fn a_session_that_reconnects_three_times_stays_on_its_first_attempt() {
+    let reconnect =
+        |from: &str, to: &str| format!("detach q {from} 3s\n advance 2s\n resume q {to} a#1\n advance 9s");
+    check(&format!(
+        "queue q 600s attempts:3
+         publish q a
+         lease q by s%x -> a#1
+         {}
+         {}
+         {}
+         crashes a      -> 0
+         uncounted a    -> 0
+         lease q by v   -> none
+         ack a#1",
+        reconnect("s%x", "t%x"),
+        reconnect("t%x", "u%x"),
+        reconnect("u%x", "w%x"),
+    ));
+}
+
+#[test]
+fn a_session_that_returns_after_the_wait_gets_back_what_nobody_else_got_and_pays_nothing() {
+    check(
+        "queue q
+         publish q a b
+         lease q 2 by s%x     -> a#1 b#1
+         detach q s%x 3s
+         advance 9s
+         lease q by rival     -> a#2
+         resume q t%x a#1 b#1 -> superseded ok
+         crashes b            -> 0
+         uncounted b          -> 0
+         failure b            -> none
+         deadline             -> 30s
+         lease q by rival     -> none",
+    );
+}
+
+#[test]
+fn a_session_that_returns_after_a_restart_and_its_grace_period_gets_its_messages_back() {
+    check(
+        "queue q fifo
+         publish q a b
+         lease q by s%x   -> a#1
+         restart          -> 0 released
+         end sessions     -> 1 released
+         resume q t%x a#1
+         uncounted a      -> 0
+         lease q by rival -> none
+         lease q by t%x   -> b#1",
+    );
+}
+
+#[test]
+fn a_session_that_leaves_returns_its_messages_at_once_and_uncounted() {
+    check(
+        "queue q defaults attempts:1
+         publish q a b
+         lease q 2 by s%x -> a#1 b#1
+         resume q t%x
+         ready q          -> a#1 b#1
+         crashes a        -> 0
+         extend 9s a#1    -> expired",
+    );
+}

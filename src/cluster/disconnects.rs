@@ -1,0 +1,152 @@
+//! Tells the leader how a forwarded Subscribe stream ended.
+//!
+//! A follower ends a forwarded call by resetting its HTTP/2 stream, which the leader takes for a cancel by
+//! the client. If the client fell silent or the follower ended the call, the follower first says so in a
+//! separate request on the same connection, and resets the stream only after the response.
+//!
+//! The Subscribe request carries `bbq-stream: <id>`, and the report `bbq-disconnect: <id>;silent` or
+//! `<id>;server`. The id is a random decimal number. Both headers are accepted only from other nodes.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use http::header::CONTENT_TYPE;
+use http::{HeaderName, HeaderValue, Request, Version};
+use hyper::client::conn::http2::SendRequest;
+use tonic::body::Body;
+
+use crate::disconnect::{Disconnect, DisconnectCause};
+use crate::transport::PeerInfo;
+
+const STREAM_HEADER: HeaderName = HeaderName::from_static("bbq-stream");
+const DISCONNECT_HEADER: HeaderName = HeaderName::from_static("bbq-disconnect");
+
+const SUBSCRIBE_PATH: &str = "/bbq.v1.QueueService/Subscribe";
+const REPORT_URI: &str = "https://localhost/bbq.node/Disconnect";
+
+/// How long a follower keeps a stream open while it waits for the response to its report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The follower's side: reports the end of one stream.
+pub(super) struct Reporter {
+    id: u64,
+    cause: DisconnectCause,
+    connection: SendRequest<Body>,
+}
+
+impl Reporter {
+    /// Prepares a request for forwarding over `connection`. Returns `None` unless it is a Subscribe.
+    pub(super) fn attach(request: &mut Request<Body>, connection: &SendRequest<Body>) -> Option<Self> {
+        request.headers_mut().remove(STREAM_HEADER);
+        request.headers_mut().remove(DISCONNECT_HEADER);
+        if request.uri().path() != SUBSCRIBE_PATH {
+            return None;
+        }
+        let cause = request.extensions().get::<PeerInfo>()?.disconnect.for_call();
+        let id: u64 = rand::random();
+        request.headers_mut().insert(STREAM_HEADER, id.into());
+        Some(Self { id, cause, connection: connection.clone() })
+    }
+
+    /// Records that this node ends the stream, although the client is still connected.
+    pub(super) fn record_abort(&self) {
+        self.cause.record(Disconnect::Server);
+    }
+
+    /// Drops the leader's `response`, which resets the stream, once the leader knows why.
+    pub(super) fn end(mut self, response: Body) {
+        let cause = match self.cause.get() {
+            Disconnect::Closed => return,
+            Disconnect::Silent => "silent",
+            Disconnect::Server => "server",
+        };
+        let report = Request::post(REPORT_URI)
+            .version(Version::HTTP_2)
+            .header(CONTENT_TYPE, "application/grpc")
+            .header(DISCONNECT_HEADER, format!("{};{cause}", self.id))
+            .body(Body::empty());
+        let (Ok(report), Ok(runtime)) = (report, tokio::runtime::Handle::try_current()) else { return };
+        runtime.spawn(async move {
+            // If the connection is lost, the leader treats all of its streams as ended by the server.
+            _ = tokio::time::timeout(REPORT_TIMEOUT, self.connection.send_request(report)).await;
+            drop(response);
+        });
+    }
+}
+
+/// The leader's side: the open streams that other nodes have forwarded. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct ForwardedStreams(Arc<Mutex<HashMap<u64, DisconnectCause>>>);
+
+/// Keeps a stream in [`ForwardedStreams`] until it is dropped.
+pub(super) struct Registration {
+    streams: ForwardedStreams,
+    id: u64,
+}
+
+impl ForwardedStreams {
+    /// Gives a forwarded Subscribe its own [`DisconnectCause`], which a report can set.
+    pub(super) fn register(&self, request: &mut Request<Body>) -> Option<Registration> {
+        let id = request.headers().get(STREAM_HEADER)?.to_str().ok()?.parse().ok()?;
+        let peer = request.extensions_mut().get_mut::<PeerInfo>()?;
+        peer.disconnect = peer.disconnect.for_call();
+        self.lock().insert(id, peer.disconnect.clone());
+        Some(Registration { streams: self.clone(), id })
+    }
+
+    /// Handles a request from another node if it is a report, and returns whether it was.
+    pub(super) fn accept_report(&self, request: &Request<Body>) -> bool {
+        let Some(report) = request.headers().get(DISCONNECT_HEADER) else { return false };
+        if let Some((id, disconnect)) = parse_report(report)
+            && let Some(cause) = self.lock().get(&id)
+        {
+            cause.record(disconnect);
+        }
+        true
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, DisconnectCause>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.streams.lock().remove(&self.id);
+    }
+}
+
+fn parse_report(report: &HeaderValue) -> Option<(u64, Disconnect)> {
+    let (id, cause) = report.to_str().ok()?.split_once(';')?;
+    let disconnect = match cause {
+        "silent" => Disconnect::Silent,
+        "server" => Disconnect::Server,
+        _ => return None,
+    };
+    Some((id.parse().ok()?, disconnect))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::Transport;
+
+    #[test]
+    fn a_report_concerns_only_the_stream_that_it_names() {
+        let (streams, node) = (ForwardedStreams::default(), PeerInfo::new(None, Transport::Node));
+        let request = |name: &str, value: &str| {
+            Request::builder().header(name, value).extension(node.clone()).body(Body::empty()).unwrap()
+        };
+        let mut calls = ["1", "2", "3"].map(|id| request("bbq-stream", id));
+        let registrations = calls.each_mut().map(|call| streams.register(call).unwrap());
+        assert!(!streams.accept_report(&calls[0]));
+        for report in ["1;silent", "2;server", "3;unknown", "4;silent", ""] {
+            assert!(streams.accept_report(&request("bbq-disconnect", report)));
+        }
+        let causes = calls.map(|call| call.extensions().get::<PeerInfo>().unwrap().disconnect.get());
+        assert_eq!(causes, [Disconnect::Silent, Disconnect::Server, Disconnect::Closed]);
+        drop(registrations);
+        assert!(streams.lock().is_empty());
+    }
+}

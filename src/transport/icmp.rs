@@ -1,0 +1,312 @@
+//! The server's UDP socket, which also reports ICMP "port unreachable" errors (`IP_RECVERR` in ip(7)).
+//!
+//! A killed QUIC client sends nothing, so its kernel's ICMP error is the only sign that it is dead and not
+//! just silent. The errors are not authenticated: this module only reports them, to the connections that ask.
+//!
+//! Invariants, which quinn's own socket would break once `IP_RECVERR` is on:
+//! - The error queue is always being read, because it takes its space from the receive buffer.
+//! - An error about one peer does not cost another peer a packet, although it fails the next send or receive.
+//! - A full send buffer causes no busy loop, although tokio reports the socket as writable for ever after its
+//!   first error.
+
+use std::collections::HashMap;
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use nix::libc::ECONNREFUSED;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+use tokio::time::{Sleep, sleep};
+
+/// How often a failed send is repeated. Each pending error fails only one attempt.
+const SEND_RETRIES: usize = 3;
+/// How long a connection waits when the send buffer is full.
+const SEND_PAUSE: Duration = Duration::from_millis(1);
+/// The space for the control messages of one error: the error itself, and the packet's addresses and class.
+const CONTROL_BYTES: usize = 512;
+/// The maximum number of queued errors that [`PortWatch::take_unreachable`] reads itself.
+const ERRORS_READ_MAX: usize = 1024;
+
+/// An address in the form that compares equal whether or not it is IPv4-mapped.
+type PeerKey = (IpAddr, u16);
+
+fn peer_key(address: SocketAddr) -> PeerKey {
+    (address.ip().to_canonical(), address.port())
+}
+
+#[derive(Debug)]
+pub(super) struct IcmpSocket {
+    io: UdpSocket,
+    state: UdpSocketState,
+    /// Set when a send would block, until a connection has paused for it.
+    is_full: AtomicBool,
+    /// The watched peers. Errors about other addresses are discarded, so a flood costs no memory.
+    watched: Mutex<HashMap<PeerKey, watch::Sender<()>>>,
+}
+
+impl IcmpSocket {
+    /// Must be called within a tokio runtime, and the caller must run [`Self::read_errors`].
+    pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
+        // An IPv6 socket needs both options, because it also serves IPv4 peers.
+        let mut enabled = setsockopt(&socket, sockopt::Ipv4RecvErr, &true);
+        if socket.local_addr()?.is_ipv6() {
+            enabled = enabled.and(setsockopt(&socket, sockopt::Ipv6RecvErr, &true));
+        }
+        if let Err(error) = enabled {
+            tracing::warn!(
+                %error,
+                "cannot enable IP_RECVERR; the messages of a killed HTTP/3 worker will wait for their leases"
+            );
+        }
+        Ok(Self {
+            state: UdpSocketState::new((&socket).into())?,
+            io: UdpSocket::from_std(socket)?,
+            is_full: AtomicBool::new(false),
+            watched: Mutex::default(),
+        })
+    }
+
+    /// Reads the error queue until it is dropped, or until the queue cannot be read.
+    pub(super) async fn read_errors(self: Arc<Self>) {
+        while self.io.async_io(Interest::ERROR, || self.read_error()).await.is_ok() {}
+    }
+
+    /// Reads one error, and notifies its peer's watchers if it is "port unreachable". Other errors, such as
+    /// "host unreachable", say nothing about the peer's process.
+    fn read_error(&self) -> io::Result<()> {
+        let mut control = vec![0; CONTROL_BYTES];
+        // Locked first, so that an error is always either queued or visible to its watchers.
+        let watched = self.lock_watched();
+        let (fd, flags) = (self.io.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
+        let mut no_payload: [IoSliceMut<'_>; 0] = [];
+        let message = recvmsg::<SockaddrStorage>(fd, &mut no_payload, Some(&mut control), flags)?;
+        let is_port_unreachable = message.cmsgs().into_iter().flatten().any(|control| match control {
+            ControlMessageOwned::Ipv4RecvErr(error, _) | ControlMessageOwned::Ipv6RecvErr(error, _) => {
+                i32::try_from(error.ee_errno) == Ok(ECONNREFUSED)
+            }
+            _ => false,
+        });
+        let destination = message.address.and_then(|address| {
+            let v4 = address.as_sockaddr_in().map(|&v4| SocketAddr::from(v4));
+            v4.or_else(|| address.as_sockaddr_in6().map(|&v6| SocketAddr::from(v6)))
+        });
+        if is_port_unreachable
+            && let Some(watchers) = destination.and_then(|address| watched.get(&peer_key(address)))
+        {
+            watchers.send_replace(());
+        }
+        Ok(())
+    }
+
+    /// Starts to watch for errors about packets that were sent to `address`.
+    pub(super) fn watch(self: &Arc<Self>, address: SocketAddr) -> PortWatch {
+        let errors = self.lock_watched().entry(peer_key(address)).or_default().subscribe();
+        PortWatch { socket: Arc::clone(self), address, errors }
+    }
+
+    fn lock_watched(&self) -> MutexGuard<'_, HashMap<PeerKey, watch::Sender<()>>> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reports the "port unreachable" errors about one address.
+pub(super) struct PortWatch {
+    socket: Arc<IcmpSocket>,
+    address: SocketAddr,
+    errors: watch::Receiver<()>,
+}
+
+impl PortWatch {
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Waits for the next error. Cancel safe.
+    pub(super) async fn unreachable(&mut self) {
+        // The sender lives as long as it has a receiver.
+        _ = self.errors.changed().await;
+    }
+
+    /// Whether an error has arrived since the last one that was reported, even if it is still queued.
+    pub(super) fn take_unreachable(&mut self) -> bool {
+        _ = (0..ERRORS_READ_MAX).try_for_each(|_| self.socket.read_error());
+        self.errors.borrow_and_update().has_changed()
+    }
+
+    /// Provokes an error if the port is closed. An open port discards the datagram, which is no QUIC packet.
+    pub(super) fn probe(&self, src_ip: Option<IpAddr>) {
+        let probe =
+            Transmit { destination: self.address, ecn: None, contents: &[0], segment_size: None, src_ip };
+        _ = self.socket.try_send(&probe);
+    }
+}
+
+impl Drop for PortWatch {
+    fn drop(&mut self) {
+        let (mut watched, key) = (self.socket.lock_watched(), peer_key(self.address));
+        // Unsubscribe under the lock. Otherwise the last two watchers could each leave the entry to the
+        // other.
+        self.errors = watch::channel(()).1;
+        if watched.get(&key).is_some_and(watch::Sender::is_closed) {
+            watched.remove(&key);
+        }
+    }
+}
+
+impl AsyncUdpSocket for IcmpSocket {
+    /// Fails only with `WouldBlock`. A packet that cannot be sent counts as lost, and QUIC resends its data.
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        for _ in 0..SEND_RETRIES {
+            match self.state.try_send((&self.io).into(), transmit) {
+                Ok(()) => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(_) => {}
+            }
+        }
+        // Unlike `try_send`, this logs other errors and then ignores them.
+        let sent = self.state.send((&self.io).into(), transmit);
+        sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(SendPoller { socket: self, pause: None })
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.io.poll_recv_ready(cx))?;
+            let receive = || self.state.recv((&self.io).into(), buffers, meta);
+            // An error is either `WouldBlock` or about an earlier send. It would stop quinn's endpoint.
+            if let Ok(count) = self.io.try_io(Interest::READABLE, receive) {
+                return Poll::Ready(Ok(count));
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.io.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.state.max_gso_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.state.gro_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.state.may_fragment()
+    }
+}
+
+/// Makes a connection pause after a send that would block.
+#[derive(Debug)]
+struct SendPoller {
+    socket: Arc<IcmpSocket>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl UdpPoller for SendPoller {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.pause.is_none() && self.socket.is_full.load(Ordering::Relaxed) {
+            self.socket.is_full.store(false, Ordering::Relaxed);
+            self.pause = Some(Box::pin(sleep(SEND_PAUSE)));
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use tokio::time::timeout;
+
+    use super::super::socket::bind_udp;
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn server(address: &str) -> Option<Arc<IcmpSocket>> {
+        Some(Arc::new(IcmpSocket::new(bind_udp(address.parse().unwrap()).ok()?).unwrap()))
+    }
+
+    /// A port that stays reserved, but refuses the server's packets because it is connected elsewhere.
+    fn closed_port(ip: &str) -> Option<std::net::UdpSocket> {
+        let socket = std::net::UdpSocket::bind((ip, 0)).ok()?;
+        socket.connect((ip, 9)).ok()?;
+        Some(socket)
+    }
+
+    #[tokio::test]
+    async fn a_closed_port_is_reported_to_its_watchers_only() {
+        for (listen, ip) in [("127.0.0.1:0", "127.0.0.1"), ("[::]:0", "::1"), ("[::]:0", "::ffff:127.0.0.1")]
+        {
+            let (Some(socket), Some(closed)) = (server(listen), closed_port(ip)) else {
+                assert!(ip.contains(':'), "only IPv6 may be unavailable");
+                continue;
+            };
+            let reader = tokio::spawn(Arc::clone(&socket).read_errors());
+            let open = std::net::UdpSocket::bind((ip, 0)).unwrap();
+            let mut watches = [&open, &closed, &closed].map(|peer| socket.watch(peer.local_addr().unwrap()));
+            watches[0].probe(None);
+            watches[1].probe(None);
+            timeout(TIMEOUT, watches[2].unreachable()).await.expect(ip);
+            assert_eq!(watches.each_mut().map(PortWatch::take_unreachable), [false, true, false], "{ip}");
+            drop(watches);
+            assert!(socket.lock_watched().is_empty());
+            reader.abort();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pending_error_costs_other_peers_no_packet() {
+        let (socket, closed) = (server("127.0.0.1:0").unwrap(), closed_port("127.0.0.1").unwrap());
+        let live = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (dead_peer, live_peer) =
+            (socket.watch(closed.local_addr().unwrap()), socket.watch(live.local_addr().unwrap()));
+        let mut buffer = [0; 16];
+        dead_peer.probe(None);
+        live_peer.probe(None);
+        assert_eq!(timeout(TIMEOUT, live.recv(&mut buffer)).await.unwrap().unwrap(), 1);
+
+        dead_peer.probe(None);
+        live.send_to(b"hello", socket.local_addr().unwrap()).await.unwrap();
+        let mut meta = [RecvMeta::default()];
+        let received = poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta));
+        assert_eq!(timeout(TIMEOUT, received).await.unwrap().unwrap(), 1);
+        assert_eq!(&buffer[..meta[0].len], b"hello");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_send_buffer_pauses_the_connection() {
+        let socket = server("127.0.0.1:0").unwrap();
+        let mut poller = Arc::clone(&socket).create_io_poller();
+        let started_at = tokio::time::Instant::now();
+        socket.is_full.store(true, Ordering::Relaxed);
+        for _ in 0..2 {
+            poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
+            assert_eq!(started_at.elapsed(), SEND_PAUSE);
+        }
+    }
+}

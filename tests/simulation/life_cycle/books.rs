@@ -1,0 +1,336 @@
+//! The books of a queue and its dead-letter queue: which messages came in, and where each of them went.
+//!
+//! An *audit* compares them with the server. A message that is missing there must be in the dead-letter
+//! queue, or have been removed for a reason that a setting asked for and that the server's counters show.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbq::broker::{BrokerError, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView};
+use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence};
+
+use super::Log;
+use super::model::{Entry, Model};
+use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
+use crate::workload::queues::name;
+
+/// A queue's delay may end a thousandth late.
+const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
+/// How late an expired message may be removed: the server pauses between two scans.
+const EXPIRY_SLACK_MS: u64 = 200;
+/// When the server tries again to move an expired message to a dead-letter queue that was full.
+const EXPIRY_RETRY_MS: u64 = 1000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amount {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
+impl Amount {
+    pub fn of(sizes: impl IntoIterator<Item = u64>) -> Self {
+        sizes.into_iter().fold(Self::default(), |sum, bytes| sum.plus(Self { messages: 1, bytes }))
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { messages: self.messages + other.messages, bytes: self.bytes + other.bytes }
+    }
+
+    fn exceeds(self, settings: &QueueSettings) -> bool {
+        (1..self.messages).contains(&settings.max_messages) || (1..self.bytes).contains(&settings.max_bytes)
+    }
+}
+
+pub struct Books {
+    pub queue: Model,
+    dead_letters: Model,
+    /// A redrive has changed the dead-letter queue since the last audit.
+    was_redriven: bool,
+    /// Until then, expired messages may stay because the dead-letter queue had no room for them.
+    expiry_due: u64,
+}
+
+impl Books {
+    pub fn new(plan: &QueuePlan) -> Self {
+        let dead_letters = match &plan.settings.dead_letter_queue {
+            Some(named) => Model::new(named.clone(), plan.dead_letter_settings.clone()),
+            None => Model::new(name(&format!("{}.dead", plan.name)), QueueSettings::default()),
+        };
+        Self {
+            queue: Model::new(plan.name.clone(), plan.settings.clone()),
+            dead_letters,
+            was_redriven: false,
+            expiry_due: 0,
+        }
+    }
+
+    pub fn restart(&mut self, grace: u64, log: &mut Log) {
+        self.queue.restart(grace, log);
+        self.dead_letters.restart(grace, log);
+    }
+
+    /// Enters a message whose publish was confirmed with `sequence`.
+    pub fn publish(&mut self, job: Job, content: &Content, sequence: u64, log: &mut Log) {
+        let (queue, now, envelope) = (&mut self.queue, log.now, content.envelope().unwrap_or_default());
+        let (name, window) = (queue.name.clone(), queue.settings.deduplication_window.0);
+        let id = envelope.deduplication.map(|id| id.0[1]).filter(|_| window > 0);
+        let original = id.and_then(|id| queue.deduplication_ids.get(&id).copied());
+        if sequence < queue.next_sequence {
+            assert!(original.is_some(), "{name} took {job:?} for a duplicate of {sequence}");
+            return log.note("duplicates", format_args!("{name} {sequence}"));
+        }
+        let is_live = |sequence| queue.entries.get(&sequence).is_some_and(|entry| !entry.is_dead);
+        let is_duplicate = original.is_some_and(|(sequence, at)| now < at + window && is_live(sequence));
+        assert!(!is_duplicate, "{name} stored the duplicate {job:?}");
+        assert_eq!(sequence, queue.next_sequence, "the sequence of {job:?} in {name}");
+        queue.deduplication_ids.extend(id.map(|id| (id, (sequence, now))));
+        queue.incoming = queue.incoming.plus(Amount::of([content.size().into()]));
+        let is_ordered = queue.settings.ordering != Ordering::Unordered;
+        let ready_at = now + queue.settings.delay.0.max(if is_ordered { 0 } else { envelope.delay.0 });
+        let entry = queue.append(job, content, envelope.priority.number(), now);
+        entry.ready = (ready_at, if ready_at > now { ready_at + DELAY_SLACK_MS } else { now });
+        entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
+        log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
+    }
+
+    /// Checks that the queue had reason to refuse a publish of `amount`.
+    pub fn check_refusal(&self, amount: Amount) {
+        let Model { name, settings, .. } = &self.queue;
+        assert_eq!(settings.overflow, Overflow::Reject, "{name} refused a publish");
+        assert!(self.queue.amount().plus(amount).exceeds(settings), "{name} refused {amount:?}, which fits");
+    }
+
+    pub async fn purge(&mut self, handle: &Handle, log: &mut Log) {
+        let queue = &mut self.queue;
+        let purged = handle.purge(queue.name.clone()).await.unwrap();
+        log.note("purges", format_args!("{}: {purged} messages", queue.name));
+        let unleased = queue.entries.iter().filter(|(_, entry)| entry.lease.is_none());
+        let unleased: Vec<_> = unleased.map(|(&sequence, _)| sequence).collect();
+        assert_eq!(purged, unleased.len() as u64, "the messages that were purged from {}", queue.name);
+        for sequence in unleased {
+            queue.remove(sequence);
+        }
+        queue.deduplication_ids.retain(|_, (sequence, _)| queue.entries.contains_key(sequence));
+    }
+
+    /// Moves the dead letters back, as far as they fit.
+    pub async fn redrive(&mut self, handle: &Handle, log: &mut Log) {
+        if self.dead_letters.entries.is_empty() {
+            return;
+        }
+        let (dead_letters, name) = (peek(handle, &self.dead_letters).await, self.queue.name.clone());
+        let moves = dead_letters.values().map(|PeekedMessage { message, sub_queue, .. }| MessageMove {
+            message: message.clone(),
+            sub_queue: *sub_queue,
+            to: name.clone(),
+        });
+        let moved = handle.move_messages(self.dead_letters.name.clone(), moves.collect()).await.unwrap();
+        log.note("redrives", format_args!("{name}: {moved:?}"));
+        let count = usize::try_from(moved.messages).unwrap();
+        assert_eq!(moved.full.is_some(), count < dead_letters.len(), "a redrive says whether it stopped");
+        for (&sequence, PeekedMessage { message, sub_queue, .. }) in dead_letters.iter().take(count) {
+            let Entry { job, size, .. } = self.dead_letters.remove(sequence);
+            let ready = (log.now, log.now + self.queue.settings.delay.0 + DELAY_SLACK_MS);
+            let entry = self.queue.append(job, &message.content, sub_queue.priority().number(), log.now);
+            // The audit reads the size, which has lost the attributes of a dead letter.
+            (entry.ready, entry.size) = (ready, size);
+            log.count("redriven");
+        }
+        self.was_redriven = true;
+        self.expiry_due = log.now + EXPIRY_RETRY_MS;
+    }
+
+    /// Compares the books with the server. `delivered` are the messages whose deliveries are not entered yet.
+    /// Returns how many messages the server has leased.
+    pub async fn audit(&mut self, handle: &Handle, delivered: &BTreeSet<u64>, log: &mut Log) -> u64 {
+        let view = handle.show(self.queue.name.clone()).await.unwrap();
+        let departed = self.queue.audit(handle, &view, delivered, log).await;
+        if std::mem::take(&mut self.was_redriven) || !departed.is_empty() {
+            self.audit_dead_letters(handle, departed, log).await;
+        }
+        let Model { name, settings, .. } = &self.dead_letters;
+        let is_full = self.dead_letters.amount().plus(Amount::of([1])).exceeds(settings);
+        let refuses_dead_letters = is_full && settings.overflow == Overflow::Reject;
+        if view.depth.dead > 0 {
+            assert!(refuses_dead_letters, "dead letters wait although {name} has room");
+            log.count("dead letters waiting");
+        }
+        if refuses_dead_letters && self.queue.settings.dead_letter_expired {
+            self.expiry_due = log.now + EXPIRY_RETRY_MS;
+        }
+        let is_overdue = |entry: &&Entry| {
+            let due = entry.expires.map(|at| at.max(entry.waits_since).max(self.expiry_due));
+            entry.is_waiting() && due.is_some_and(|due| due + EXPIRY_SLACK_MS < log.now)
+        };
+        let overdue = self.queue.entries.values().find(is_overdue);
+        assert!(
+            overdue.is_none(),
+            "{} still counts a message that has expired: {overdue:?}",
+            self.queue.name
+        );
+        view.depth.leased
+    }
+
+    /// Finds the dead letters that have `departed` from the queue, by their sequences there.
+    async fn audit_dead_letters(
+        &mut self,
+        handle: &Handle,
+        mut departed: BTreeMap<u64, Entry>,
+        log: &mut Log,
+    ) {
+        let target = &mut self.dead_letters;
+        let view = match handle.show(target.name.clone()).await {
+            Err(BrokerError::NoQueue(name)) => panic!("{name} is missing, and with it {departed:?}"),
+            view => view.unwrap(),
+        };
+        let (name, arrived) = (target.name.clone(), view.record.next_sequence.0 - target.next_sequence);
+        assert_eq!(arrived, departed.len() as u64, "the dead letters that {name} got of {departed:?}");
+        let stored = peek(handle, target).await;
+        let new = target.next_sequence..view.record.next_sequence.0;
+        for (&sequence, PeekedMessage { message, sub_queue, .. }) in stored.range(new.clone()) {
+            let attributes = decode(&message.content).attributes;
+            let number = |what: &str| attributes[&format!("bbq-dead-letter-{what}")].parse::<u64>().unwrap();
+            let Some(entry) = departed.remove(&number("sequence")) else {
+                panic!("{name} has a message that did not die: {attributes:?}")
+            };
+            assert!(entry.job.is_in(&message.content), "{name} {sequence} has another job's body");
+            assert_eq!(number("attempts"), u64::from(entry.attempts), "the attempts of {name} {sequence}");
+            let mut entry = Entry::new(entry.job, message.content.size());
+            entry.priority = sub_queue.priority().number();
+            target.entries.insert(sequence, entry);
+        }
+        // The others must have been dropped already, which the audit checks.
+        let missing = new.clone().filter(|sequence| !stored.contains_key(sequence));
+        for (sequence, entry) in missing.zip(departed.into_values()) {
+            target.entries.insert(sequence, Entry::new(entry.job, 0));
+        }
+        target.incoming = Amount::of(new.clone().map(|sequence| target.entries[&sequence].size));
+        target.next_sequence = new.end;
+        let departed = target.audit(handle, &view, &BTreeSet::new(), log).await;
+        assert!(departed.is_empty(), "dead letters have died in {name}");
+    }
+}
+
+impl Model {
+    fn amount(&self) -> Amount {
+        Amount::of(self.entries.values().map(|entry| entry.size))
+    }
+
+    /// Enters a message under the next sequence.
+    fn append(&mut self, job: Job, content: &Content, priority: u8, now: u64) -> &mut Entry {
+        let mut entry = Entry::new(job, content.size());
+        entry.group = self.group_of(content.envelope().and_then(|envelope| envelope.key).map(|key| key.0[1]));
+        entry.priority = if self.settings.ordering == Ordering::Unordered { priority } else { 0 };
+        entry.expires = Some(self.settings.time_to_live.0).filter(|&it| it > 0).map(|it| now + it);
+        self.next_sequence += 1;
+        self.entries.entry(self.next_sequence - 1).or_insert(entry)
+    }
+
+    /// Explains every difference between the model and the server. Returns the dead letters that have left.
+    async fn audit(
+        &mut self,
+        handle: &Handle,
+        view: &QueueView,
+        delivered: &BTreeSet<u64>,
+        log: &mut Log,
+    ) -> BTreeMap<u64, Entry> {
+        let (name, now, depth) = (self.name.clone(), log.now, view.depth);
+        assert_eq!(view.record.next_sequence.0, self.next_sequence, "the next sequence of {name}");
+        let (mut departed, mut dropped) = (BTreeMap::new(), Vec::new());
+        let dead = self.entries.values().filter(|entry| entry.is_dead).count() as u64;
+        let amount = Amount { messages: depth.messages(), bytes: depth.bytes };
+        if amount != self.amount() || depth.dead != dead {
+            let stored = peek(handle, self).await;
+            let unknown = stored.keys().find(|sequence| !self.entries.contains_key(sequence));
+            assert_eq!(unknown, None, "{name} has a message that was acked or removed");
+            // A message that has only just expired may be dropped instead. The counter says how many were.
+            let is_dropped = |(sequence, entry): &(&u64, &Entry)| {
+                let is_missing = !stored.contains_key(*sequence) && !delivered.contains(*sequence);
+                is_missing && !entry.is_dead && !entry.has_expired(now)
+            };
+            let overflow = self.dropped.overflow + self.entries.iter().filter(is_dropped).count() as u64;
+            let mut dropped_expired = view.activity.dropped.overflow.saturating_sub(overflow);
+            for sequence in self.entries.keys().copied().collect::<Vec<_>>() {
+                let entry = self.entries.get_mut(&sequence).unwrap();
+                let mut has_expired = entry.is_waiting() && entry.has_expired(now);
+                let state = stored.get(&sequence).map(|peeked| peeked.state);
+                if has_expired && state.is_none() && dropped_expired > 0 {
+                    (has_expired, dropped_expired) = (false, dropped_expired - 1);
+                }
+                if has_expired && self.settings.dead_letter_expired {
+                    entry.is_dead = state.is_none_or(|state| state == MessageState::Dead);
+                }
+                if let Some(peeked) = stored.get(&sequence) {
+                    assert_eq!(
+                        state == Some(MessageState::Dead),
+                        entry.is_dead,
+                        "whether {name} {sequence} is dead"
+                    );
+                    entry.size = peeked.message.content.size().into();
+                } else if entry.is_dead {
+                    log.note("dead letters", format_args!("{name} {sequence}"));
+                    departed.insert(sequence, self.remove(sequence));
+                } else if delivered.contains(&sequence) {
+                    // An at-most-once queue has delivered it.
+                } else if has_expired {
+                    log.note("expired", format_args!("{name} {sequence}"));
+                    self.dropped.expired += 1;
+                    self.remove(sequence);
+                } else {
+                    let may_drop = entry.lease.is_none() && self.settings.overflow == Overflow::DropOldest;
+                    assert!(may_drop, "{name} {sequence} is lost: {entry:?}");
+                    log.note("dropped", format_args!("{name} {sequence}"));
+                    self.dropped.overflow += 1;
+                    dropped.push(self.remove(sequence));
+                }
+            }
+        }
+        assert_eq!(view.activity.dropped, self.dropped, "the counters of {name}");
+        self.check_limits(amount, &dropped, &departed, now);
+        self.entries.values_mut().for_each(|entry| entry.is_new = false);
+        self.incoming = Amount::default();
+        departed
+    }
+
+    /// Checks that the queue, which holds `amount`, is within its limits, or has dropped what it could and no
+    /// more.
+    fn check_limits(&self, amount: Amount, dropped: &[Entry], departed: &BTreeMap<u64, Entry>, now: u64) {
+        let Self { name, settings, incoming, .. } = self;
+        let has_grown = self.entries.values().any(|entry| entry.is_new);
+        if settings.overflow == Overflow::Reject || has_grown && incoming.messages == 0 {
+            assert!(!amount.exceeds(settings), "{name} holds {amount:?}, which exceeds its limit");
+        }
+        let sum = Amount::of(dropped.iter().map(|entry| entry.size));
+        let kept = || self.ready(now).map(|(_, entry)| entry).filter(|entry| !entry.is_new);
+        // The only ready message is never dropped.
+        let may_drop =
+            sum.messages < incoming.messages && sum.bytes < incoming.bytes && self.ready(now).count() > 1;
+        if amount.exceeds(settings) && may_drop {
+            assert!(
+                kept().next().is_none(),
+                "{name} exceeds its limit, but dropped only {sum:?} for {incoming:?}"
+            );
+        }
+        let Some(largest) = dropped.iter().map(|entry| entry.size).max() else { return };
+        let is_justified = sum.messages <= incoming.messages
+            || settings.max_bytes > 0 && sum.bytes - largest < incoming.bytes;
+        assert!(is_justified, "{name} dropped {sum:?}, but only {incoming:?} came in");
+        let with_one_more =
+            self.amount().plus(Amount::of(departed.values().map(|it| it.size).chain([largest])));
+        assert!(with_one_more.exceeds(settings), "{name} dropped {sum:?} although it had room");
+        let highest = dropped.iter().map(|entry| entry.priority).max();
+        let spared = kept().find(|entry| Some(entry.priority) < highest);
+        assert!(spared.is_none(), "{name} dropped a message of priority {highest:?} before {spared:?}");
+    }
+}
+
+/// All messages of a queue, by sequence.
+async fn peek(handle: &Handle, queue: &Model) -> BTreeMap<u64, PeekedMessage> {
+    let (mut found, mut next) = (BTreeMap::new(), Some(Sequence(0)));
+    while let Some(from) = next {
+        let page = handle.peek(queue.name.clone(), PageRequest { from, count: 1000 }, None, 1 << 20).await;
+        let page = page.unwrap();
+        found.extend(page.items.into_iter().map(|peeked| (peeked.message.sequence.0, peeked)));
+        next = page.next;
+    }
+    found
+}

@@ -1,0 +1,148 @@
+//! The life-cycle simulation: no job is lost, doubled or stuck, whatever the settings and the workers do.
+//!
+//! A seed draws all settings of two queues (`plan`), and `workers` that crash, freeze, reconnect, leave,
+//! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
+//! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
+//! ready message waits beside an idle consumer; the `books` account for every message.
+//!
+//! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
+
+mod books;
+mod model;
+mod plan;
+mod run;
+mod workers;
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use plan::{Kind, Plan};
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+
+use crate::support::env_number;
+use crate::workload::Tally;
+
+/// The server's clock at the start of a run, in milliseconds since the Unix epoch.
+const START_MS: u64 = 1_700_000_000_000;
+/// How many seeds `make test` runs.
+const ROUNDS: u64 = 50;
+/// How many events a failing seed prints if it is one of many.
+const EVENTS_SHOWN: usize = 25;
+
+/// What must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
+const EXPECTED: [&str; 28] = [
+    "acked",
+    "acked late",
+    "crashed alone",
+    "crashed as a suspect",
+    "crashed with others",
+    "dead letters",
+    "dead letters waiting",
+    "delivered at most once",
+    "discarded",
+    "dropped",
+    "duplicates",
+    "expired",
+    "killers died",
+    "lease expired",
+    "left",
+    "redriven",
+    "refused",
+    "restarts",
+    "restored",
+    "resumed",
+    "revoked",
+    "snoozed",
+    "stream ended",
+    "streams fell silent",
+    "timed out",
+    "too late for a dead letter",
+    "topic publishes",
+    "transactions",
+];
+
+/// The clock of a run, and what has happened in it.
+#[derive(Default)]
+struct Log {
+    /// In milliseconds since the start of the run.
+    now: u64,
+    events: Vec<String>,
+    tally: Tally,
+}
+
+impl Log {
+    fn count(&mut self, what: &'static str) {
+        self.tally.add(what, 1);
+    }
+
+    fn note(&mut self, what: &'static str, detail: fmt::Arguments<'_>) {
+        self.count(what);
+        self.events.push(format!("{:>7} {what}: {detail}", self.now));
+    }
+
+    /// Runs a plan, and returns whether all checks held. Only the tally is kept from earlier runs.
+    fn run(&mut self, plan: &Plan, seed: u64) -> bool {
+        (self.now, self.events) = (0, Vec::new());
+        let has_held = catch_unwind(AssertUnwindSafe(|| run::run(plan, seed, self))).is_ok();
+        if !has_held {
+            let shown = if env_number("BBQ_SIM_ROUNDS") == Some(1) { usize::MAX } else { EVENTS_SHOWN };
+            let events = self.events[self.events.len().saturating_sub(shown)..].join("\n");
+            eprintln!("{:?}\n{:?}\n{events}", plan.queues, plan.workers);
+            eprintln!("failed at {} ms: make sim SEED={seed} ROUNDS=1\n", self.now);
+        }
+        has_held
+    }
+}
+
+fn plan_of(seed: u64) -> Plan {
+    Plan::draw(&mut SmallRng::seed_from_u64(!seed))
+}
+
+#[test]
+fn no_job_is_lost_doubled_or_stuck() {
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
+    let mut log = Log::default();
+    let failed: Vec<_> = (first..first + rounds).filter(|&seed| !log.run(&plan_of(seed), seed)).collect();
+    println!("{rounds} seeds from {first}: {}", log.tally);
+    assert!(failed.is_empty(), "{} of {rounds} seeds failed: {failed:?}", failed.len());
+    if rounds >= 200 || first == 1 && rounds >= ROUNDS {
+        assert_eq!(log.tally.missing(&EXPECTED), None);
+    }
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 1..=2 {
+        let [first, second] = [(); 2].map(|()| {
+            let mut log = Log::default();
+            assert!(log.run(&plan_of(seed), seed));
+            log.events
+        });
+        assert!(first == second, "seed {seed} took two courses");
+    }
+}
+
+/// A healthy job dies only if it is beside a killer in several crashes in a row.
+#[test]
+fn healthy_jobs_rarely_die_beside_killers() {
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    // Each run has about 600 jobs.
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS).div_ceil(ROUNDS);
+    for percent in [1, 10] {
+        let mut log = Log::default();
+        for seed in first..first + runs {
+            assert!(log.run(&Plan::with_killers(percent, 60_000), seed));
+        }
+        let count = |what| log.tally.count(what);
+        let (healthy, died) = (count("healthy jobs"), count(Kind::Healthy.death()));
+        let (killers, crashes) = (count("other jobs"), count("workers replaced"));
+        println!(
+            "{percent} % killers: {died} of {healthy} healthy jobs died; {killers} killers, {crashes} crashes"
+        );
+        assert_eq!(count(Kind::Killer.death()), killers);
+        assert!(crashes <= 5 * killers, "a killer dies after at most `max_attempts` + 2 crashes");
+        assert!(died * 1000 <= healthy * u64::from(percent));
+    }
+}

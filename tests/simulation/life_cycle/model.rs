@@ -1,0 +1,583 @@
+//! The model of one queue: what the rules say about each message, given what the consumers have done.
+//!
+//! The model predicts when each lease ends, whether that counts as an attempt, and the result of every call.
+//! It does not predict which consumer gets which message; it checks each delivery instead. It shares no logic
+//! with the server. Times are in milliseconds since the start of the run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbq::broker::{Delivery, Disconnect, Dropped, Settlement};
+use bbq_types::{
+    DeliveryMode, Ordering, QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, RetryBackoff,
+};
+
+use super::books::Amount;
+use super::plan::{CHECKPOINT_INTERVAL_MAX_MS, Job};
+use super::{Log, START_MS};
+
+/// How long a consumer gets nothing after it let a lease expire. The end is noticed at a checkpoint.
+const SUSPENSION_MS: u64 = 11_000 + CHECKPOINT_INTERVAL_MAX_MS;
+
+/// A stream or a Receive call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Holder {
+    pub id: u64,
+    pub is_stream: bool,
+    pub session: Option<u64>,
+    pub opened: u64,
+    /// How many messages it may hold.
+    pub credit: usize,
+    /// Whether it may hold several messages of one ordering group.
+    pub keeps_order: bool,
+    pub lease_duration: u64,
+}
+
+/// How a lease ends without an ack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Nack(Retry),
+    Expired,
+    TimedOut,
+    /// A stream without a session ended.
+    StreamEnded,
+    /// A session that held other messages too did not return.
+    Crash,
+    CrashAlone,
+    /// The server ended the stream, or the consumer cannot have started on the message.
+    Unclaimed,
+    Returned,
+    /// An earlier message of the ordering group came back.
+    Revoked,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Lease {
+    holder: Holder,
+    /// The number of restarts before the holder got the lease.
+    epoch: u32,
+    granted: u64,
+    deadline: u64,
+    at_deadline: End,
+    /// The message has crashed the consumer.
+    has_killed: bool,
+}
+
+/// A lease that a late call can restore, with the message's counts before it ended.
+#[derive(Clone, Copy, Debug)]
+struct Lapsed {
+    lease: Lease,
+    attempts: u32,
+    crashes: u32,
+}
+
+/// A message in the queue.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub job: Job,
+    pub size: u64,
+    pub priority: u8,
+    /// The ordering group; `None` if the message is unordered.
+    pub group: Option<u64>,
+    /// The earliest and the latest time at which it becomes ready.
+    pub ready: (u64, u64),
+    pub expires: Option<u64>,
+    /// When its last lease ended.
+    pub waits_since: u64,
+    /// The attempts that have ended and were counted.
+    pub attempts: u32,
+    pub lease: Option<Lease>,
+    pub is_dead: bool,
+    /// It has arrived since the last audit.
+    pub is_new: bool,
+    receipt: Option<Receipt>,
+    lapsed: Option<Lapsed>,
+    /// The consumers that crashed while they held it, since one survived it.
+    crashes: u32,
+    /// The crashes that it caused, and that the server had the chance to see.
+    kills: u32,
+}
+
+impl Entry {
+    /// An unordered message that is ready and never expires.
+    pub fn new(job: Job, size: u32) -> Self {
+        Self {
+            job,
+            size: size.into(),
+            priority: 0,
+            group: None,
+            ready: (0, 0),
+            expires: None,
+            waits_since: 0,
+            attempts: 0,
+            lease: None,
+            is_dead: false,
+            is_new: true,
+            receipt: None,
+            lapsed: None,
+            crashes: 0,
+            kills: 0,
+        }
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.crashes >= 2
+    }
+
+    fn is_held_by(&self, holder: &Holder) -> bool {
+        self.lease.is_some_and(|lease| lease.holder.id == holder.id)
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        self.lease.is_none() && !self.is_dead
+    }
+
+    pub fn has_expired(&self, now: u64) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
+    }
+}
+
+pub struct Model {
+    pub name: QueueName,
+    pub settings: QueueSettings,
+    /// By sequence.
+    pub entries: BTreeMap<u64, Entry>,
+    pub next_sequence: u64,
+    /// The messages that left as dead letters.
+    pub dead_letters: BTreeSet<u64>,
+    /// What the server's counters must show.
+    pub dropped: Dropped,
+    /// What was published or dead-lettered into the queue since the last audit.
+    pub incoming: Amount,
+    /// The sequence and the time under which each deduplication id was stored, unless a purge has removed it.
+    pub deduplication_ids: BTreeMap<u64, (u64, u64)>,
+    epoch: u32,
+    /// Until then, the sessions of earlier epochs keep their leases.
+    grace_end: u64,
+    /// When each holder last let a lease expire.
+    expiries: BTreeMap<u64, u64>,
+}
+
+impl Model {
+    pub fn new(name: QueueName, settings: QueueSettings) -> Self {
+        Self {
+            name,
+            settings,
+            entries: BTreeMap::new(),
+            next_sequence: 1,
+            dead_letters: BTreeSet::new(),
+            dropped: Dropped::default(),
+            incoming: Amount::default(),
+            deduplication_ids: BTreeMap::new(),
+            epoch: 0,
+            grace_end: 0,
+            expiries: BTreeMap::new(),
+        }
+    }
+
+    /// The ordering group of a message with this ordering key.
+    pub fn group_of(&self, key: Option<u64>) -> Option<u64> {
+        match self.settings.ordering {
+            Ordering::Unordered => None,
+            Ordering::Fifo => Some(0),
+            Ordering::ByKey => key,
+        }
+    }
+
+    fn entry(&mut self, sequence: u64) -> &mut Entry {
+        self.entries.get_mut(&sequence).expect("the message is in the queue")
+    }
+
+    fn leases(&self) -> impl Iterator<Item = (u64, Lease)> {
+        self.entries.iter().filter_map(|(&sequence, entry)| Some((sequence, entry.lease?)))
+    }
+
+    /// The other messages of a message's ordering group, without the dead ones.
+    fn peers(&self, sequence: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let group = self.entries[&sequence].group;
+        let all = group.into_iter().flat_map(|_| self.entries.iter().map(|(&other, entry)| (other, entry)));
+        all.filter(move |(other, entry)| *other != sequence && entry.group == group && !entry.is_dead)
+    }
+
+    fn held_by(&self, holder: &Holder) -> impl Iterator<Item = &Entry> {
+        self.entries.values().filter(move |entry| entry.is_held_by(holder))
+    }
+
+    fn timeout(&self, granted: u64) -> u64 {
+        match self.settings.processing_timeout.0 {
+            0 => u64::MAX,
+            timeout => granted + timeout,
+        }
+    }
+
+    fn is_of_old_stream(&self, lease: &Lease) -> bool {
+        lease.holder.is_stream && lease.epoch < self.epoch
+    }
+
+    /// The next time at which a lease or a delay ends.
+    pub fn next_deadline(&self, now: u64) -> Option<u64> {
+        let deadlines =
+            self.entries.values().map(|entry| entry.lease.map_or(entry.ready.1, |it| it.deadline));
+        deadlines.chain([self.grace_end]).filter(|&at| at > now).min()
+    }
+
+    /// Ends the leases whose time has come.
+    pub fn advance(&mut self, log: &mut Log) {
+        let now = log.now;
+        loop {
+            let first = self.leases().min_by_key(|(_, lease)| lease.deadline);
+            let Some((sequence, lease)) = first.filter(|(_, lease)| lease.deadline <= now) else { break };
+            let end = match lease.at_deadline {
+                _ if self.is_of_old_stream(&lease) && now < self.grace_end => {
+                    self.entry(sequence).lease = Some(Lease { deadline: self.grace_end, ..lease });
+                    continue;
+                }
+                _ if self.is_of_old_stream(&lease) => End::Unclaimed,
+                End::Expired if self.timeout(lease.granted) <= now => End::TimedOut,
+                end => end,
+            };
+            self.end(sequence, end, log);
+        }
+        if self.grace_end <= now {
+            self.release_old_streams(|_| true, log);
+        }
+    }
+
+    /// The server has started again, and waits `grace` for sessions.
+    pub fn restart(&mut self, grace: u64, log: &mut Log) {
+        (self.epoch, self.grace_end) = (self.epoch + 1, log.now + grace);
+        self.dropped = Dropped::default();
+        self.release_old_streams(|holder| holder.session.is_none(), log);
+    }
+
+    fn release_old_streams(&mut self, selects: impl Fn(&Holder) -> bool, log: &mut Log) {
+        let old = self.leases().filter(|(_, lease)| self.is_of_old_stream(lease) && selects(&lease.holder));
+        for (sequence, _) in old.collect::<Vec<_>>() {
+            self.end(sequence, End::Unclaimed, log);
+        }
+    }
+
+    /// Ends a message's lease, if it has one.
+    fn end(&mut self, sequence: u64, end: End, log: &mut Log) {
+        let Some(entry) = self.entries.get_mut(&sequence) else { return };
+        let Some(lease) = entry.lease.take() else { return };
+        let (settings, now, was_suspect) = (&self.settings, log.now, entry.is_suspect());
+        let (what, is_counted) = match end {
+            End::Nack(Retry::Backoff | Retry::After(_) | Retry::Never) => ("failed", true),
+            End::Expired => ("lease expired", true),
+            End::TimedOut => ("timed out", true),
+            End::StreamEnded => ("stream ended", true),
+            End::CrashAlone => ("crashed alone", true),
+            End::Crash if was_suspect => ("crashed as a suspect", true),
+            End::Crash => ("crashed with others", false),
+            End::Nack(Retry::Snooze(_)) => ("snoozed", false),
+            End::Nack(Retry::Unstarted) | End::Returned => ("returned", false),
+            End::Unclaimed => ("unclaimed", false),
+            End::Revoked => ("revoked", false),
+        };
+        let can_be_restored = match end {
+            End::Expired | End::TimedOut | End::Crash | End::CrashAlone => true,
+            End::Unclaimed => lease.holder.session.is_some(),
+            End::Nack(_) | End::StreamEnded | End::Returned | End::Revoked => false,
+        };
+        entry.lapsed =
+            can_be_restored.then_some(Lapsed { lease, attempts: entry.attempts, crashes: entry.crashes });
+        entry.attempts += u32::from(is_counted);
+        entry.kills += u32::from(lease.has_killed && end != End::Unclaimed);
+        let (shortest, longest) = match end {
+            End::Nack(Retry::After(delay) | Retry::Snooze(delay)) => (delay.0, delay.0),
+            End::Nack(Retry::Backoff) | End::Expired | End::TimedOut => backoff(settings, entry.attempts),
+            End::Crash | End::CrashAlone if was_suspect => backoff(settings, entry.attempts),
+            _ => (0, 0),
+        };
+        (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest));
+        match end {
+            End::Crash | End::CrashAlone => entry.crashes += 1,
+            End::Nack(retry) if retry != Retry::Unstarted => entry.crashes = 0,
+            End::Revoked => entry.receipt = None,
+            End::Expired => _ = self.expiries.insert(lease.holder.id, now),
+            _ => {}
+        }
+        let max_attempts = if settings.max_attempts == 0 { u32::MAX } else { settings.max_attempts };
+        entry.is_dead = end == End::Nack(Retry::Never) || entry.attempts >= max_attempts;
+        let (name, Entry { attempts, ready, is_dead, kills, .. }) = (&self.name, &*entry);
+        log.note(what, format_args!("{name} {sequence}: {attempts} attempts, {ready:?}, dead: {is_dead}"));
+        let kills_max = max_attempts.saturating_add(2);
+        assert!(*kills < kills_max || *is_dead, "{name} {sequence} has survived {kills} crashes of its own");
+
+        let (is_dead, death) = (entry.is_dead, entry.job.kind.death());
+        let ran_out = matches!(end, End::Expired | End::TimedOut);
+        let revokes = lease.holder.is_stream && end != End::Revoked && (ran_out || !is_dead);
+        let later = self.peers(sequence).map(|(other, _)| other).filter(|&other| revokes && other > sequence);
+        let later: Vec<_> = later.collect();
+        if is_dead {
+            log.count(death);
+            if settings.discard_dead_letters {
+                log.count("discarded");
+                self.dropped.discarded += 1;
+                self.remove(sequence);
+            }
+        }
+        for later in later {
+            self.end(later, End::Revoked, log);
+        }
+    }
+
+    pub fn remove(&mut self, sequence: u64) -> Entry {
+        let entry = self.entries.remove(&sequence).expect("the message is in the queue");
+        if entry.is_dead {
+            self.dead_letters.insert(sequence);
+        }
+        entry
+    }
+
+    /// A stream has ended. `wait` is how long the server waits for its session after such an end.
+    pub fn disconnect(&mut self, holder: &Holder, how: Disconnect, wait: u64, log: &mut Log) {
+        let mut groups = BTreeSet::new();
+        let held = self.entries.iter().filter(|(_, entry)| entry.is_held_by(holder));
+        // Only the first message of an ordering group can have been started.
+        let held = held.map(|(&sequence, entry)| (sequence, entry.group.is_none_or(|it| groups.insert(it))));
+        let held: Vec<_> = held.collect();
+        let started = held.iter().filter(|(_, may_have_started)| *may_have_started).count();
+        for (sequence, may_have_started) in held {
+            let end = match holder.session {
+                _ if how == Disconnect::Server || !may_have_started => End::Unclaimed,
+                None => End::StreamEnded,
+                Some(_) if started == 1 => End::CrashAlone,
+                Some(_) => End::Crash,
+            };
+            if holder.session.is_none() {
+                self.end(sequence, end, log);
+            } else if let Some(lease) = &mut self.entry(sequence).lease {
+                (lease.deadline, lease.at_deadline) = (lease.deadline.min(log.now.saturating_add(wait)), end);
+            }
+        }
+    }
+
+    /// The job of `receipt` is about to crash its worker, whose open stream is `stream`.
+    pub fn record_kill(&mut self, receipt: Receipt, stream: Option<&Holder>) {
+        let entry = self.entries.get_mut(&receipt.sequence.0).filter(|entry| entry.receipt == Some(receipt));
+        if let Some(lease) = entry.and_then(|entry| entry.lease.as_mut()) {
+            lease.has_killed = !lease.holder.is_stream || stream == Some(&lease.holder);
+        }
+    }
+
+    /// Whether `receipt` is that of the latest attempt on a message that can still be acked.
+    pub fn check_receipt(&self, receipt: Receipt) -> Result<(), ReceiptFailure> {
+        match self.entries.get(&receipt.sequence.0) {
+            Some(entry) if entry.is_dead => Err(ReceiptFailure::DeadLettered),
+            Some(entry) if entry.receipt == Some(receipt) => Ok(()),
+            Some(_) => Err(ReceiptFailure::Superseded),
+            None if self.dead_letters.contains(&receipt.sequence.0) => Err(ReceiptFailure::DeadLettered),
+            None => Err(ReceiptFailure::Gone),
+        }
+    }
+
+    /// Applies an ack, nack or extension, and compares the server's `answer` with the rules.
+    pub fn settle(&mut self, receipt: Receipt, settlement: &Settlement, answer: Answer, log: &mut Log) {
+        let (sequence, now) = (receipt.sequence.0, log.now);
+        let expected = match (self.check_receipt(receipt), settlement) {
+            (Err(ReceiptFailure::Gone), Settlement::Ack) => Ok(()),
+            (Err(failure), _) => Err(failure),
+            (Ok(()), Settlement::Ack) => {
+                log.count(if self.remove(sequence).lease.is_some() { "acked" } else { "acked late" });
+                Ok(())
+            }
+            (Ok(()), Settlement::Nack { retry, .. }) => {
+                let in_time =
+                    if *retry == Retry::Unstarted { Ok(()) } else { self.check_time(sequence, now) };
+                let held = in_time.and_then(|()| self.hold(sequence, answer, log));
+                held.map(|_| self.end(sequence, End::Nack(*retry), log))
+            }
+            (Ok(()), Settlement::Extend(duration)) => {
+                let held = self.check_time(sequence, now).and_then(|()| self.hold(sequence, answer, log));
+                held.map(|lease| {
+                    let duration = duration.unwrap_or(self.settings.lease_duration);
+                    let deadline = self.timeout(lease.granted).min(now + duration.0);
+                    self.entry(sequence).lease = Some(Lease { deadline, ..lease });
+                })
+            }
+        };
+        if expected == Err(ReceiptFailure::DeadLettered) {
+            log.count("too late for a dead letter");
+        }
+        assert_eq!(answer, expected, "the answer to {settlement:?} of {} {sequence}", self.name);
+    }
+
+    fn latest_lease(&self, sequence: u64) -> Option<Lease> {
+        let entry = &self.entries[&sequence];
+        entry.lease.or(entry.lapsed.map(|lapsed| lapsed.lease))
+    }
+
+    fn check_time(&self, sequence: u64, now: u64) -> Answer {
+        let is_over = self.latest_lease(sequence).is_some_and(|lease| self.timeout(lease.granted) <= now);
+        if is_over { Err(ReceiptFailure::TimedOut) } else { Ok(()) }
+    }
+
+    /// Returns the message's lease, after restoring it if necessary. The server may refuse that only if
+    /// another message of the ordering group, or another single active consumer, is in the way.
+    fn hold(&mut self, sequence: u64, answer: Answer, log: &mut Log) -> Result<Lease, ReceiptFailure> {
+        let entry = &self.entries[&sequence];
+        if let Some(lease) = entry.lease {
+            return Ok(lease);
+        }
+        let Lapsed { mut lease, attempts, crashes } = entry.lapsed.ok_or(ReceiptFailure::Expired)?;
+        let may_refuse = self.peers(sequence).any(|(other, entry)| other < sequence || entry.lease.is_some())
+            || self.settings.single_active_consumer && self.leases().any(|(_, other)| other.holder.is_stream);
+        if may_refuse && answer == Err(ReceiptFailure::Expired) {
+            return Err(ReceiptFailure::Expired);
+        }
+        if self.is_of_old_stream(&lease) {
+            (lease.epoch, lease.at_deadline) = (self.epoch, End::Unclaimed);
+        }
+        log.note("restored", format_args!("{} {sequence}", self.name));
+        let entry = self.entry(sequence);
+        (entry.lease, entry.lapsed, entry.attempts, entry.crashes) = (Some(lease), None, attempts, crashes);
+        Ok(lease)
+    }
+
+    /// A new stream of a session lists the receipts that it holds. Each comes with the server's answer.
+    pub fn resume(&mut self, holder: &Holder, mut listed: Vec<(Receipt, Answer)>, log: &mut Log) {
+        let is_listed =
+            |sequence: u64| listed.iter().any(|(it, _)| self.entries[&sequence].receipt == Some(*it));
+        let of_session = self.leases().filter(|(_, lease)| lease.holder.session == holder.session);
+        let unlisted: Vec<_> =
+            of_session.map(|(sequence, _)| sequence).filter(|&it| !is_listed(it)).collect();
+        for sequence in unlisted.into_iter().rev() {
+            self.end(sequence, End::Returned, log);
+        }
+        listed.sort_by_key(|(receipt, _)| receipt.sequence);
+        for (receipt, answer) in listed {
+            let expected = self.check_receipt(receipt).and_then(|()| {
+                let sequence = receipt.sequence.0;
+                if self.entries[&sequence].lease.is_none() {
+                    self.check_time(sequence, log.now)?;
+                }
+                let granted = self.hold(sequence, answer, log)?.granted;
+                self.entry(sequence).lease = Some(self.new_lease(holder, granted, log.now));
+                log.count("resumed");
+                Ok(())
+            });
+            assert_eq!(
+                answer, expected,
+                "the answer to the resumption of {} {}",
+                self.name, receipt.sequence
+            );
+        }
+    }
+
+    fn new_lease(&self, holder: &Holder, granted: u64, now: u64) -> Lease {
+        let deadline = self.timeout(granted).min(now + holder.lease_duration);
+        let (holder, epoch) = (*holder, self.epoch);
+        Lease { holder, epoch, granted, deadline, at_deadline: End::Expired, has_killed: false }
+    }
+
+    /// Checks a delivery, and returns the message.
+    pub fn deliver(&mut self, holder: &Holder, delivery: &Delivery, log: &mut Log) -> Entry {
+        let (sequence, now, settings) = (delivery.message.sequence.0, log.now, &self.settings);
+        let which = format!("{} {sequence}", self.name);
+        log.note("delivered", format_args!("{which} to {}, attempt {}", holder.id, delivery.attempt));
+        let Some(entry) = self.entries.get(&sequence).filter(|entry| !entry.is_dead).cloned() else {
+            panic!("{which} was delivered although it is dead or gone")
+        };
+        assert!(entry.job.is_in(&delivery.message.content), "{which} has another job's body");
+        assert!(entry.lease.is_none(), "{which} was delivered while its lease runs: {:?}", entry.lease);
+        assert!(!settings.paused, "{which} was delivered from a paused queue");
+        assert!(now >= entry.ready.0, "{which} was delivered before its delay ends at {}", entry.ready.0);
+        assert!(!entry.has_expired(now), "{which} was delivered after its time to live");
+        assert_eq!(delivery.attempt, entry.attempts + 1, "the attempt of {which}");
+        assert_eq!(delivery.is_last_attempt, delivery.attempt == settings.max_attempts, "{which}");
+        for (other, peer) in self.peers(sequence) {
+            let may_follow = holder.keeps_order && peer.is_held_by(holder) && !peer.is_suspect();
+            assert!(other > sequence || may_follow, "{which} overtook {other}");
+            assert!(
+                other < sequence || peer.lease.is_none(),
+                "{which} was delivered while {other} is leased"
+            );
+        }
+        assert!(self.held_by(holder).count() < holder.credit, "{which} exceeds the credit of {holder:?}");
+        let is_second_suspect = entry.is_suspect() && self.held_by(holder).any(Entry::is_suspect);
+        assert!(!is_second_suspect, "{which} is the second suspect of its consumer");
+        if settings.single_active_consumer {
+            // A Receive call may have had its turn just before a stream became active.
+            let is_earlier = |lease: &Lease| holder.is_stream || lease.granted < now;
+            let mut rivals =
+                self.leases().filter(|(_, lease)| lease.holder.is_stream && lease.holder != *holder);
+            let rival = rivals.find(|(_, lease)| is_earlier(lease));
+            assert!(rival.is_none(), "{which} passed the single active consumer: {rival:?}");
+        }
+        if settings.delivery == DeliveryMode::AtMostOnce {
+            log.count("delivered at most once");
+            return self.remove(sequence);
+        }
+        let lease = self.new_lease(holder, now, now);
+        let deadline = delivery.lease_expires_at.map(|at| at.0 - START_MS);
+        assert_eq!(deadline, Some(lease.deadline), "the deadline of {which}");
+        let leased = Entry { lease: Some(lease), receipt: Some(delivery.receipt), lapsed: None, ..entry };
+        self.entries.insert(sequence, leased.clone());
+        leased
+    }
+
+    /// The messages that are certainly ready, and wait for no other message.
+    pub fn ready(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let entries = self.entries.iter().map(|(&sequence, entry)| (sequence, entry));
+        entries.filter(move |&(sequence, entry)| {
+            let is_due = entry.is_waiting() && entry.ready.1 <= now && !entry.has_expired(now);
+            is_due && self.peers(sequence).all(|(other, peer)| other > sequence && peer.lease.is_none())
+        })
+    }
+
+    /// Checks that no ordering group has two holders, and that no message waits while one of the connected
+    /// `consumers` could take it.
+    pub fn check_consumers(&self, consumers: &[Holder], now: u64) {
+        let name = &self.name;
+        for (sequence, lease) in self.leases() {
+            let mut peers = self.peers(sequence);
+            let rival = peers.find(|(_, peer)| peer.lease.is_some() && !peer.is_held_by(&lease.holder));
+            assert!(
+                rival.is_none(),
+                "{name} {sequence} and {rival:?} are of one group, but have two holders"
+            );
+        }
+        let last_expiry = |holder: &Holder| self.expiries.get(&holder.id).copied();
+        let has_room = |holder: &&Holder| match last_expiry(holder) {
+            None => self.held_by(holder).count() < holder.credit,
+            Some(at) => at + SUSPENSION_MS < now && self.held_by(holder).count() == 0,
+        };
+        let mut free: Vec<_> = consumers.iter().filter(has_room).filter(|_| !self.settings.paused).collect();
+        if self.settings.single_active_consumer {
+            // A consumer that let a lease expire has moved behind those that were connected at that time.
+            let is_behind = |other: &Holder, holder: &Holder| {
+                last_expiry(holder).is_none() && last_expiry(other).is_some_and(|at| at > holder.opened)
+            };
+            let active = self.leases().find(|(_, lease)| lease.holder.is_stream);
+            free.retain(|holder| match active {
+                Some((_, lease)) => lease.holder == **holder && consumers.len() == 1,
+                None => consumers.iter().all(|other| has_room(&other) || is_behind(other, holder)),
+            });
+        }
+        if free.is_empty() {
+            return;
+        }
+        for (sequence, entry) in self.ready(now) {
+            let may_take =
+                |holder: &&&Holder| !entry.is_suspect() || !self.held_by(holder).any(Entry::is_suspect);
+            let idle = free.iter().find(may_take);
+            assert!(idle.is_none(), "{name} {sequence} is ready, but is not delivered to {idle:?}");
+        }
+    }
+}
+
+/// The server's answer for one receipt.
+pub type Answer = Result<(), ReceiptFailure>;
+
+/// The shortest and the longest backoff after `attempts` counted attempts: the exponential delay plus up to
+/// 50 %, or down to two thirds of the maximum. A millisecond is added on both sides for rounding.
+fn backoff(settings: &QueueSettings, attempts: u32) -> (u64, u64) {
+    let Some(RetryBackoff { initial, multiplier_thousandths, max }) = settings.retry_backoff else {
+        return (0, 0);
+    };
+    let grow = |micros: u64, _| (micros * u64::from(multiplier_thousandths) / 1000).min(max.0 * 1000);
+    let exponential = (1..attempts).fold(initial.0 * 1000, grow) / 1000;
+    let shortest = exponential.min(max.0 * 2 / 3).saturating_sub(1).max(initial.0);
+    (shortest, (exponential * 3 / 2 + 1).min(max.0))
+}

@@ -1,0 +1,640 @@
+//! One run: a *storm* of publishes and faults, then a calm in which the remaining jobs must get done.
+//!
+//! The run makes one call at a time, and lets the server finish everything that follows from it. No simulated
+//! time passes meanwhile, so the model knows the order and the time of all events. `world` covers concurrent
+//! calls.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bbq::broker::{
+    self, BrokerError, ConsumerOptions, Credit, Delivery, Disconnect, FailedReceipt, Handle, NamedBinding,
+    Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
+};
+use bbq_types::{
+    Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey, Priority,
+    QueueSettings, Receipt, RoutingKey, SessionId, SettingsField, TopicName,
+};
+use futures_util::FutureExt as _;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::time::Instant;
+
+use super::books::{Amount, Books};
+use super::model::{Answer, Entry, Holder};
+use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, pick};
+use super::workers::{Action, Connection, Outcome, Source, Style, Worker, run_job};
+use super::{Log, START_MS};
+use crate::simulation::disk::{Crash, Image, SimDisk};
+use crate::simulation::incarnation::host;
+use crate::simulation::scheduler::Scheduler;
+
+/// The longest run of a healthy job, except for the few that outlast their lease.
+const WORK_MS: u64 = 400;
+/// The time that the calm may take for each healthy job.
+const HEALTHY_JOB_MS: u64 = 2000;
+/// The time that the calm may take for each job that fails until it dies, and once more for the faults to
+/// end.
+const BAD_JOB_MS: u64 = 180_000;
+/// How many rounds of the scheduler the server may take for what follows from one call or timer.
+const BUSY_ROUNDS_MAX: u32 = 2000;
+
+/// What outlives a restart of the server.
+struct Run<'a> {
+    plan: &'a Plan,
+    log: &'a mut Log,
+    rng: SmallRng,
+    started: Instant,
+    books: Vec<Books>,
+    workers: Vec<Worker>,
+    /// What the workers' connections have taken, and the model has not seen yet.
+    arrivals: Vec<(usize, Holder, SubscriptionEvent)>,
+    last_id: u64,
+    publish_at: u64,
+    fault_at: u64,
+    /// Set when the storm is over.
+    calm: Option<Calm>,
+}
+
+struct Calm {
+    /// When the last delay or backoff of an unfinished job ends.
+    all_ready: u64,
+    /// How long the jobs may take from then on.
+    allowance: u64,
+}
+
+/// Why the server stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    Restart,
+    Finished,
+}
+
+/// Runs a plan. Panics if the server breaks a rule.
+pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.unwrap().block_on(tokio::task::coop::unconstrained(async {
+        let mut run = Run {
+            plan,
+            log,
+            rng: SmallRng::seed_from_u64(seed),
+            started: Instant::now(),
+            books: plan.queues.iter().map(Books::new).collect(),
+            workers: plan
+                .workers
+                .iter()
+                .zip(1..)
+                .map(|(&options, id)| Worker::new(options, id, id))
+                .collect(),
+            arrivals: Vec::new(),
+            last_id: plan.workers.len() as u64,
+            publish_at: 0,
+            fault_at: plan.fault_gap.unwrap_or(u64::MAX),
+            calm: None,
+        };
+        let mut image = None;
+        while let Some(next) = run.incarnation(image).await {
+            image = Some(next);
+        }
+    }));
+}
+
+fn topic() -> TopicName {
+    "all".parse().unwrap()
+}
+
+fn sleep(ms: u64) -> tokio::time::Sleep {
+    tokio::time::sleep(std::time::Duration::from_millis(ms))
+}
+
+fn answers(receipts: &[Receipt], failures: &[FailedReceipt]) -> Vec<(Receipt, Answer)> {
+    let answer = |index| failures.iter().find(|(failed, _)| *failed == index).map_or(Ok(()), |it| Err(it.1));
+    receipts.iter().enumerate().map(|(index, &receipt)| (receipt, answer(index))).collect()
+}
+
+/// How a job behaves in the calm. Those that would hold up healthy jobs for ever or for hours are repaired.
+fn kind_in_calm(kind: Kind, settings: &QueueSettings) -> Kind {
+    let dies_soon = (1..=3).contains(&settings.max_attempts);
+    match kind {
+        Kind::Poison if dies_soon || settings.ordering == Ordering::Unordered => kind,
+        Kind::Killer if dies_soon => kind,
+        Kind::Hanger if dies_soon && settings.processing_timeout > Duration(0) => kind,
+        _ => Kind::Healthy,
+    }
+}
+
+impl Run<'_> {
+    /// Runs the server until it stops. Returns its disk, unless the run is finished.
+    async fn incarnation(&mut self, image: Option<Image>) -> Option<Image> {
+        let is_first = image.is_none();
+        let scheduler = Scheduler::new(self.rng.random(), 0);
+        let disk = SimDisk::new(self.rng.random(), image.unwrap_or_default(), None);
+        let opened = bbq_store::open_with_env(&host(&disk, &scheduler), &self.plan.store).unwrap();
+        let started = self.started;
+        let wall = Box::new(move || START_MS * 1000 + u64::try_from(started.elapsed().as_micros()).unwrap());
+        let (handle, broker) = broker::start_with_clock(wall, opened, self.plan.broker.clone()).unwrap();
+        scheduler.spawn(async move { broker.run().await.unwrap() });
+        let never = || false;
+        let clients = async {
+            if is_first {
+                self.create_queues(&handle).await;
+            }
+            self.serve(&handle, &scheduler).await
+        };
+        let stop = tokio::select! {
+            biased;
+            _ = scheduler.drive(u64::MAX, &never) => unreachable!("the scheduler has no limit"),
+            stop = clients => stop,
+        };
+        if stop == Stop::Finished {
+            return None;
+        }
+        let image = disk.end(pick(&mut self.rng, &[Crash::Kill, Crash::PowerCut]));
+        self.restart().await;
+        Some(image)
+    }
+
+    async fn create_queues(&self, handle: &Handle) {
+        handle.create_topic(topic()).await.unwrap();
+        for QueuePlan { name, settings, dead_letter_settings } in &self.plan.queues {
+            if let Some(named) = &settings.dead_letter_queue {
+                handle.create(named.clone(), dead_letter_settings.clone()).await.unwrap();
+            }
+            handle.create(name.clone(), settings.clone()).await.unwrap();
+            let (queue, pattern) = (name.clone(), "#".parse().unwrap());
+            handle
+                .bind(topic(), NamedBinding { queue, pattern, attributes: Attributes::new() })
+                .await
+                .unwrap();
+        }
+    }
+
+    /// Lets the downtime pass. Some workers return only after the server has stopped waiting for them.
+    async fn restart(&mut self) {
+        let grace = self.plan.broker.session_grace_ms;
+        sleep(self.rng.random_range(0..3000)).await;
+        let now = self.read_clock();
+        self.log.note("restarts", format_args!(""));
+        for worker in &mut self.workers {
+            worker.connection = None;
+            worker.on_break(now, &mut self.rng);
+            let longest = pick(&mut self.rng, &[300, 300, 2 * grace]);
+            worker.connect_at = now + self.rng.random_range(0..longest);
+            if self.rng.random() {
+                worker.frozen_until = Some(worker.connect_at);
+            }
+        }
+        self.books.iter_mut().for_each(|books| books.restart(grace, self.log));
+    }
+
+    fn read_clock(&mut self) -> u64 {
+        self.log.now = u64::try_from(self.started.elapsed().as_millis()).unwrap();
+        self.log.now
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    async fn serve(&mut self, handle: &Handle, scheduler: &Scheduler) -> Stop {
+        loop {
+            let now = self.read_clock();
+            self.observe(handle, scheduler).await;
+            if self.is_finished() {
+                return Stop::Finished;
+            }
+            self.start_tasks();
+            let actions =
+                self.workers.iter().enumerate().filter_map(|(index, it)| Some((index, it.next_action()?)));
+            let first = actions.min_by_key(|&(_, (at, _))| at);
+            if let Some((index, (_, action))) = first.filter(|&(_, (at, _))| at <= now) {
+                self.act(handle, index, action).await;
+            } else if self.calm.is_none() && now >= self.plan.storm {
+                self.begin_calm(handle).await;
+            } else if self.publish_at <= now {
+                self.publish_at = now + self.rng.random_range(0..self.plan.publish_gap);
+                self.publish(handle, None).await;
+            } else if let Some(gap) = self.plan.fault_gap.filter(|_| self.fault_at <= now) {
+                self.fault_at = now + self.rng.random_range(0..gap);
+                if self.rng.random_ratio(1, 12) {
+                    self.shut_down(handle, scheduler).await;
+                    return Stop::Restart;
+                }
+                self.inject_fault(handle).await;
+            } else {
+                let deadlines = self.books.iter().filter_map(|books| books.queue.next_deadline(now));
+                let own = [self.publish_at, self.fault_at, now + BAD_JOB_MS];
+                let next = deadlines.chain(own).chain(first.map(|(_, (at, _))| at)).min().unwrap();
+                self.wait(next - now).await;
+                continue;
+            }
+            assert_eq!(self.read_clock(), now, "the server let a call wait");
+        }
+    }
+
+    fn poll_workers(&mut self, cx: &mut Context<'_>) {
+        for (index, worker) in self.workers.iter_mut().enumerate() {
+            worker.poll(cx, |holder, event| self.arrivals.push((index, holder, event)));
+        }
+    }
+
+    /// Waits for `ms`, or until the server sends something.
+    async fn wait(&mut self, ms: u64) {
+        let mut timer = std::pin::pin!(sleep(ms));
+        poll_fn(|cx| {
+            self.poll_workers(cx);
+            if self.arrivals.is_empty() { timer.as_mut().poll(cx) } else { Poll::Ready(()) }
+        })
+        .await;
+    }
+
+    /// Waits until the server has nothing left to do at this time.
+    async fn quiesce(&mut self, scheduler: &Scheduler) {
+        for _ in 0..BUSY_ROUNDS_MAX {
+            let before = scheduler.progress();
+            poll_fn(|cx| {
+                self.poll_workers(cx);
+                Poll::Ready(())
+            })
+            .await;
+            tokio::task::yield_now().await;
+            if scheduler.progress() == before {
+                return;
+            }
+        }
+        panic!("the server is busy without end");
+    }
+
+    /// Enters what the server has done, and checks it.
+    async fn observe(&mut self, handle: &Handle, scheduler: &Scheduler) {
+        self.quiesce(scheduler).await;
+        let now = self.log.now;
+        let mut deliveries: Vec<(usize, Holder, Delivery)> = Vec::new();
+        for (index, holder, event) in std::mem::take(&mut self.arrivals) {
+            match event {
+                SubscriptionEvent::Deliveries(new) => {
+                    deliveries.extend(new.into_iter().map(|it| (index, holder, it)));
+                }
+                SubscriptionEvent::Lost(lost) => {
+                    // An extension may be on its way already, so the worker does not always react in time.
+                    for (receipt, why) in lost {
+                        if self.rng.random_ratio(2, 3) {
+                            self.workers[index].lose(receipt, why, now, &mut self.rng);
+                        }
+                    }
+                }
+            }
+        }
+        deliveries.sort_by_key(|(.., delivery)| delivery.message.sequence);
+        for (queue, books) in self.books.iter_mut().enumerate() {
+            books.queue.advance(self.log);
+            let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
+            let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
+            let leased = books.audit(handle, &sequences, self.log).await;
+            let model = &mut books.queue;
+            for (index, holder, delivery) in own {
+                let entry = model.deliver(holder, delivery, self.log);
+                if entry.lease.is_some() {
+                    self.workers[*index].buffer(delivery.receipt, &entry, now + holder.lease_duration / 3);
+                }
+            }
+            let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
+            let expected: Vec<_> = expected.map(|(sequence, _)| sequence).collect();
+            assert_eq!(leased, expected.len() as u64, "the leases of {}, of {expected:?}", model.name);
+            let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
+            let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
+            model.check_consumers(&consumers, now);
+        }
+    }
+
+    /// The jobs that must still end, each with how it behaves in the calm. Poison that would take long to die
+    /// is left in an unordered queue, where it must not hold up the others.
+    fn unfinished(&self) -> impl Iterator<Item = (Kind, &Entry)> {
+        self.books.iter().flat_map(|Books { queue, .. }| {
+            let jobs = queue.entries.values().filter(|entry| !entry.is_dead);
+            let jobs = jobs.map(|entry| (kind_in_calm(entry.job.kind, &queue.settings), entry));
+            jobs.filter(|(kind, _)| *kind != Kind::Poison || (1..=3).contains(&queue.settings.max_attempts))
+        })
+    }
+
+    async fn begin_calm(&mut self, handle: &Handle) {
+        let now = self.log.now;
+        self.log.note("calms", format_args!(""));
+        let times = self
+            .unfinished()
+            .map(|(kind, _)| if kind == Kind::Healthy { HEALTHY_JOB_MS } else { BAD_JOB_MS });
+        let allowance = BAD_JOB_MS + times.sum::<u64>();
+        self.calm = Some(Calm { all_ready: now, allowance });
+        (self.publish_at, self.fault_at) = (u64::MAX, u64::MAX);
+        self.workers.iter_mut().for_each(|worker| worker.end_hangs(now));
+        for queue in 0..self.books.len() {
+            self.set_paused(handle, queue, false).await;
+        }
+    }
+
+    /// Whether the calm has finished all jobs. Panics if that takes too long.
+    fn is_finished(&mut self) -> bool {
+        let Some(Calm { all_ready, allowance }) = self.calm else { return false };
+        let Some(last_ready) = self.unfinished().map(|(_, entry)| entry.ready.1).max() else { return true };
+        let is_in_time = self.log.now <= all_ready + allowance;
+        assert!(is_in_time, "jobs are stuck: {:?}", self.unfinished().collect::<Vec<_>>());
+        // Only a long backoff earns more time, because jobs that fail again and again must not.
+        if last_ready > self.log.now + BAD_JOB_MS / 10 {
+            self.calm = Some(Calm { all_ready: all_ready.max(last_ready), allowance });
+        }
+        false
+    }
+
+    fn start_tasks(&mut self) {
+        let (now, is_calm) = (self.log.now, self.calm.is_some());
+        let has_long_jobs = !is_calm && self.plan.fault_gap.is_some();
+        for worker in &mut self.workers {
+            let (settings, rng) = (&self.books[worker.options.queue].queue.settings, &mut self.rng);
+            worker.start_tasks(|kind| {
+                let longest = if has_long_jobs && rng.random_ratio(1, 6) { 8000 } else { WORK_MS };
+                run_job(if is_calm { kind_in_calm(kind, settings) } else { kind }, now, longest, rng)
+            });
+        }
+    }
+
+    async fn act(&mut self, handle: &Handle, index: usize, action: Action) {
+        let (now, worker) = (self.log.now, &mut self.workers[index]);
+        match action {
+            Action::Connect => self.connect(handle, index).await,
+            Action::Extend => {
+                let duration = worker.lease_duration(&self.books[worker.options.queue].queue.settings);
+                worker.extend_at = now + duration / 3;
+                let receipts = worker.receipts();
+                self.settle(handle, index, &receipts, Settlement::Extend(Some(Duration(duration)))).await;
+            }
+            Action::Finish(task, outcome) => {
+                let receipt = worker.tasks.remove(task).receipt;
+                self.finish(handle, index, receipt, outcome).await;
+            }
+            Action::Thaw => {
+                (worker.frozen_until, worker.time_out_at) = (None, None);
+                // Either a new stream or an extension reaches the server first.
+                worker.connect_at = pick(&mut self.rng, &[0, now]);
+            }
+            Action::TimeOut => self.disconnect(index, Disconnect::Silent),
+        }
+    }
+
+    async fn finish(&mut self, handle: &Handle, index: usize, receipt: Receipt, outcome: Outcome) {
+        let queue = self.plan.workers[index].queue;
+        let settlement = match outcome {
+            Outcome::Ack => {
+                let may_publish = self.calm.is_none() && self.plan.fault_gap.is_some();
+                if may_publish
+                    && self.rng.random_ratio(1, 10)
+                    && self.publish(handle, Some((queue, receipt))).await
+                {
+                    return;
+                }
+                Settlement::Ack
+            }
+            Outcome::Nack(retry) => Settlement::Nack { retry, reason: "".into() },
+            Outcome::Crash => {
+                let stream = self.workers[index].connection.as_ref().map(|connection| &connection.holder);
+                self.books[queue].queue.record_kill(receipt, stream);
+                return self.crash(index, Disconnect::Closed);
+            }
+        };
+        self.settle(handle, index, &[receipt], settlement).await;
+    }
+
+    async fn settle(&mut self, handle: &Handle, index: usize, receipts: &[Receipt], settlement: Settlement) {
+        let model = &mut self.books[self.plan.workers[index].queue].queue;
+        let call =
+            handle.settle(model.name.clone(), receipts.iter().copied().map(Ok).collect(), settlement.clone());
+        for (receipt, answer) in answers(receipts, &call.await.unwrap()) {
+            let (name, sequence) = (&model.name, receipt.sequence);
+            self.log.note(
+                "calls",
+                format_args!("{name} {sequence}: {settlement:?} by worker {index}: {answer:?}"),
+            );
+            model.settle(receipt, &settlement, answer, self.log);
+            if let Err(why) = answer {
+                self.workers[index].lose(receipt, why, self.log.now, &mut self.rng);
+            }
+        }
+    }
+
+    /// Describes a worker's next stream or call, for the model and for the server.
+    fn consumer(&mut self, index: usize) -> (Holder, ConsumerOptions) {
+        let (id, worker) = (self.new_id(), &self.workers[index]);
+        let holder = worker.holder(id, &self.books[worker.options.queue].queue.settings, self.log.now);
+        let session = holder.session.map(|session| SessionId([0, session]));
+        let options = ConsumerOptions {
+            credit: Credit { messages: worker.options.credit, bytes: 1 << 20 },
+            lease_duration: worker.options.lease.map(Duration),
+            consumer: Arc::new(Consumer { session, ..Consumer::default() }),
+            concurrency: worker.declared_concurrency(),
+            receipts: Vec::new(),
+        };
+        (holder, options)
+    }
+
+    /// Opens a stream or starts a Receive call. A session's previous stream may still be open.
+    async fn connect(&mut self, handle: &Handle, index: usize) {
+        let (holder, options) = self.consumer(index);
+        let worker = &mut self.workers[index];
+        let model = &mut self.books[worker.options.queue].queue;
+        let name = model.name.clone();
+        self.log.note("connections", format_args!("{name}, worker {index}: {holder:?}"));
+        let source = if holder.is_stream {
+            let receipts = worker.receipts();
+            let options = ConsumerOptions { receipts: receipts.iter().copied().map(Ok).collect(), ..options };
+            let (stream, failures) = handle.resume(name, options).await.unwrap();
+            if holder.session.is_some() {
+                model.resume(&holder, answers(&receipts, &failures), self.log);
+            }
+            for (failed, why) in failures {
+                worker.lose(receipts[failed], why, self.log.now, &mut self.rng);
+            }
+            Source::Stream(stream)
+        } else {
+            let (handle, timeout) = (handle.clone(), sleep(self.rng.random_range(1..10_000)));
+            Source::Receive(async move { handle.receive(name, options, timeout).await }.boxed_local())
+        };
+        worker.connection = Some(Connection { holder, source });
+    }
+
+    /// Ends a worker's stream or Receive call, if it has one.
+    fn disconnect(&mut self, index: usize, how: Disconnect) {
+        let worker = &mut self.workers[index];
+        worker.on_break(self.log.now, &mut self.rng);
+        let Some(Connection { holder, source: Source::Stream(mut stream) }) = worker.connection.take() else {
+            return;
+        };
+        stream.disconnect(how);
+        let (what, wait) = match how {
+            Disconnect::Closed => ("streams closed", self.plan.broker.session_reconnect_ms),
+            Disconnect::Silent => ("streams fell silent", u64::MAX),
+            Disconnect::Server => ("streams drained", self.plan.broker.session_grace_ms),
+        };
+        self.log.note(what, format_args!("worker {index}, stream {}", holder.id));
+        self.books[worker.options.queue].queue.disconnect(&holder, how, wait, self.log);
+    }
+
+    /// Replaces a worker's process by a new one, with a new session.
+    fn crash(&mut self, index: usize, how: Disconnect) {
+        self.log.note("workers replaced", format_args!("worker {index}"));
+        self.disconnect(index, how);
+        let connect_at = self.log.now + self.rng.random_range(100..2000);
+        self.workers[index] = Worker::new(self.plan.workers[index], self.new_id(), connect_at);
+    }
+
+    /// Ends a session cleanly, whatever its handlers are doing.
+    async fn leave(&mut self, handle: &Handle, index: usize) {
+        self.log.note("left", format_args!("worker {index}"));
+        let (holder, options) = self.consumer(index);
+        let model = &mut self.books[self.plan.workers[index].queue].queue;
+        handle
+            .resume(model.name.clone(), ConsumerOptions { credit: Credit::default(), ..options })
+            .await
+            .unwrap();
+        model.resume(&holder, Vec::new(), self.log);
+        self.workers[index].connection = None;
+        self.crash(index, Disconnect::Closed);
+    }
+
+    /// Half of the restarts are graceful.
+    async fn shut_down(&mut self, handle: &Handle, scheduler: &Scheduler) {
+        if self.rng.random() {
+            handle.drain().await;
+            (0..self.workers.len()).for_each(|index| self.disconnect(index, Disconnect::Server));
+            self.observe(handle, scheduler).await;
+        }
+    }
+
+    async fn inject_fault(&mut self, handle: &Handle) {
+        let (now, index) = (self.log.now, self.rng.random_range(0..self.workers.len()));
+        let worker = &mut self.workers[index];
+        let queue = worker.options.queue;
+        let is_running_session = worker.options.style == Style::Session && worker.frozen_until.is_none();
+        match self.rng.random_range(0..20) {
+            0..2 => self.crash(index, Disconnect::Closed),
+            // The machine is lost.
+            2 => self.crash(index, Disconnect::Silent),
+            3..8 => {
+                let until = now + self.rng.random_range(100..12_000);
+                worker.frozen_until = Some(until);
+                worker.time_out_at = self.rng.random_bool(0.5).then(|| self.rng.random_range(now..until));
+                self.log.note("freezes", format_args!("worker {index} until {until}"));
+            }
+            8..12 => {
+                let longest = pick(&mut self.rng, &[300, 6000]);
+                worker.connect_at = now + self.rng.random_range(0..longest);
+                self.disconnect(index, Disconnect::Closed);
+            }
+            // The worker gives up a connection that the server still takes to be alive.
+            12 if is_running_session => self.connect(handle, index).await,
+            13 | 14 if is_running_session => self.leave(handle, index).await,
+            15 if self.rng.random() => self.books[queue].purge(handle, self.log).await,
+            16 => self.set_paused(handle, queue, true).await,
+            _ if self.books[queue].queue.settings.paused => self.set_paused(handle, queue, false).await,
+            _ => self.books[queue].redrive(handle, self.log).await,
+        }
+    }
+
+    async fn set_paused(&mut self, handle: &Handle, queue: usize, paused: bool) {
+        let model = &mut self.books[queue].queue;
+        model.settings.paused = paused;
+        self.log.note("updates", format_args!("{}, paused: {paused}", model.name));
+        let patch = Patch::new(vec![SettingsField::Paused], model.settings.clone());
+        handle.update(model.name.clone(), patch).await.unwrap();
+    }
+
+    /// A new job for one queue, with the options that it supports, or for the topic, with any.
+    fn draw_job(&mut self, queue: Option<usize>) -> (Job, Content) {
+        let job = Job { id: self.new_id(), kind: self.plan.draw_kind(&mut self.rng) };
+        self.log.count(if job.kind == Kind::Healthy { "healthy jobs" } else { "other jobs" });
+        if self.plan.fault_gap.is_none() {
+            return (job, job.content(&Envelope::default(), 0));
+        }
+        let (settings, rng) = (queue.map(|queue| &self.books[queue].queue.settings), &mut self.rng);
+        let has_ordering = |ordering| settings.is_none_or(|settings| settings.ordering == ordering);
+        let has_window = settings.is_none_or(|settings| settings.deduplication_window > Duration(0));
+        let is_unordered = has_ordering(Ordering::Unordered);
+        let mut envelope = Envelope::default();
+        if has_ordering(Ordering::ByKey) && rng.random_ratio(5, 6) {
+            envelope.key = Some(OrderingKey([0, rng.random_range(0..3)]));
+        }
+        // Poison with a higher priority would be allowed to starve the other jobs.
+        if is_unordered && job.kind != Kind::Poison && rng.random_ratio(1, 4) {
+            envelope.priority = Priority::new(rng.random_range(1..3)).unwrap();
+        }
+        if is_unordered && rng.random_ratio(1, 6) {
+            envelope.delay = Duration(rng.random_range(1..=DELAY_MAX_MS));
+        }
+        if rng.random_ratio(1, 8) {
+            envelope.time_to_live = Some(Duration(rng.random_range(DELAY_MAX_MS + 1..10_000)));
+        }
+        if has_window && rng.random_ratio(1, 4) {
+            envelope.deduplication = Some(DeduplicationId([1, rng.random_range(0..4)]));
+        }
+        (job, job.content(&envelope, rng.random_range(0..200)))
+    }
+
+    /// Publishes a few jobs to a queue or to the topic. With `ack`, a queue and a receipt, it is a
+    /// transaction. Returns whether the call took effect.
+    async fn publish(&mut self, handle: &Handle, ack: Option<(usize, Receipt)>) -> bool {
+        let queue = Some(self.rng.random_range(0..=self.books.len())).filter(|&it| it < self.books.len());
+        let jobs: Vec<_> = (0..self.rng.random_range(1..=3)).map(|_| self.draw_job(queue)).collect();
+        let name = |queue: usize| self.plan.queues[queue].name.clone();
+        let part = Part {
+            target: queue.map_or(Target::Topic(topic(), RoutingKey::default()), |it| Target::Queue(name(it))),
+            messages: jobs.iter().map(|(_, content)| content.clone()).collect(),
+            attributes: vec![Attributes::new(); jobs.len()],
+        };
+        let acks = ack.iter().map(|&(queue, receipt)| (name(queue), vec![Ok(receipt)])).collect();
+        let result = handle.submit(Submission { id: None, acks, parts: [part].into() }).await;
+        let result = result.map(|mut parts| parts.pop().expect("there is a result for the part"));
+        match (&result, ack) {
+            (Ok(_), Some((queue, receipt))) => {
+                let model = &mut self.books[queue].queue;
+                self.log.note("transactions", format_args!("{} {}", model.name, receipt.sequence));
+                assert_eq!(model.check_receipt(receipt), Ok(()), "a transaction took a stale receipt");
+                model.settle(receipt, &Settlement::Ack, Ok(()), self.log);
+            }
+            (Err(BrokerError::Stale { why, .. }), Some((queue, receipt))) => {
+                assert_eq!(self.books[queue].queue.check_receipt(receipt), Err(*why), "a transaction failed");
+                return false;
+            }
+            _ => {}
+        }
+        match (result, queue) {
+            (Ok(PartResult::Queue(published)), Some(queue)) => {
+                for ((job, content), (sequence, _)) in jobs.iter().zip(published.sequences(jobs.len())) {
+                    self.books[queue].publish(*job, content, sequence.0, self.log);
+                }
+            }
+            (Ok(PartResult::Topic(results)), None) => {
+                self.log.count("topic publishes");
+                for ((job, content), result) in jobs.iter().zip(results) {
+                    for books in &mut self.books {
+                        let routed = result.routed.iter().find(|routed| routed.queue == books.queue.name);
+                        books.publish(
+                            *job,
+                            content,
+                            routed.expect("every queue is bound").sequence.0,
+                            self.log,
+                        );
+                    }
+                }
+            }
+            (Err(BrokerError::Full(name, _)), _) => {
+                self.log.note("refused", format_args!("{name}"));
+                let books = self.books.iter().find(|books| books.queue.name == name).unwrap();
+                books.check_refusal(Amount::of(jobs.iter().map(|(_, content)| content.size().into())));
+                return false;
+            }
+            (result, _) => panic!("the publish of {jobs:?} returned {result:?}"),
+        }
+        true
+    }
+}
