@@ -26,7 +26,7 @@ pub struct Spec {
     /// The keys that `ErrorInfo.metadata` can have.
     pub metadata: &'static [&'static str],
     pub meaning: &'static str,
-    /// What a client should do.
+    /// The recommended action for a client.
     pub action: &'static str,
 }
 

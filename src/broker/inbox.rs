@@ -47,7 +47,7 @@ pub struct Handle {
     preconditions: Vec<Precondition>,
 }
 
-/// What all handles to one broker share.
+/// The state that all handles to one broker share.
 pub(super) struct HandleState {
     pub(super) queue_metrics: QueueMetrics,
     pub(super) watch: Watch,

@@ -62,7 +62,7 @@ pub use inbox::Handle;
 pub(crate) use maintenance::dead_letters::{
     attribute_value as attribute, dead_letter_attribute, dead_letter_source,
 };
-pub use maintenance::stalled::Obstacle;
+pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use removals::Dropped;
 pub use settings::BrokerSettings;

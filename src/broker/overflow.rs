@@ -1,4 +1,4 @@
-//! What happens when messages arrive at a queue's `max_messages` or `max_bytes`.
+//! The overflow policies, for messages that arrive at a queue's `max_messages` or `max_bytes`.
 //!
 //! A REJECT queue refuses them; see `Queue::rejection`. A DROP_OLDEST queue stores them, however they arrive,
 //! and is then *trimmed*: its ready messages are dropped, lowest priority first and oldest first. That
@@ -138,7 +138,7 @@ pub(crate) struct Trimmer {
 /// The messages chosen for dropping so far.
 struct DropSelection {
     candidates: Vec<MessageRef>,
-    /// What remains to be dropped after the candidates.
+    /// The excess that remains after the candidates are dropped.
     excess: Excess,
     /// The maximum number of candidates.
     limit: usize,

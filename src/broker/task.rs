@@ -61,7 +61,7 @@ pub(super) enum BrokerEnd {
     Deposed { replica: Box<Replica>, driver: Box<RaftDriver> },
 }
 
-/// What woke the task.
+/// The reason why the task woke up.
 enum WakeReason {
     DriverEvent(DriverEvent),
     BrokerEvent(Option<BrokerEvent>),

@@ -21,7 +21,7 @@ use crate::limits::{CallerName, Permit};
 /// The channel on which a request's response is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
 
-/// What a consumer does with its leases: ack, nack or extend them.
+/// A consumer's action on its leases: ack, nack or extend them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settlement {
     /// The messages were processed and are removed.

@@ -23,7 +23,7 @@ use crate::limits::{
 /// takes under a millisecond.
 const QUEUES_PER_STEP: usize = 4096;
 
-/// What callers, namespaces and queues currently use, and the limits on it.
+/// The current usage of callers, namespaces and queues, and its limits.
 pub(crate) struct Usage {
     settings: BrokerSettings,
     callers: CallerUsage,

@@ -56,7 +56,7 @@ pub enum NodeCommand {
     Stop,
 }
 
-/// What [`RaftDriver::next`] returns.
+/// An event returned by [`RaftDriver::next`].
 pub(crate) enum DriverEvent {
     /// An event from the store; `None` if the store's threads have exited.
     Store(Option<StoreEvent>),

@@ -64,7 +64,7 @@ mod tests {
     use crate::raft::replica::Replica;
     use crate::raft::{ClusterConfig, FEATURE_VERSION, Node, RaftNode, RaftOptions};
 
-    /// What is logged, up to `level`, while the only node of a cluster elects itself.
+    /// The log output, up to `level`, while the only node of a cluster elects itself.
     fn election_log(level: tracing::Level) -> String {
         let directory = tempfile::tempdir().unwrap();
         let Opened { journal, store, snapshot, replay, .. } =

@@ -1,4 +1,4 @@
-//! What a node has learned from its peers' messages: who is reachable, their latest reports, and how far
+//! The state of the peers, learned from their messages: who is reachable, their latest reports, and how far
 //! this node is behind the leader.
 //!
 //! Time is counted in Raft ticks, which keeps it deterministic.

@@ -222,10 +222,12 @@ impl Subject<'_> {
                 );
                 (proto::BlockedReason::Order, text, blocker.advice)
             }
-            BlockedReason::Dead { reason, obstacle } => {
+            BlockedReason::Dead { reason, stall_reason } => {
                 let subject_text = message.map_or("A message".to_owned(), |_| subject_text);
-                let (state, advice) = match obstacle {
-                    Some(obstacle) => (format!("cannot move: {}", obstacle.cause()), obstacle.remedy(queue)),
+                let (state, advice) = match stall_reason {
+                    Some(stall_reason) => {
+                        (format!("cannot move: {}", stall_reason.cause()), stall_reason.remedy(queue))
+                    }
                     None => ("is about to leave the queue".to_owned(), String::new()),
                 };
                 (

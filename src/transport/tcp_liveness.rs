@@ -151,7 +151,7 @@ mod tests {
             let peer = PeerInfo::new(None, transport);
             let socket = WatchedSocket::new((), peer.clone());
             assert!(socket.record_error::<()>(Poll::Ready(Err(kind.into()))).is_ready());
-            // What the server does about a broken connection does not change the cause.
+            // The server's reaction to a broken connection does not change the cause.
             peer.record_disconnect(Disconnect::Server);
             assert_eq!(peer.disconnect.get(), expected, "{transport:?}, {kind}");
         }

@@ -173,7 +173,7 @@ pub struct LeaseRef {
     pub epoch: u32,
 }
 
-/// What a consumer does with a receipt.
+/// A consumer's action on a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Ack,
@@ -191,7 +191,7 @@ pub enum Retry {
     Snooze(u64),
 }
 
-/// What a publish would store in one queue.
+/// The messages that a publish would store in one queue.
 #[derive(Debug)]
 pub struct PlannedPublish {
     /// The label of each duplicate, with the index of its original.
@@ -375,7 +375,7 @@ impl Model {
         if duplicates.is_empty() { "ok".to_owned() } else { duplicates.join(" ") }
     }
 
-    /// What a publish would store, or `None` if the queue would exceed a limit.
+    /// The messages that a publish would store, or `None` if the queue would exceed a limit.
     pub fn plan_publish(&self, index: usize, new_messages: &[NewMessage]) -> Option<PlannedPublish> {
         let (now, queue) = (self.now, &self.queues[index]);
         let mut planned = PlannedPublish { duplicates: Vec::new(), new: Vec::new(), ids: queue.ids.clone() };

@@ -23,9 +23,9 @@ enum Change {
 
 #[derive(Clone, Debug, Default)]
 pub struct File {
-    /// What reads return.
+    /// The contents that reads return.
     visible: Vec<u8>,
-    /// What is certain to survive a power cut.
+    /// The contents that are certain to survive a power cut.
     durable: Vec<u8>,
     /// The unsynced changes with their operation numbers, oldest first.
     pending: Vec<(u64, Change)>,

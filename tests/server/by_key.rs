@@ -13,7 +13,7 @@ use crate::support::{Server, eventually, within};
 const QUEUE: &str = "q";
 const KEYS: usize = 7;
 
-/// What was acked, by key.
+/// The acked messages, by key.
 type Acked = Arc<Mutex<BTreeMap<String, Vec<usize>>>>;
 
 async fn subscribe(client: &Client, in_flight: u32) -> Subscription {

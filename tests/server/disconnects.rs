@@ -122,7 +122,7 @@ async fn stats(client: &Client, queue: &str) -> proto::QueueStats {
     client.get_queue(queue).await.unwrap().stats.unwrap()
 }
 
-/// What the deadline of the first message's lease says about the end of its stream.
+/// Infers how a stream ended from the deadline of the first message's lease.
 async fn conclusion(client: &Client, queue: &str) -> Disconnect {
     let leases = client.leases(queue, PageRequest::default()).await.unwrap().items;
     let lease = leases.first().unwrap_or_else(|| panic!("{queue}: the session has lost its lease"));

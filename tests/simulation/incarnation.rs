@@ -26,7 +26,7 @@ const STOP_STEPS: u64 = 20_000;
 /// The steps that the clients get to notice that the broker has stopped.
 const LAST_STEPS: u64 = 300;
 
-/// What the clients do during an incarnation.
+/// The clients' workload during an incarnation.
 #[derive(Clone)]
 pub enum Phase {
     /// All clients run until the crash.

@@ -1,4 +1,4 @@
-//! What all producers and consumers of one run share: its clock, and how much has arrived.
+//! The shared state of one run's producers and consumers: its clock, and how much has arrived.
 //!
 //! A body starts with the microsecond of the run at which it was sent, eight bytes, big-endian.
 //! The rest is random bytes from a pool, so compression helps no system.

@@ -1,4 +1,4 @@
-"""What the scenarios share: requests to the test host, assertions, and a client with a queue name."""
+"""Shared by the scenarios: requests to the test host, assertions, and a client with a queue name."""
 
 from __future__ import annotations
 

@@ -61,8 +61,8 @@ pub struct RetryAfter {
 #[error("snoozed")]
 pub struct Snooze(#[source] Action);
 
-/// What to do with the message. It is the `source` of the errors above, because some wrappers, such as
-/// `io::Error`, hide the wrapped error and expose only its source.
+/// The handler's choice for the message. It is the `source` of the errors above, because some wrappers, such
+/// as `io::Error`, hide the wrapped error and expose only its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Action {
     #[error("do not retry")]

@@ -1,4 +1,4 @@
-// What the scenarios share: requests to the test host, waits with a timeout, and assertions.
+// Shared by the scenarios: requests to the test host, waits with a timeout, and assertions.
 
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";

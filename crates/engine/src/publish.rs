@@ -324,7 +324,7 @@ fn delayed_states(
 /// The approximate cost of pruning one transaction or producer, relative to pruning one deduplication id.
 const RECORD_PRUNE_COST: usize = 16;
 
-/// What a publish would store in one queue after duplicates are removed.
+/// The messages that a publish would store in one queue after duplicates are removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deduplicated {
     /// The number of messages to store.

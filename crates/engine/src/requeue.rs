@@ -1,4 +1,4 @@
-//! What happens to a message whose lease ends without an ack: whether the attempt counts, and whether the
+//! Requeueing a message whose lease ends without an ack: whether the attempt counts, and whether the
 //! message is ready, delayed or dead afterwards.
 //!
 //! A nack, an expired lease and a processing timeout count as attempts. A crash counts only if it can be

@@ -1,4 +1,4 @@
-//! What happens to the leases of a stream that ends.
+//! Releasing, detaching and resuming the leases of a stream that ends.
 //!
 //! Without a session, the stream owns its leases and they are *released* at once. With one, they are
 //! *detached*: they keep running, at most for a short wait, and a new stream of the session can *resume*

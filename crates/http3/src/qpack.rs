@@ -19,7 +19,7 @@ use bytes::{Buf as _, Bytes};
 use super::huffman;
 use super::reader::ReadError;
 
-/// What each field adds to the section size, besides its name and value (RFC 9114 §4.2.2).
+/// The bytes that each field adds to the section size, besides its name and value (RFC 9114 §4.2.2).
 const FIELD_OVERHEAD: u64 = 32;
 
 /// The field section exceeds the peer's limit.

@@ -63,7 +63,7 @@ pub struct Lease {
     pub on_expiry: OnExpiry,
 }
 
-/// What it means if a lease reaches its deadline. That changes when the stream of a session ends.
+/// The consequence of a lease reaching its deadline. It changes when the stream of a session ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OnExpiry {
     /// The consumer let the lease run out, so the attempt counts.

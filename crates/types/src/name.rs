@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// What the server appends to a queue's name to name its default dead-letter queue.
+/// The suffix that turns a queue's name into that of its default dead-letter queue.
 const DEAD_LETTER_SUFFIX: &str = ".dead";
 
 /// A queue's name: 1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`. A final `.dead` does not count

@@ -1,4 +1,4 @@
-//! What happens after an attempt fails: the consumer's choice, the queue's backoff, and the recorded reasons.
+//! The retry policy: the consumer's choice, the queue's backoff, and the recorded reasons.
 //!
 //! Delays are computed with integers and a hash instead of floats and random numbers, so that every replica
 //! computes the same ones.

@@ -13,7 +13,7 @@ use bbq_types::{
 
 use crate::broker::dispatch::ring::ConsumerSelector;
 use crate::broker::error::BrokerError;
-use crate::broker::maintenance::stalled::Obstacle;
+use crate::broker::maintenance::stalled::StallReason;
 use crate::broker::state::State;
 
 /// The maximum number of messages that are checked for being suspects.
@@ -98,7 +98,7 @@ pub enum BlockedReason {
         /// Why the message was dead-lettered.
         reason: Arc<str>,
         /// Why it cannot move. `None` if it is about to.
-        obstacle: Option<Obstacle>,
+        stall_reason: Option<StallReason>,
     },
     /// The queue has used up its share of `broker.tracked_messages_max`.
     TrackingLimit,
@@ -176,9 +176,9 @@ fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedRe
             return BlockedReason::Delayed { until: *until, cause };
         }
         Some((DeliveryStatus::Dead { reason }, _)) => {
-            let disk_low = state.check_disk_space().is_err().then_some(Obstacle::DiskLow);
-            let obstacle = state.stalled().obstacle(queue.record().id).cloned().or(disk_low);
-            return BlockedReason::Dead { reason: Arc::clone(reason), obstacle };
+            let disk_low = state.check_disk_space().is_err().then_some(StallReason::DiskLow);
+            let stall_reason = state.stalled().stall_reason(queue.record().id).cloned().or(disk_low);
+            return BlockedReason::Dead { reason: Arc::clone(reason), stall_reason };
         }
         Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
     }
@@ -223,7 +223,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
     }
     // Report stalled dead letters first: unlike leased or delayed messages, they need an operator.
     if let Some(sequence) = queue.dead().next()
-        && (depth.ready == 0 || state.stalled().obstacle(queue.record().id).is_some())
+        && (depth.ready == 0 || state.stalled().stall_reason(queue.record().id).is_some())
     {
         return explain_sequence(state, queue, sequence);
     }

@@ -188,7 +188,7 @@ pub(crate) struct OpenedStream {
     pub(crate) failures: Vec<FailedReceipt>,
 }
 
-/// What the broker task sends to a [`Subscription`].
+/// An event from the broker task for a [`Subscription`].
 #[derive(Debug)]
 pub(crate) enum StreamEvent {
     DeliveryBatch(DeliveryBatch),

@@ -519,7 +519,7 @@ pub fn plan_pass(
     pass
 }
 
-/// What a walk over a queue's ready messages finds next.
+/// The next item of a walk over a queue's ready messages.
 enum WalkItem {
     Ready(SubQueue, StoredMessage),
     /// A message that has not been read from disk yet.

@@ -22,7 +22,7 @@ use bbq_types::{
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::stalled::Obstacle;
+use super::stalled::StallReason;
 use crate::broker::admin::check_new_queue;
 use crate::broker::batch::Batch;
 use crate::broker::error::{BrokerError, Stopped};
@@ -117,8 +117,8 @@ impl DeadLetters {
             discard(state, batch, id);
             return None;
         }
-        find_or_create_target(state, batch, id).unwrap_or_else(|obstacle| {
-            self.stall(state, batch.now, id, obstacle);
+        find_or_create_target(state, batch, id).unwrap_or_else(|stall_reason| {
+            self.stall(state, batch.now, id, stall_reason);
             None
         })
     }
@@ -136,18 +136,18 @@ impl DeadLetters {
             return;
         };
         state.stalled_mut().await_room(id, target);
-        self.stall(state, now, id, Obstacle::Full(name, full.unit));
+        self.stall(state, now, id, StallReason::Full(name, full.unit));
     }
 
-    fn stall(&mut self, state: &mut State, now: Timestamp, id: QueueId, obstacle: Obstacle) {
+    fn stall(&mut self, state: &mut State, now: Timestamp, id: QueueId, stall_reason: StallReason) {
         let Some(queue) = state.engine().queue(id) else { return };
         let name = &queue.record().name;
         if self.warnings.allows(now, "stalled", name.as_str()) {
-            let (cause, remedy) = (obstacle.cause(), obstacle.remedy(name));
+            let (cause, remedy) = (stall_reason.cause(), stall_reason.remedy(name));
             let dead = queue.depth().dead;
             tracing::warn!(queue = %name, dead, "dead letters cannot move: {cause}. {remedy}");
         }
-        state.stalled_mut().insert(id, obstacle);
+        state.stalled_mut().insert(id, stall_reason);
     }
 
     /// Requests the next read of dead messages, unless one is in flight or the store is under pressure.
@@ -219,16 +219,16 @@ fn find_or_create_target(
     state: &mut State,
     batch: &mut Batch,
     id: QueueId,
-) -> Result<Option<QueueId>, Obstacle> {
+) -> Result<Option<QueueId>, StallReason> {
     let Some(queue) = state.engine().queue(id) else { return Ok(None) };
     match state.engine().dead_letter_target(queue) {
         DeadLetterTarget::Queue(target) => Ok(Some(target)),
         DeadLetterTarget::Discard => Ok(None),
         DeadLetterTarget::ToCreate(name) => create_default(state, batch, id, &name)
-            .map_err(|error| Obstacle::NotCreated(name, Box::new(error))),
-        DeadLetterTarget::Missing(name) => Err(Obstacle::Missing(name)),
-        DeadLetterTarget::NameTaken(name) => Err(Obstacle::NameTaken(name)),
-        DeadLetterTarget::NoDefault => Err(Obstacle::NoDefault),
+            .map_err(|error| StallReason::NotCreated(name, Box::new(error))),
+        DeadLetterTarget::Missing(name) => Err(StallReason::Missing(name)),
+        DeadLetterTarget::NameTaken(name) => Err(StallReason::NameTaken(name)),
+        DeadLetterTarget::NoDefault => Err(StallReason::NoDefault),
     }
 }
 
@@ -273,24 +273,24 @@ pub(super) fn move_expired(
     batch: &mut Batch,
     id: QueueId,
     messages: &[(MessageRef, &StoredMessage)],
-) -> (usize, Option<Obstacle>) {
+) -> (usize, Option<StallReason>) {
     if state.check_disk_space().is_err() {
-        return (0, Some(Obstacle::DiskLow));
+        return (0, Some(StallReason::DiskLow));
     }
     let target = match find_or_create_target(state, batch, id) {
         Ok(target) => target.and_then(|target| state.engine().queue(target)),
-        Err(obstacle) => return (0, Some(obstacle)),
+        Err(stall_reason) => return (0, Some(stall_reason)),
     };
     let Some((queue, target)) = state.engine().queue(id).zip(target) else { return (0, None) };
     let (mut incoming, mut moves, mut bytes) = (Incoming::default(), Vec::new(), batch.bytes());
-    let mut obstacle = None;
+    let mut stall_reason = None;
     for &(MessageRef { priority, .. }, message) in messages {
         if bytes >= state.settings().entry_bytes {
             break;
         }
         let entry = MoveEntry { priority, ..dead_letter_move(state, queue, message, target.record().id) };
         if let Err(full) = admit(&mut incoming, target, moved_size(&entry)) {
-            obstacle = Some(Obstacle::Full(target.record().name.clone(), full.unit));
+            stall_reason = Some(StallReason::Full(target.record().name.clone(), full.unit));
             break;
         }
         bytes += message.content.0.len();
@@ -298,7 +298,7 @@ pub(super) fn move_expired(
     }
     let moved = moves.len();
     apply_moves(state, batch, id, MoveKind::Selected, moves);
-    (moved, obstacle)
+    (moved, stall_reason)
 }
 
 /// Checks that `target` accepts one more dead letter of `size` bytes.

@@ -1,6 +1,6 @@
 //! The queues whose dead letters cannot move, and why.
 //!
-//! Invariant: a stalled queue is retried whenever its obstacle may be gone: after any queue was created,
+//! Invariant: a stalled queue is retried whenever its stall reason may be gone: after any queue was created,
 //! updated or deleted, and after a message left the full dead-letter queue that it waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use crate::broker::error::BrokerError;
 
 /// Why a queue's dead letters stay in it. The names are those of its dead-letter queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum StallReason {
     /// The queue that `dead_letter_queue` names does not exist.
     Missing(QueueName),
     /// A user has created a queue called `NAME.dead`, or has named it as another queue's dead-letter queue.
@@ -26,7 +26,7 @@ pub enum Obstacle {
     DiskLow,
 }
 
-impl Obstacle {
+impl StallReason {
     /// The cause, as a clause.
     #[must_use]
     pub fn cause(&self) -> String {
@@ -45,7 +45,7 @@ impl Obstacle {
         }
     }
 
-    /// What to do about the dead letters of `queue`, as a sentence.
+    /// The remedy for the dead letters of `queue`, as a sentence.
     #[must_use]
     pub fn remedy(&self, queue: &QueueName) -> String {
         let set_target = format!("bbq queue update {queue} --dead-letter-queue");
@@ -67,22 +67,22 @@ impl Obstacle {
 
 #[derive(Debug, Default)]
 pub(crate) struct StalledQueues {
-    obstacles: BTreeMap<QueueId, Obstacle>,
+    stall_reasons: BTreeMap<QueueId, StallReason>,
     /// For each full dead-letter queue, the queues that wait for room in it.
     awaiting_room: BTreeMap<QueueId, BTreeSet<QueueId>>,
 }
 
 impl StalledQueues {
-    pub(crate) fn obstacle(&self, queue: QueueId) -> Option<&Obstacle> {
-        self.obstacles.get(&queue)
+    pub(crate) fn stall_reason(&self, queue: QueueId) -> Option<&StallReason> {
+        self.stall_reasons.get(&queue)
     }
 
-    pub(crate) fn insert(&mut self, queue: QueueId, obstacle: Obstacle) {
-        self.obstacles.insert(queue, obstacle);
+    pub(crate) fn insert(&mut self, queue: QueueId, stall_reason: StallReason) {
+        self.stall_reasons.insert(queue, stall_reason);
     }
 
     pub(crate) fn remove(&mut self, queue: QueueId) {
-        self.obstacles.remove(&queue);
+        self.stall_reasons.remove(&queue);
     }
 
     pub(crate) fn await_room(&mut self, queue: QueueId, target: QueueId) {
@@ -95,6 +95,6 @@ impl StalledQueues {
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {
-        self.obstacles.keys().copied()
+        self.stall_reasons.keys().copied()
     }
 }

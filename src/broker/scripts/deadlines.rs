@@ -1,4 +1,4 @@
-//! What happens around the end of a lease: calls that come late, processing timeouts, and a single active
+//! Scripts about the end of a lease: calls that come late, processing timeouts, and a single active
 //! consumer that lets its leases run out.
 
 use super::harness::check;

@@ -241,11 +241,11 @@ impl Rig {
         assert_eq!(self.handle.settle(queue.clone(), receipts, nack(Retry::Never)).await, Ok(Vec::new()));
     }
 
-    async fn obstacle(&self, queue: &QueueName) -> Option<Obstacle> {
+    async fn stall_reason(&self, queue: &QueueName) -> Option<StallReason> {
         let explained = self.handle.explain(queue.clone(), None).await.unwrap();
         let BlockedReason::Failed { reason, .. } = explained else { panic!("no failure: {explained:?}") };
         match *reason {
-            BlockedReason::Dead { obstacle, .. } => obstacle,
+            BlockedReason::Dead { stall_reason, .. } => stall_reason,
             other => panic!("no dead letter waits: {other:?}"),
         }
     }
@@ -314,7 +314,7 @@ async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_name
     rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 2).await;
-    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::NameTaken(default_dead())));
+    assert_eq!(rig.stall_reason(&queue).await, Some(StallReason::NameTaken(default_dead())));
     assert_eq!((rig.depth(&queue).await.dead, rig.depth(&default_dead()).await.ready), (2, 0));
     let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
     rig.set(&queue, SettingsField::DeadLetterQueue, named).await;
@@ -332,7 +332,7 @@ async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
     rig.handle.create(other.clone(), named).await.unwrap();
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
-    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::NameTaken(default_dead())));
+    assert_eq!(rig.stall_reason(&queue).await, Some(StallReason::NameTaken(default_dead())));
     rig.handle.delete(other).await.unwrap();
     assert_eq!(rig.depth(&default_dead()).await.ready, 1);
     rig.stop().await;
@@ -350,7 +350,7 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
         let queue = rig.create(QueueSettings::default()).await;
         rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
         rig.kill(&queue, 1).await;
-        assert!(matches!(rig.obstacle(&queue).await, Some(Obstacle::NotCreated(..))));
+        assert!(matches!(rig.stall_reason(&queue).await, Some(StallReason::NotCreated(..))));
         rig.handle.delete(dead()).await.unwrap();
         assert_eq!(rig.depth(&default_dead()).await.ready, 1);
         rig.stop().await;
@@ -364,7 +364,7 @@ async fn a_default_dead_letter_queue_keeps_its_own_dead_letters_and_cannot_point
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     rig.reject_all(&default_dead()).await;
-    assert_eq!(rig.obstacle(&default_dead()).await, Some(Obstacle::NoDefault));
+    assert_eq!(rig.stall_reason(&default_dead()).await, Some(StallReason::NoDefault));
     let back = QueueSettings { dead_letter_queue: Some(queue.clone()), ..QueueSettings::default() };
     let patch = Patch::new(vec![SettingsField::DeadLetterQueue], back);
     let cycle = BrokerError::Cycle(vec![default_dead(), queue.clone(), default_dead()]);
@@ -400,7 +400,10 @@ async fn dead_letters_wait_for_room_in_a_full_queue() {
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 100).await;
     assert_eq!((rig.depth(&queue).await.dead, rig.depth(&dead()).await.ready), (90, 10));
-    assert_eq!(rig.obstacle(&queue).await, Some(Obstacle::Full(dead(), bbq_types::LimitUnit::Messages)));
+    assert_eq!(
+        rig.stall_reason(&queue).await,
+        Some(StallReason::Full(dead(), bbq_types::LimitUnit::Messages))
+    );
     let held = rig.receive(&dead(), 1).await;
     rig.settle(&dead(), held[0].receipt, Settlement::Ack).await;
     assert_eq!((rig.depth(&queue).await.dead, rig.depth(&dead()).await.ready), (89, 10));

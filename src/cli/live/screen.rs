@@ -21,7 +21,7 @@ const STATE_FILTERS: [proto::MessageState; 6] = [
     proto::MessageState::Dead,
 ];
 
-/// What the event loop must do after a key press or an update.
+/// The event loop's next action after a key press or an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Nothing,

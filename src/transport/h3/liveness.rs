@@ -60,7 +60,7 @@ impl Liveness {
     }
 }
 
-/// What is known about the client's current address.
+/// The liveness of the client's current address.
 struct Path<'a> {
     connection: &'a Connection,
     socket: &'a Arc<IcmpSocket>,

@@ -15,7 +15,7 @@ use crate::workload::queues::name;
 
 /// A queue's delay may end a thousandth late.
 const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
-/// How late an expired message may be removed: the server pauses between two scans.
+/// The longest delay before an expired message is removed: the server pauses between two scans.
 const EXPIRY_SLACK_MS: u64 = 200;
 /// When the server tries again to move an expired message to a dead-letter queue that was full.
 const EXPIRY_RETRY_MS: u64 = 1000;

@@ -30,7 +30,7 @@ const ROUNDS: u64 = 50;
 /// How many events a failing seed prints if it is one of many.
 const EVENTS_SHOWN: usize = 25;
 
-/// What must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
+/// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
 const EXPECTED: [&str; 28] = [
     "acked",
     "acked late",

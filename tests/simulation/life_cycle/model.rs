@@ -144,9 +144,9 @@ pub struct Model {
     pub next_sequence: u64,
     /// The messages that left as dead letters.
     pub dead_letters: BTreeSet<u64>,
-    /// What the server's counters must show.
+    /// The expected values of the server's counters.
     pub dropped: Dropped,
-    /// What was published or dead-lettered into the queue since the last audit.
+    /// The messages published or dead-lettered into the queue since the last audit.
     pub incoming: Amount,
     /// The sequence and the time under which each deduplication id was stored, unless a purge has removed it.
     pub deduplication_ids: BTreeMap<u64, (u64, u64)>,

@@ -1,4 +1,5 @@
-//! What a seed decides before a run: the settings of the queues and the server, the workers, and the jobs.
+//! The plan that a seed draws before a run: the settings of the queues and the server, the workers, and the
+//! jobs.
 
 use bbq::broker::BrokerSettings;
 use bbq_store::StoreOptions;
@@ -17,7 +18,7 @@ pub const DELAY_MAX_MS: u64 = 2000;
 /// The longest interval between two checkpoints, in milliseconds.
 pub const CHECKPOINT_INTERVAL_MAX_MS: u64 = 5000;
 
-/// What happens when a worker runs a job.
+/// The behaviour of a job when a worker runs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Healthy,

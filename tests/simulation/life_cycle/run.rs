@@ -41,7 +41,7 @@ const BAD_JOB_MS: u64 = 180_000;
 /// How many rounds of the scheduler the server may take for what follows from one call or timer.
 const BUSY_ROUNDS_MAX: u32 = 2000;
 
-/// What outlives a restart of the server.
+/// The state that outlives a restart of the server.
 struct Run<'a> {
     plan: &'a Plan,
     log: &'a mut Log,
@@ -49,7 +49,7 @@ struct Run<'a> {
     started: Instant,
     books: Vec<Books>,
     workers: Vec<Worker>,
-    /// What the workers' connections have taken, and the model has not seen yet.
+    /// The events that the workers' connections have taken, and the model has not seen yet.
     arrivals: Vec<(usize, Holder, SubscriptionEvent)>,
     last_id: u64,
     publish_at: u64,

@@ -1,4 +1,4 @@
-//! What all scenarios share: a client, a queue name, the command-line parameters, and helpers that wait.
+//! Shared by all scenarios: a client, a queue name, the command-line parameters, and helpers that wait.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const PROMPT: Duration = Duration::from_secs(5);
 /// A lease that outlasts every scenario.
 pub const LONG_LEASE: Duration = Duration::from_secs(600);
 
-/// What a scenario is given.
+/// The input of a scenario.
 pub struct Context {
     pub client: Client,
     pub profile: Profile,

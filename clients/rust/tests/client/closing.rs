@@ -1,4 +1,4 @@
-//! What `Client::close` does to later calls and to calls in progress.
+//! The effect of `Client::close` on later calls and on calls in progress.
 
 use std::time::Duration;
 

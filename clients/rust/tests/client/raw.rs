@@ -158,7 +158,7 @@ async fn rejected_publish_is_retried() {
     });
     let (mut send, _) = connection.request().await;
     send.reset(VarInt::from_u32(0x10b)).unwrap();
-    // What a proxy sends when it has lost its upstream connection.
+    // The response of a proxy when it has lost its upstream connection.
     let (mut send, _) = connection.request().await;
     send.reset(VarInt::from_u32(0x102)).unwrap();
     // Not retried.

@@ -22,7 +22,7 @@ use self::scan::Scan;
 pub(crate) use self::window::Window;
 use self::window::{Findings, Limits, RETRY_AFTER};
 use super::dead_letters::move_expired;
-use super::stalled::Obstacle;
+use super::stalled::StallReason;
 use crate::broker::batch::Batch;
 use crate::broker::error::Stopped;
 use crate::broker::events::DiskRead;
@@ -157,9 +157,9 @@ impl Expiry {
             expire(state, batch, id, expired);
         }
         if !expired_behind.is_empty() {
-            let (removed, obstacle) = expire_behind(state, batch, id, &expired_behind);
-            if let Some((queue, obstacle)) = state.engine().queue(id).zip(obstacle) {
-                warn_stalled(&mut self.warnings, batch.now, queue, &obstacle);
+            let (removed, stall_reason) = expire_behind(state, batch, id, &expired_behind);
+            if let Some((queue, stall_reason)) = state.engine().queue(id).zip(stall_reason) {
+                warn_stalled(&mut self.warnings, batch.now, queue, &stall_reason);
             }
             let retry_at = if removed == 0 { batch.now.after(RETRY_AFTER) } else { batch.now };
             progress.expiries.extend(expired_behind.get(removed).map(|(next, _)| (next.sequence, retry_at)));
@@ -199,9 +199,9 @@ fn expire_behind(
     batch: &mut Batch,
     queue: QueueId,
     messages: &[(MessageRef, &StoredMessage)],
-) -> (usize, Option<Obstacle>) {
+) -> (usize, Option<StallReason>) {
     let keeps_expired = state.engine().queue(queue).is_some_and(|queue| queue.settings().dead_letter_expired);
-    let (removed, obstacle) = if keeps_expired {
+    let (removed, stall_reason) = if keeps_expired {
         move_expired(state, batch, queue, messages)
     } else {
         let candidates = messages.iter().map(|&(candidate, _)| candidate).collect();
@@ -209,14 +209,14 @@ fn expire_behind(
         (messages.len(), None)
     };
     count_expired(state, batch.now, queue, removed as u64);
-    (removed, obstacle)
+    (removed, stall_reason)
 }
 
 /// Logs why expired messages stay in `queue`. They count as ready, so nothing else shows it.
-fn warn_stalled(warnings: &mut WarningLimiter, now: Timestamp, queue: &Queue, obstacle: &Obstacle) {
+fn warn_stalled(warnings: &mut WarningLimiter, now: Timestamp, queue: &Queue, stall_reason: &StallReason) {
     let name = &queue.record().name;
     if warnings.allows(now, "stalled", name.as_str()) {
-        let (cause, remedy) = (obstacle.cause(), obstacle.remedy(name));
+        let (cause, remedy) = (stall_reason.cause(), stall_reason.remedy(name));
         tracing::warn!(queue = %name, "expired messages cannot become dead letters: {cause}. {remedy}");
     }
 }

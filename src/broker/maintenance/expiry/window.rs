@@ -55,7 +55,7 @@ pub(super) struct Limits {
     pub(super) tombstones: usize,
 }
 
-/// What to do with the messages of a window, in this order.
+/// The actions for the messages of a window, in this order.
 #[derive(Debug, Default)]
 pub(super) struct Findings<'a> {
     /// Expired messages that are tracked, blocked or at the front, and tombstones at the front.
@@ -68,7 +68,7 @@ pub(super) struct Findings<'a> {
     pub(super) progress: Progress,
 }
 
-/// What a window tells the scan.
+/// The result of scanning a window.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The sequences that were examined.

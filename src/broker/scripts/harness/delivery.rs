@@ -26,7 +26,7 @@ struct LeaseOptions {
 
 const STREAM: LeaseOptions = LeaseOptions { kind: LeaseOwner::Stream, duration: None };
 
-/// What a dispatch pass did with one message.
+/// The decision of a dispatch pass about one message.
 enum Action {
     Expired(Sequence),
     Blocked(Sequence),

@@ -176,7 +176,7 @@ pub struct Names {
     lease_owners: HashMap<String, LeaseOwnerId>,
 }
 
-/// What a script knows about a message that it published or moved.
+/// A script's record of a message that it published or moved.
 #[derive(Debug)]
 pub struct Published {
     /// The message's name in the script.
