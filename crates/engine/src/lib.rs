@@ -275,6 +275,8 @@ impl Engine {
         let has_grace = grace > Duration::default();
         self.record.sessions_until =
             if has_grace { self.record.now.after(grace) } else { Timestamp::default() };
+        // The turn is not stored. Resetting it gives the same order after a replay as after a checkpoint.
+        self.queues.values_mut().for_each(Queue::start_turn);
         let released = self.release_old_streams(limit, false, effects);
         Outcome::Started { epoch: self.record.epoch, released }
     }
