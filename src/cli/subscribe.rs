@@ -23,7 +23,7 @@ use super::GlobalArgs;
 use super::argument::{command, duration, integer};
 use super::connection::{cancel_on_signal, cancel_on_signals, with_client};
 use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
-use super::output::Output;
+use super::output::{Output, print_stderr};
 use super::record::{self, count_with_verb};
 
 /// The long-poll time of one Receive call.
@@ -101,7 +101,11 @@ impl Subscribe {
                 return self.print_messages(self.open_source(client).await?, &stop, &mut output).await;
             };
             let [stop, kill] = cancel_on_signals()?;
-            let runner = CommandRunner::new(command, self.count, self.snooze, stop, output);
+            let runner = CommandRunner::new(command, self.count, self.snooze, stop.clone(), output);
+            tokio::spawn(async move {
+                stop.cancelled().await;
+                print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
+            });
             // Dropping the future kills the commands, and closing the client then returns their messages.
             let result = kill.run_until_cancelled(self.run_commands(client, runner)).await;
             result.unwrap_or_else(|| bail!("interrupted a second time, so the running commands were killed"))

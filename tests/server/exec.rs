@@ -84,7 +84,8 @@ async fn an_interrupt_lets_commands_finish_and_requeues_the_rest() {
     worker.stdout.lines(2).await;
     server.until_counts("q", 2, 2).await;
     worker.signal(Signal::INT);
-    // No new command starts, and both running ones keep their leases.
+    worker.stderr.contains("no new commands start").await;
+    // Both running commands keep their leases.
     server.until_counts("q", 2, 2).await;
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(0));
@@ -106,6 +107,7 @@ async fn at_most_once_messages_are_not_prefetched() {
     let mut worker = server.cli(&["subscribe", "q", "--parallel", "2", "--exec", &command]).spawn();
     worker.stdout.lines(2).await;
     worker.signal(Signal::INT);
+    worker.stderr.contains("no new commands start").await;
     gate.open();
     assert_eq!(worker.wait().await.code(), Some(0));
     assert_eq!(started_count(&worker), 2);
