@@ -71,7 +71,7 @@ fn foreign_directory_or_unsupported_format_is_rejected() {
     fs::write(path.join("holiday.jpg"), b"x").unwrap();
     let Err(OpenError::ForeignDirectory { found, .. }) = open(path, &options()) else { panic!("opened") };
     assert_eq!(found, "holiday.jpg");
-    for other in [1, 2, 4] {
+    for other in [1, crate::FORMAT - 1, crate::FORMAT + 1] {
         fs::write(path.join("FORMAT"), format!("bbq format {other} shards 3\n")).unwrap();
         let Err(OpenError::UnsupportedFormat { found, .. }) = open(path, &options()) else {
             panic!("opened")
