@@ -238,7 +238,12 @@ async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it()
             rig.publish_timed(&queue, &vec![("goes", 0, Some(1)); 1100]).await;
             rig.wait_for_messages(&queue, round).await;
         }
-        assert_eq!(rig.bodies(&queue, 6).await, ["1", "2", "3", "4", "5", "6"]);
+        let mut bodies = rig.bodies(&queue, 6).await;
+        if ordering == Ordering::ByKey {
+            // Messages without a key are independent, so those in memory may overtake one on disk.
+            bodies.sort();
+        }
+        assert_eq!(bodies, ["1", "2", "3", "4", "5", "6"], "{ordering:?}");
         rig.stop().await;
     }
 }
