@@ -43,9 +43,7 @@ impl Rig {
 #[tokio::test]
 async fn a_dead_letter_moves_in_the_same_entry_as_its_nack() {
     let dir = tempfile::tempdir().unwrap();
-    // No checkpoint: the body stays in memory.
-    let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
-    let rig = Rig::with(dir.path(), &options, BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A]).await;
@@ -256,14 +254,20 @@ impl Rig {
 }
 
 /// A broker that keeps all bodies in memory, so that a dead letter moves in the entry in which it dies.
-fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
-    Rig::with(path, &StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() }, settings)
+async fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
+    let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
+    let rig = Rig::with(path, &options, settings);
+    // The checkpoint timer also ticks once at the start. It is armed before the first reply, and timers fire
+    // in order, so after a later timer the broker handles that tick before any call.
+    rig.handle.list(PageRequest { from: String::new(), count: 1 }, String::new()).await.unwrap();
+    tokio::time::sleep(StdDuration::from_millis(2)).await;
+    rig
 }
 
 #[tokio::test]
 async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_after_deletion() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     assert_eq!(rig.handle.show(default_dead()).await.unwrap_err(), BrokerError::NoQueue(default_dead()));
     rig.kill(&queue, 2).await;
@@ -278,7 +282,7 @@ async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_aft
 #[tokio::test]
 async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     rig.handle.delete(queue).await.unwrap();
@@ -286,7 +290,7 @@ async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart
     let _ = rig.task.await;
     Rig::open(dir.path()).stop().await;
 
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     let view = rig.handle.show(default_dead()).await.unwrap();
@@ -297,7 +301,7 @@ async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart
 #[tokio::test]
 async fn a_queue_with_the_longest_name_has_a_default_dead_letter_queue() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue: QueueName = format!("{0}/{0}", "x".repeat(128)).parse().unwrap();
     rig.handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     rig.kill(&queue, 1).await;
@@ -310,7 +314,7 @@ async fn a_queue_with_the_longest_name_has_a_default_dead_letter_queue() {
 #[tokio::test]
 async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_named() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 2).await;
@@ -326,7 +330,7 @@ async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_name
 #[tokio::test]
 async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let other: QueueName = "other".parse().unwrap();
     let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
     rig.handle.create(other.clone(), named).await.unwrap();
@@ -346,7 +350,7 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
         BrokerSettings { queues_max: 4, ..BrokerSettings::default() },
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let rig = without_checkpoints(dir.path(), settings);
+        let rig = without_checkpoints(dir.path(), settings).await;
         let queue = rig.create(QueueSettings::default()).await;
         rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
         rig.kill(&queue, 1).await;
@@ -360,7 +364,7 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
 #[tokio::test]
 async fn a_default_dead_letter_queue_keeps_its_own_dead_letters_and_cannot_point_back() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     rig.reject_all(&default_dead()).await;
@@ -395,7 +399,7 @@ async fn discarded_dead_letters_are_counted_even_if_they_were_already_waiting() 
 #[tokio::test]
 async fn dead_letters_wait_for_room_in_a_full_queue() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(10, 0, Overflow::Reject)).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 100).await;
@@ -421,7 +425,7 @@ async fn dead_letters_wait_for_room_in_a_full_queue() {
 #[tokio::test]
 async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(0, 1000, Overflow::Reject)).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 20).await;
@@ -433,7 +437,7 @@ async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
 #[tokio::test]
 async fn a_drop_oldest_dead_letter_queue_keeps_the_newest_and_counts_the_rest() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(10, 0, Overflow::DropOldest)).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 100).await;
@@ -445,7 +449,7 @@ async fn a_drop_oldest_dead_letter_queue_keeps_the_newest_and_counts_the_rest() 
 #[tokio::test]
 async fn a_precondition_is_checked_against_the_queue_that_exists_when_the_call_is_handled() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     let error = BrokerError::Denied { token: "t".into(), any_of: Vec::new(), queue: default_dead() };
