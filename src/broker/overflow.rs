@@ -127,7 +127,7 @@ fn current_excess(queue: &Queue) -> Excess {
     }
 }
 
-/// Carries out the [`PendingDrops`].
+/// Removes the messages that [`PendingDrops`] has recorded as excess.
 #[derive(Default)]
 pub(crate) struct Trimmer {
     sizes: SizeCache,

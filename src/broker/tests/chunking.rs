@@ -126,8 +126,7 @@ async fn a_large_publish_does_not_share_an_entry_with_an_earlier_one() {
     const QUEUES: usize = 10;
     let dir = tempfile::tempdir().unwrap();
     // Without checkpoints, every entry stays in the journal.
-    let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
-    let rig = Rig::with(dir.path(), &options, BrokerSettings::default());
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let own = rig.create(QueueSettings::default()).await;
     let topic: TopicName = "news".parse().unwrap();
     rig.handle.create_topic(topic.clone()).await.unwrap();
@@ -148,7 +147,8 @@ async fn a_large_publish_does_not_share_an_entry_with_an_earlier_one() {
     let _ = rig.task.await;
     drop(rig.handle);
 
-    let entries = Rig::store(dir.path(), &options).replay.map(|entry| entry.unwrap().commands);
+    let entries =
+        Rig::store(dir.path(), &StoreOptions::default()).replay.map(|entry| entry.unwrap().commands);
     let large: Vec<_> = entries
         .filter(|commands| {
             commands.iter().any(|command| matches!(command, Command::Publish(it) if it.fanouts.len() > 1))

@@ -253,17 +253,6 @@ impl Rig {
     }
 }
 
-/// A broker that keeps all bodies in memory, so that a dead letter moves in the entry in which it dies.
-async fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
-    let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
-    let rig = Rig::with(path, &options, settings);
-    // The checkpoint timer also ticks once at the start. It is armed before the first reply, and timers fire
-    // in order, so after a later timer the broker handles that tick before any call.
-    rig.handle.list(PageRequest { from: String::new(), count: 1 }, String::new()).await.unwrap();
-    tokio::time::sleep(StdDuration::from_millis(2)).await;
-    rig
-}
-
 #[tokio::test]
 async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_after_deletion() {
     let dir = tempfile::tempdir().unwrap();

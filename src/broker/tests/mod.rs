@@ -39,6 +39,18 @@ struct Rig {
     task: JoinHandle<Result<(), Stopped>>,
 }
 
+/// A broker that starts no checkpoint once it is returned, so new entries stay in the journal and new bodies
+/// in memory.
+async fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
+    let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
+    let rig = Rig::with(path, &options, settings);
+    // The checkpoint timer also ticks once at the start. It is armed before the first reply, and timers fire
+    // in order, so after a later timer the broker handles that tick before any call.
+    rig.handle.list(PageRequest { from: String::new(), count: 1 }, String::new()).await.unwrap();
+    tokio::time::sleep(StdDuration::from_millis(2)).await;
+    rig
+}
+
 impl Rig {
     fn open(path: &Path) -> Self {
         Self::with(path, &StoreOptions::default(), BrokerSettings::default())
