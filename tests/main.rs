@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod clients;
+mod cluster;
 mod corpora;
 mod hostile;
 mod kills;

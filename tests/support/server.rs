@@ -156,6 +156,13 @@ impl Setup {
         Process::spawn(self.command())
     }
 
+    /// Starts a server that has fixed addresses, without waiting for it.
+    pub fn launch(self) -> Server {
+        let address = self.listen.parse().expect("an IP address and a port");
+        let operations = self.operations_listen.parse().expect("an IP address and a port");
+        Server { process: self.spawn(), address, operations, setup: self }
+    }
+
     /// Starts the server and waits until it is ready.
     pub async fn start(self) -> Server {
         let process = self.spawn();
@@ -299,6 +306,16 @@ impl Server {
         let setup = self.restart_setup();
         drop(self);
         setup.start().await
+    }
+
+    /// The sum of a metric's samples, or `None` if it has none. `name` may include the labels.
+    pub async fn metric(&self, name: &str) -> Option<f64> {
+        let (_, text) = self.get("/metrics").await;
+        let samples = text.lines().filter_map(|line| line.strip_prefix(name));
+        let values = samples.filter(|rest| rest.starts_with([' ', '{']));
+        values
+            .filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok())
+            .reduce(|sum, value| sum + value)
     }
 
     /// Sends a GET to the operations listener and returns the status and body.
