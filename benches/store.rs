@@ -98,11 +98,12 @@ impl Run {
         let event = self.events.blocking_recv().expect("the store reports");
         match &event {
             StoreEvent::Checkpointed { took, .. } => self.checkpoints.push(*took),
-            StoreEvent::Failed { error: what } => panic!("{what}"),
+            StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } => panic!("{what}"),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
             | StoreEvent::Truncated { .. }
             | StoreEvent::RolledBack(_)
+            | StoreEvent::Scrubbed { .. }
             | StoreEvent::Compacted(_)
             | StoreEvent::DiskChecked(_) => {}
         }

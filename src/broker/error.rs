@@ -6,33 +6,56 @@
 
 use std::sync::Arc;
 
+use bbq_store::ReadError;
 use bbq_types::{
-    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, QueueName, ReceiptFailure, RoutingPattern,
-    SettingsError, SettingsField, TopicName,
+    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, QueueId, QueueName, ReceiptFailure,
+    RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
 use crate::limits::QuotaExceeded;
+use crate::raft::replica::RecoveryError;
 
-/// The advice to append to a store failure. Corruption errors bring their own advice, as data may be lost.
-fn store_advice(cause: &str) -> &'static str {
-    if cause.contains("is damaged") {
-        ""
-    } else {
-        "; no confirmed data is lost: fix the cause and restart the server"
-    }
-}
-
-/// Why the broker stopped without being asked to. The process must exit.
+/// Why the broker stopped without being asked to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stopped {
-    #[error("the store failed: {0}{advice}", advice = store_advice(.0))]
+    /// A write or an fsync failed. The process must exit.
+    #[error("the store failed: {0}; no confirmed data is lost: fix the cause and restart the server")]
     Store(Arc<str>),
+    /// Data on disk does not verify. The text has no advice, because the remedy depends on whether the node
+    /// has peers.
+    #[error("{0}")]
+    Damaged(Arc<str>),
     /// The node cannot participate in its cluster.
     #[error("{0}")]
     Cluster(Arc<str>),
     /// The node lost log entries that it had acknowledged, so it must never vote again.
     #[error("{0}")]
     LostEntries(Arc<str>),
+}
+
+impl Stopped {
+    /// A message that the engine counts is neither in memory nor on disk.
+    pub(crate) fn missing_message(queue: QueueId, sequence: Sequence) -> Self {
+        Self::Damaged(
+            format!("the state database is damaged: message {sequence} of queue {} is missing", queue.0)
+                .into(),
+        )
+    }
+}
+
+impl From<ReadError> for Stopped {
+    fn from(error: ReadError) -> Self {
+        let message = error.to_string().into();
+        if error.is_damage() { Self::Damaged(message) } else { Self::Store(message) }
+    }
+}
+
+/// The rebuild after a truncation failed.
+impl From<RecoveryError> for Stopped {
+    fn from(error: RecoveryError) -> Self {
+        let message = error.to_string().into();
+        if error.is_damage() { Self::Damaged(message) } else { Self::Store(message) }
+    }
 }
 
 /// Why a call to the broker failed.

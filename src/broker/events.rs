@@ -8,6 +8,7 @@ use bbq_types::{LeaseOwnerId, QueueId, Sequence, StoredMessage, SubQueue, SubQue
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
+use super::error::Stopped;
 use super::maintenance::expiry::Window;
 use super::types::Disconnect;
 
@@ -23,7 +24,7 @@ pub(crate) enum BrokerEvent {
     /// A read for a queue's read-ahead buffer completed.
     ReadAhead(ReadResult),
     /// A read for the expiry scan completed.
-    ExpiryRead(Result<Window, String>),
+    ExpiryRead(Result<Window, Stopped>),
     /// A read of dead messages completed.
     DeadLettersRead(ReadResult),
     /// A read of message sizes completed.
@@ -61,7 +62,7 @@ pub(crate) struct ReadResult {
     /// Where the read started.
     pub(crate) first: Sequence,
     pub(crate) kind: ReadKind,
-    pub(crate) messages: Result<Vec<StoredMessage>, String>,
+    pub(crate) messages: Result<Vec<StoredMessage>, Stopped>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +87,7 @@ impl ReadRequest {
 pub(crate) struct SizesRead {
     pub(crate) sub_queue: SubQueueId,
     pub(crate) from: Sequence,
-    pub(crate) sizes: Result<Vec<(Sequence, u32)>, String>,
+    pub(crate) sizes: Result<Vec<(Sequence, u32)>, Stopped>,
 }
 
 /// Runs disk reads on blocking threads.
@@ -128,11 +129,12 @@ impl BackgroundReader {
         &self,
         store: &Store,
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
-        to_event: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
+        to_event: impl FnOnce(Result<T, Stopped>) -> BrokerEvent + Send + 'static,
     ) {
         let (read, events) = (store.reader().spawn_blocking(read), self.events.clone());
         tokio::spawn(async move {
-            let result = read.await.and_then(|result| result.map_err(|error| error.to_string()));
+            let result = read.await.map_err(|error| Stopped::Store(error.into()));
+            let result = result.and_then(|result| result.map_err(Stopped::from));
             // The broker may have stopped in the meantime.
             _ = events.send(to_event(result));
         });

@@ -117,12 +117,19 @@ pub(crate) fn record_store_event(event: &StoreEvent) {
             metrics::histogram!("bbq_checkpoint_seconds").record(took.as_secs_f64());
         }
         StoreEvent::Compacted(compacted) => record_compaction(*compacted),
-        StoreEvent::Written { .. }
+        StoreEvent::Scrubbed { .. }
+        | StoreEvent::Damaged { .. }
+        | StoreEvent::Written { .. }
         | StoreEvent::Truncated { .. }
         | StoreEvent::RolledBack(_)
         | StoreEvent::Failed { .. }
         | StoreEvent::DiskChecked(_) => {}
     }
+}
+
+/// Counts a finding of damaged data on disk.
+pub(crate) fn record_damage() {
+    metrics::counter!("bbq_damage_found_total").increment(1);
 }
 
 /// Records a compaction of the state files, with their size before and after.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bbq_store::{Opened, StoreEvent};
+use bbq_store::Opened;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -13,8 +13,7 @@ use super::error::Stopped;
 use super::gauges;
 use super::inbox::Handle;
 use super::settings::BrokerSettings;
-use super::task::recover;
-use super::task::{Broker, BrokerEnd};
+use super::task::{Broker, BrokerEnd, handle_store_event, recover};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
 use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
@@ -83,8 +82,17 @@ impl NodeTask {
     /// Runs until [`NodeCommand::Stop`] arrives.
     ///
     /// # Errors
-    /// If the store or Raft fails. The process must then exit.
-    pub async fn run(mut self) -> Result<ExitRole, Stopped> {
+    /// If the store or Raft fails. After [`Stopped::Damaged`] the store is closed and may be repaired. After
+    /// any other error the process must exit.
+    pub async fn run(self) -> Result<ExitRole, Stopped> {
+        let exit = self.follow_and_lead().await;
+        if let Err(Stopped::Damaged(_)) = exit {
+            gauges::record_damage();
+        }
+        exit
+    }
+
+    async fn follow_and_lead(mut self) -> Result<ExitRole, Stopped> {
         loop {
             if let Some(role) = self.follow().await? {
                 return Ok(role);
@@ -92,7 +100,11 @@ impl NodeTask {
             let clock = self.clock();
             let (handle, broker) = Broker::new(self.replica, self.driver, clock, self.settings.clone());
             self.leadership.send_replace(Leadership::Local(handle));
-            match broker.serve_term().await? {
+            let end = broker.serve_term().await;
+            if matches!(end, Err(Stopped::Damaged(_))) {
+                self.leadership.send_replace(Leadership::Unknown);
+            }
+            match end? {
                 BrokerEnd::Finished => return Ok(ExitRole::Leader),
                 BrokerEnd::Deposed { replica, driver } => {
                     self.leadership.send_replace(Leadership::Unknown);
@@ -153,15 +165,8 @@ impl NodeTask {
 
     fn on_event(&mut self, event: DriverEvent) -> Result<(), Stopped> {
         match event {
-            DriverEvent::Store(None) => {
-                return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
-            }
-            DriverEvent::Store(Some(StoreEvent::Failed { error })) => {
-                return Err(Stopped::Store(error.into()));
-            }
-            DriverEvent::Store(Some(event)) => {
-                gauges::record_store_event(&event);
-                self.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
+            DriverEvent::Store(event) => {
+                handle_store_event(&mut self.replica, &self.driver, event.as_ref())?;
                 gauges::set_disk_free(&self.replica.store);
             }
             DriverEvent::Message(message) => self.driver.on_message(message),

@@ -251,13 +251,11 @@ impl Trimmer {
     /// Caches message sizes that were read from disk, so that the trim that needed them can continue.
     pub(crate) fn on_sizes_read(&mut self, state: &mut State, read: SizesRead) -> Result<(), Stopped> {
         let SizesRead { sub_queue, from, sizes } = read;
-        let sizes = sizes.map_err(|error| Stopped::Store(error.into()))?;
+        let sizes = sizes?;
         let id = sub_queue.queue;
         let queue = state.engine().queue(id);
         if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(sub_queue.sub_queue, from)) {
-            return Err(Stopped::Store(
-                format!("message {from} of queue {} is missing from the state files", id.0).into(),
-            ));
+            return Err(Stopped::missing_message(id, from));
         }
         self.sizes.insert(sub_queue, from, sizes);
         self.sizes.evict_consumed(state.engine());

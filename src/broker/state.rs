@@ -271,7 +271,7 @@ impl State {
     /// second case, a message whose publish was confirmed has been lost, and continuing would hide the loss.
     pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
         let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
-        let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;
+        let messages = messages.as_ref().map_err(Stopped::clone)?;
         let is_found = match kind {
             ReadKind::Tracked => messages.first().is_some_and(|message| message.sequence == *first),
             ReadKind::Untracked => !messages.is_empty(),
@@ -284,9 +284,7 @@ impl State {
             && is_still_ready
             && matches!(self.replica.store.lookup(SubQueueId::new(*id, *sub_queue), *first), Lookup::Cold)
         {
-            return Err(Stopped::Store(
-                format!("message {first} of queue {} is missing from the state files", id.0).into(),
-            ));
+            return Err(Stopped::missing_message(*id, *first));
         }
         Ok(())
     }

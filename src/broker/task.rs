@@ -127,18 +127,23 @@ impl Broker {
     /// Like [`run`](Self::run), but also returns when the node loses leadership.
     pub(super) async fn serve_term(mut self) -> Result<BrokerEnd, Stopped> {
         let result = self.serve().await;
+        // The cluster goes on without a damaged leader, so to callers this is a change of leader.
+        let is_repairable = matches!(result, Err(Stopped::Damaged(_))) && self.driver.has_other_voters();
         let error = match &result {
             Ok(()) if self.is_deposed() => BrokerError::LeaderChanged,
             Ok(()) => BrokerError::Draining,
+            Err(_) if is_repairable => BrokerError::LeaderChanged,
             Err(_) => BrokerError::StoreFailed,
         };
         // Set this before the channels close, so that callers who find them closed can report the reason.
         let _ = self.stop_reason.set(error.clone());
         let (is_deposed, is_checkpoint_hung) = (self.is_deposed(), self.is_checkpoint_hung());
         let (replica, driver) = (self.coordinator.shut_down(&error), self.driver);
-        if result.is_ok() && is_deposed {
+        if error == BrokerError::LeaderChanged {
             gauges::clear_leader_gauges();
             stats::clear_metrics(&self.queue_metrics);
+        }
+        if result.is_ok() && is_deposed {
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
         if is_checkpoint_hung {
@@ -257,7 +262,7 @@ impl Broker {
             WakeReason::BrokerEvent(None) => self.is_stopping = true,
         }
         while let Some(event) = self.driver.try_store_event() {
-            self.on_store_event(Some(event))?;
+            self.on_store_event(Some(&event))?;
         }
         self.driver.advance(self.coordinator.replica_mut())?;
         if self.is_deposed() {
@@ -361,7 +366,7 @@ impl Broker {
 
     fn on_driver_event(&mut self, event: DriverEvent) -> Result<(), Stopped> {
         match event {
-            DriverEvent::Store(event) => return self.on_store_event(event),
+            DriverEvent::Store(event) => return self.on_store_event(event.as_ref()),
             DriverEvent::Message(message) => self.driver.on_message(message),
             DriverEvent::Tick => {
                 self.driver.on_tick(self.coordinator.state().store());
@@ -384,23 +389,13 @@ impl Broker {
         Ok(())
     }
 
-    fn on_store_event(&mut self, event: Option<StoreEvent>) -> Result<(), Stopped> {
-        let Some(event) = event else {
-            return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
-        };
-        gauges::record_store_event(&event);
-        self.coordinator
-            .replica_mut()
-            .handle(&event)
-            .map_err(|error| Stopped::Store(error.to_string().into()))?;
-        if let StoreEvent::Checkpointed { .. } = event {
+    fn on_store_event(&mut self, event: Option<&StoreEvent>) -> Result<(), Stopped> {
+        handle_store_event(self.coordinator.replica_mut(), &self.driver, event)?;
+        if let Some(StoreEvent::Checkpointed { .. }) = event {
             self.coordinator.on_checkpoint_done();
         }
         let state = self.coordinator.state();
         self.disk_space_reporter.report(state.store(), state.peer_disk_space());
-        if let StoreEvent::Failed { error } = event {
-            return Err(Stopped::Store(error.into()));
-        }
         self.send_committed();
         Ok(())
     }
@@ -417,6 +412,35 @@ impl Broker {
             outgoing.send(|| store.reader());
         }
     }
+}
+
+/// Handles an event of the store, on a leader or a follower. `None` means that its threads have exited.
+///
+/// Damage stops a node that can get its data back from a peer. A node that has the only copy keeps serving
+/// what it can, until its checkpoints or deliveries need the damaged data.
+pub(super) fn handle_store_event(
+    replica: &mut Replica,
+    driver: &RaftDriver,
+    event: Option<&StoreEvent>,
+) -> Result<(), Stopped> {
+    let Some(event) = event else {
+        return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
+    };
+    if let StoreEvent::Failed { error } = event {
+        return Err(Stopped::Store(error.as_str().into()));
+    }
+    if let StoreEvent::Damaged { error } = event {
+        if driver.has_other_voters() || replica.store.has_failed() {
+            return Err(Stopped::Damaged(error.as_str().into()));
+        }
+        gauges::record_damage();
+        tracing::error!(
+            "{error}. The server keeps running, but stops when it needs this data, and may not start again. \
+             Try `bbq backup` now; if that fails, move the messages to another server or restore a backup"
+        );
+    }
+    gauges::record_store_event(event);
+    Ok(replica.handle(event)?)
 }
 
 /// Whether a caller is waiting for this step to end, either because it has a call in the inbox or because its

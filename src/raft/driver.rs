@@ -309,6 +309,11 @@ impl RaftDriver {
         self.node.is_none()
     }
 
+    /// Whether another node votes, and so has the data that this node would need for a repair.
+    pub(crate) fn has_other_voters(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.config().voters.iter().any(|&voter| voter != node.id()))
+    }
+
     /// Appends an entry whose commands are already applied. `id` comes from [`Self::next_log_id`].
     pub(crate) fn append(
         &mut self,

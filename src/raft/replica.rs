@@ -35,6 +35,22 @@ pub enum RecoveryError {
     Hashes { path: PathBuf, error: io::Error },
 }
 
+impl RecoveryError {
+    /// Whether entries that the journal must hold are missing, unreadable or corrupt.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        match self {
+            Self::Journal(error) | Self::Store(OpenError::Io { error, .. }) => {
+                matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
+                    || bbq_store::is_media_error(error)
+            }
+            Self::Store(error) => matches!(error, OpenError::Corrupt { .. }),
+            Self::Hashes { .. } => false,
+        }
+    }
+}
+
 /// The state of all queues, in memory and on disk.
 pub struct Replica {
     pub engine: Engine,

@@ -187,7 +187,9 @@ impl Disk {
                 Err(_) => events.blocking_recv().expect("the store's threads run"),
             };
             match &event {
-                StoreEvent::Failed { error } => panic!("the store failed: {error}"),
+                StoreEvent::Failed { error } | StoreEvent::Damaged { error } => {
+                    panic!("the store failed: {error}")
+                }
                 StoreEvent::Checkpointed { sled_blobs: blobs, .. } => {
                     assert_eq!(*blobs, 0, "nothing spills into blobs");
                     COVERAGE.checkpoints.fetch_add(1, Ordering::Relaxed);
@@ -196,6 +198,7 @@ impl Disk {
                 | StoreEvent::Durable { .. }
                 | StoreEvent::Truncated { .. }
                 | StoreEvent::RolledBack(_)
+                | StoreEvent::Scrubbed { .. }
                 | StoreEvent::Compacted(_)
                 | StoreEvent::DiskChecked(_) => {}
             }

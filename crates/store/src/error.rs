@@ -75,10 +75,13 @@ pub enum OpenError {
 /// Why stored messages can't be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The state database failed. This is fatal for the store.
+    /// An operation failed, such as a write or an fsync. It says nothing about the data on disk.
     #[error("state database: {0}")]
     State(String),
-    #[error("the `{tree}` row of queue {queue} at message {first} is damaged: {reason}; restore a backup")]
+    /// The state database, or one of its rows, does not verify.
+    #[error("state database: {0}")]
+    Damaged(String),
+    #[error("the `{tree}` row of queue {queue} at message {first} is damaged: {reason}")]
     Corrupt {
         tree: &'static str,
         queue: u32,
@@ -86,19 +89,40 @@ pub enum ReadError {
         first: u64,
         reason: &'static str,
     },
-    /// A blob file is missing, truncated or corrupt.
-    #[error("{} is damaged at byte {offset}: {reason}; restore a backup", .file.display())]
+    /// A blob file is missing, truncated, unreadable or corrupt.
+    #[error("{} is damaged at byte {offset}: {reason}", .file.display())]
     BlobFile { file: PathBuf, offset: u64, reason: &'static str },
+}
+
+impl ReadError {
+    /// Whether data on disk does not verify, as opposed to a failed operation.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        !matches!(self, Self::State(_))
+    }
 }
 
 impl From<sled::Error> for ReadError {
     fn from(error: sled::Error) -> Self {
-        Self::State(match &error {
-            sled::Error::Corruption { at: Some(at), .. } => format!("db is damaged at byte {}", at.lid()),
-            sled::Error::Corruption { at: None, .. } => "db is damaged".to_owned(),
-            _ => error.to_string(),
-        })
+        match &error {
+            sled::Error::Corruption { at: Some(at), .. } => {
+                Self::Damaged(format!("db is damaged at byte {}", at.lid()))
+            }
+            sled::Error::Corruption { at: None, .. } => Self::Damaged("db is damaged".to_owned()),
+            sled::Error::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
+                Self::Damaged("db is damaged: the file is truncated".to_owned())
+            }
+            _ => Self::State(error.to_string()),
+        }
     }
+}
+
+/// Whether a read failed because the device cannot return the data, as for a bad sector, or because the file
+/// system's own checksum does not match.
+#[must_use]
+pub fn is_media_error(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
 }
 
 const DISK_FULL_ADVICE: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
@@ -163,7 +187,11 @@ pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T
     outcome.unwrap_or_else(|_| {
         let message = PANIC_MESSAGE.take();
         let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
-        Err(ReadError::State(format!("panic in the state database: {message}")).into())
+        let message = format!("panic in the state database: {message}");
+        // sled also panics when a system call fails.
+        let is_os_error = message.contains("Os {") || message.contains("os error");
+        let is_failure = is_os_error || disk_full_advice(&message).is_some();
+        Err(if is_failure { ReadError::State(message) } else { ReadError::Damaged(message) }.into())
     })
 }
 

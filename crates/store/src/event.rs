@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_types::LogId;
+use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
+use crate::ReadError;
 use crate::state::recovery::Recovered;
 
 /// Which events an appended entry needs. Every event wakes the owner, so `Written` is sent only on request.
@@ -45,6 +47,20 @@ pub enum StoreEvent {
         /// The operation that failed, its file, and the cause.
         error: String,
     },
+    /// Data on disk does not verify. Whatever reads the data reports this: a `Reader`, a `Backup`, the
+    /// checkpoint thread or the scrub. The same damage may be reported more than once. The rest of the store
+    /// still works, unless `Store::has_failed`.
+    Damaged {
+        /// The file or row, and what is wrong with it.
+        error: String,
+    },
+    /// The scrub has read more of the data directory.
+    Scrubbed {
+        /// The bytes read since the previous such event.
+        bytes: u64,
+        /// Whether that completed a pass over the directory.
+        is_pass_complete: bool,
+    },
     /// A checkpoint is durable, and the journal segments that it covers were purged.
     Checkpointed {
         /// The last entry that it covers.
@@ -66,6 +82,25 @@ pub enum StoreEvent {
     Compacted(Compacted),
     /// The disk monitor measured the free space.
     DiskChecked(DiskCheck),
+}
+
+/// Sends [`StoreEvent::Damaged`]. It does not keep the channel open. The default reports to nobody.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DamageReporter(Option<WeakUnboundedSender<StoreEvent>>);
+
+impl DamageReporter {
+    pub(crate) fn new(events: &UnboundedSender<StoreEvent>) -> Self {
+        Self(Some(events.downgrade()))
+    }
+
+    /// Reports `error` if it is damage.
+    pub(crate) fn report(&self, error: &ReadError) {
+        if error.is_damage()
+            && let Some(events) = self.0.as_ref().and_then(WeakUnboundedSender::upgrade)
+        {
+            _ = events.send(StoreEvent::Damaged { error: error.to_string() });
+        }
+    }
 }
 
 /// The result of a compaction.

@@ -35,7 +35,7 @@ pub use backup::{
     stage_snapshot, verify,
 };
 pub use encoding::entry::EntryBuilder;
-pub use error::{OpenError, ReadError};
+pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use journal::{
     ClusterConfigFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote,

@@ -18,6 +18,7 @@ use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
 use crate::encoding::to_u64;
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::{self, Context};
+use crate::event::DamageReporter;
 use crate::memtable::{Memtable, MemtableLookup, drop_in_background};
 use crate::state::recovery::{self, Recovered};
 use crate::state::{SharedStateDb, StateDb, compaction};
@@ -173,6 +174,12 @@ impl Store {
         self.checkpointer.roll_back();
     }
 
+    /// Whether the journal thread or the checkpoint thread has stopped because of an error.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.progress.has_failed()
+    }
+
     /// Whether a rollback is in progress.
     #[must_use]
     pub fn is_rolling_back(&self) -> bool {
@@ -226,6 +233,8 @@ impl Store {
             | StoreEvent::Durable { .. }
             | StoreEvent::Truncated { .. }
             | StoreEvent::Failed { .. }
+            | StoreEvent::Scrubbed { .. }
+            | StoreEvent::Damaged { .. }
             | StoreEvent::Compacted(_) => {}
         }
     }
@@ -454,8 +463,8 @@ fn open_state(
     let recovered =
         error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
     let (Recovered { snapshot, cold_ends }, sweeps) = recovered;
-    let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)));
     let (sender, events) = unbounded_channel();
+    let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)).reporting_to(DamageReporter::new(&sender)));
     let env = (&disk, &shared.threads);
     let opened = journal::open(env, &journal, options, snapshot.applied, sender.clone())?;
     let journal::OpenedJournal { journal: journal_handle, replay, bytes } = opened;

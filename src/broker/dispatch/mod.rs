@@ -313,7 +313,7 @@ fn refill_read_ahead(
 pub(crate) fn on_read_ahead_finished(state: &mut State, read: ReadResult) -> Result<(), Stopped> {
     state.verify_read(&read)?;
     let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
-    let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
+    let messages = messages?;
     if let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) {
         queue_consumers.read_ahead.on_read_finished(sub_queue, first, kind, messages);
         state.schedule_mut().schedule_dispatch(id);

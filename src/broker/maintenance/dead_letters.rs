@@ -179,7 +179,7 @@ impl DeadLetters {
     ) -> Result<(), Stopped> {
         self.is_read_in_flight = false;
         let ReadResult { queue: id, sub_queue, first, messages, .. } = read;
-        let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
+        let messages = messages?;
         let Some(queue) = state.engine().queue(id) else { return Ok(()) };
         let is_dead = |sequence| queue.delivery_state(sequence).is_some_and(DeliveryState::is_dead);
         let is_found = messages.first().is_some_and(|message| message.sequence == first);
@@ -187,9 +187,7 @@ impl DeadLetters {
             && is_dead(first)
             && matches!(state.store().lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
         {
-            return Err(Stopped::Store(
-                format!("message {first} of queue {} is missing from the state files", id.0).into(),
-            ));
+            return Err(Stopped::missing_message(id, first));
         }
         if let DeadLetterTarget::Queue(target_id) = state.engine().dead_letter_target(queue)
             && let Some(target) = state.engine().queue(target_id)

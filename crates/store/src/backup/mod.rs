@@ -13,7 +13,7 @@ mod restore;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bbq_types::{LogId, QueueId, Sequence, WallTime};
 use bytes::Bytes;
@@ -23,11 +23,12 @@ pub use restore::{
 };
 use tokio::sync::oneshot;
 
-use crate::encoding::to_u64;
+use crate::encoding::{chunk, to_u64};
 use crate::env::Spool;
 use crate::env::tree::Tree;
 use crate::error::catch_panic;
-use crate::state::{StateDb, chunk_key};
+use crate::event::DamageReporter;
+use crate::state::{StateDb, chunk_key, corrupt};
 use crate::{ReadError, blobs};
 
 /// Pins data against removal until the last clone is dropped.
@@ -49,7 +50,9 @@ pub struct BackupRequest {
 
 /// A backup in progress, read with [`Backup::next_bytes`]. Pins the messages that it needs until dropped.
 pub struct Backup {
-    state: Arc<StateDb>,
+    /// Weak, so that a slow reader cannot keep the data directory locked after the store has closed.
+    state: Weak<StateDb>,
+    damage: DamageReporter,
     /// A temporary file with the backup's header and the blocks of all trees that are updated in place. The
     /// trees were copied when the backup started.
     spool: Box<dyn Spool>,
@@ -85,7 +88,8 @@ struct NextBlock {
 impl Backup {
     /// Starts a backup of the last checkpoint. Nothing may write to `state` during this call.
     pub(crate) fn begin(
-        state: Arc<StateDb>,
+        state: &Arc<StateDb>,
+        damage: DamageReporter,
         applied: LogId,
         created_at: WallTime,
         messages_bytes: u64,
@@ -123,7 +127,8 @@ impl Backup {
             state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
         let total_bytes = spooled_bytes + messages_bytes;
         Ok(Self {
-            state,
+            state: Arc::downgrade(state),
+            damage,
             spool,
             spooled_bytes,
             encoder,
@@ -143,24 +148,27 @@ impl Backup {
     /// Returns the next bytes of the backup file, or `None` at its end. Blocking.
     ///
     /// # Errors
-    /// Fails if the state database or a blob file is unreadable or corrupt.
+    /// Fails if the store was closed, or if the state database or a blob file is unreadable or corrupt.
+    /// Damage is also sent to the store's owner as a `StoreEvent::Damaged`.
     pub fn next_bytes(&mut self) -> Result<Option<Bytes>, ReadError> {
-        catch_panic(|| self.read_next())
+        let state = self.state.upgrade();
+        let state = state.ok_or_else(|| ReadError::State("it was closed during the backup".to_owned()))?;
+        catch_panic(|| self.read_next(&state)).inspect_err(|error| self.damage.report(error))
     }
 
-    fn read_next(&mut self) -> Result<Option<Bytes>, ReadError> {
+    fn read_next(&mut self, state: &StateDb) -> Result<Option<Bytes>, ReadError> {
         loop {
             let bytes = match self.stage.clone() {
                 BackupStage::Spool => self.read_spool()?,
                 BackupStage::Chunks(from) => {
                     let NextBlock { block, resume_key } =
-                        self.next_block("chunks", &self.state.chunks.clone(), from)?;
+                        self.next_block(state, "chunks", &state.chunks, from)?;
                     self.stage = resume_key.map_or(BackupStage::Parts(Vec::new()), BackupStage::Chunks);
                     block
                 }
                 BackupStage::Parts(from) => {
                     let NextBlock { block, resume_key } =
-                        self.next_block("parts", &self.state.parts.clone(), from)?;
+                        self.next_block(state, "parts", &state.parts, from)?;
                     self.stage = resume_key.map_or(BackupStage::Trailer, BackupStage::Parts);
                     block
                 }
@@ -188,7 +196,13 @@ impl Backup {
     }
 
     /// Encodes the next block of `tree`, starting at the key `from`.
-    fn next_block(&mut self, name: &str, tree: &Tree, from: Vec<u8>) -> Result<NextBlock, ReadError> {
+    fn next_block(
+        &mut self,
+        state: &StateDb,
+        name: &'static str,
+        tree: &Tree,
+        from: Vec<u8>,
+    ) -> Result<NextBlock, ReadError> {
         let mut rows = BlockBuilder::new(name);
         let mut from = Some(from);
         while let Some(begin) = from.take() {
@@ -206,7 +220,10 @@ impl Backup {
                         resume_key: Some(key.to_vec()),
                     });
                 }
-                if let Some(value) = self.state.resolve_value(&key, value)? {
+                if let Some(value) = state.resolve_value(&key, value)? {
+                    // Otherwise a damaged inline value would be copied under a valid block checksum.
+                    chunk::verify_checksum(&value, chunk.first)
+                        .map_err(|malformed| corrupt(name, chunk, malformed))?;
                     rows.push(&key, &value);
                 }
             }

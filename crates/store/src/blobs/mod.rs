@@ -22,6 +22,7 @@ use crate::ReadError;
 use crate::encoding::{Malformed, to_usize};
 use crate::env::Disk;
 use crate::env::tree::Tree;
+use crate::error::is_media_error;
 
 /// The `meta` key that holds the number of the newest blob file.
 pub(crate) const LAST_FILE_KEY: &[u8] = b"bodies";
@@ -92,6 +93,9 @@ impl BlobFiles {
                 io::ErrorKind::NotFound => self.damage_error(file, offset, Malformed("the file is missing")),
                 io::ErrorKind::UnexpectedEof => {
                     self.damage_error(file, offset, Malformed("the file is truncated"))
+                }
+                _ if is_media_error(&error) => {
+                    self.damage_error(file, offset, Malformed("the disk cannot read it"))
                 }
                 _ => io_error("read", &path, &error),
             }),

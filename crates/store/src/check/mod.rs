@@ -195,7 +195,9 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         });
         match result {
             Ok(()) => applied = Some(report.applied),
-            Err(ReadError::State(reason)) => report.add_damage(&file, "the trees".to_owned(), reason),
+            Err(ReadError::State(reason) | ReadError::Damaged(reason)) => {
+                report.add_damage(&file, "the trees".to_owned(), reason);
+            }
             Err(error @ (ReadError::Corrupt { .. } | ReadError::BlobFile { .. })) => {
                 report.add_damage(&file, "the trees".to_owned(), error.to_string());
             }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blobs::{self, Pointer};
 use crate::encoding::to_u64;
+use crate::event::DamageReporter;
 use crate::state::StateDb;
 use crate::state::blob_writer::BlobWriter;
 use crate::{ReadError, StoreOptions};
@@ -69,14 +70,24 @@ impl BlobGc {
         !self.candidates.is_empty()
     }
 
-    pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
+    pub(super) fn step(
+        &mut self,
+        state: &StateDb,
+        options: &StoreOptions,
+        damage: &DamageReporter,
+    ) -> Result<(), ReadError> {
         self.update_candidates(state);
         let mut writer = BlobWriter::new(state, options.blob_file_bytes());
         let (mut emptied_files, mut rows_examined, mut moved_bytes) = (Vec::new(), 0, 0);
         for _ in 0..FILES_PER_STEP {
             let Some(file) = self.candidates.pop_first() else { break };
             self.waiting_for_space.remove(&file);
-            let Some((keys, total_bytes)) = skip_if_corrupt(state.blobs.read_index(file))? else { continue };
+            let index = state.blobs.read_index(file);
+            // A candidate may have been deleted already.
+            if index.is_err() && !state.meta.contains_key(blobs::file_key(file))? {
+                continue;
+            }
+            let Some((keys, total_bytes)) = skip_if_corrupt(index, damage)? else { continue };
             rows_examined += keys.len();
             let live = find_live_values(state, file, keys)?;
             // Leave half of the disk space reserve free, so that acks and purges can still write.
@@ -87,7 +98,8 @@ impl BlobGc {
                 moved_bytes += live.bytes;
                 let copy =
                     |(key, pointer): &(Vec<u8>, Pointer)| writer.put(key, state.blobs.read(key, pointer)?);
-                emptied_files.extend(skip_if_corrupt(live.rows.iter().try_for_each(copy))?.map(|()| file));
+                emptied_files
+                    .extend(skip_if_corrupt(live.rows.iter().try_for_each(copy), damage)?.map(|()| file));
             } else {
                 self.waiting_for_space.insert(file, free_bytes_needed);
             }
@@ -119,10 +131,10 @@ fn find_live_values(state: &StateDb, file: u64, keys: Vec<Vec<u8>>) -> Result<Li
     Ok(live)
 }
 
-/// Logs blob file corruption and returns `None`. The file is kept, because its other values may be readable.
-fn skip_if_corrupt<T>(result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+/// Reports a damaged blob file and returns `None`. The file is kept: its other values may be readable.
+fn skip_if_corrupt<T>(result: Result<T, ReadError>, damage: &DamageReporter) -> Result<Option<T>, ReadError> {
     if let Err(error @ ReadError::BlobFile { .. }) = &result {
-        tracing::warn!(%error, "skipping garbage collection of a corrupt blob file");
+        damage.report(error);
         return Ok(None);
     }
     result.map(Some)

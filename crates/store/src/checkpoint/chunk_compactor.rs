@@ -19,6 +19,7 @@ use crate::blobs::Pointer;
 use crate::encoding::record::DeliveryStates;
 use crate::encoding::rows::ChunkKey;
 use crate::encoding::{chunk, to_u64};
+use crate::event::DamageReporter;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::{StateDb, chunk_info, chunk_key, corrupt};
 use crate::{ReadError, StoreOptions};
@@ -51,7 +52,12 @@ impl ChunkCompactor {
             >= to_u64(options.blob_file_bytes()).saturating_add(options.reserve_bytes / 2)
     }
 
-    pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
+    pub(super) fn step(
+        &mut self,
+        state: &StateDb,
+        options: &StoreOptions,
+        damage: &DamageReporter,
+    ) -> Result<(), ReadError> {
         let mut writer = BlobWriter::new(state, options.blob_file_bytes());
         let mut bytes_read = 0;
         for _ in 0..CHUNKS_PER_STEP {
@@ -70,8 +76,8 @@ impl ChunkCompactor {
                     state.blobs.record_garbage(&encoded_key, Some(row));
                 }
                 Ok(None) => {}
-                Err(error @ ReadError::State(_)) => return Err(error),
-                Err(error) => tracing::warn!(%error, "skipping compaction of a corrupt chunk"),
+                Err(error) if error.is_damage() => damage.report(&error),
+                Err(error) => return Err(error),
             }
             if bytes_read >= options.blob_file_bytes() {
                 break;

@@ -85,7 +85,7 @@ impl Checkpointer {
 
     fn request(&self, request: CheckpointRequest) {
         if let Some(requests) = &self.requests {
-            // If the thread has exited, it has already sent `StoreEvent::Failed`.
+            // If the thread has exited, it has already sent `StoreEvent::Failed` or `Damaged`.
             let _ = requests.send(request);
         }
     }
@@ -105,16 +105,18 @@ enum CheckpointError {
     /// The journal failed or was closed. The journal thread reports its own failures.
     Journal,
     Failed(String),
+    /// Stored data that the thread needs does not verify.
+    Damaged(String),
 }
 
 impl From<ReadError> for CheckpointError {
     fn from(error: ReadError) -> Self {
-        Self::Failed(error.to_string())
+        if error.is_damage() { Self::Damaged(error.to_string()) } else { Self::Failed(error.to_string()) }
     }
 }
 
 impl From<sled::Error> for CheckpointError {
     fn from(error: sled::Error) -> Self {
-        Self::Failed(error.to_string())
+        ReadError::from(error).into()
     }
 }

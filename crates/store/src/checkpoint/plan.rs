@@ -393,7 +393,7 @@ fn collect_changed_chunks(
             (Some(chunk), _) => _ = chunks.insert(chunk.key.first, chunk),
             (None, Delta::Settled) => {}
             (None, Delta::Tracked(_)) => {
-                return Err(CheckpointError::Failed(format!(
+                return Err(CheckpointError::Damaged(format!(
                     "message {sequence} of queue {} was leased but is not stored",
                     id.queue.0
                 )));

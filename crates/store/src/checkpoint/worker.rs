@@ -95,6 +95,11 @@ impl CheckpointWorker {
                 let error = with_advice(format!("checkpoint failed in {}: {reason}", path.display()));
                 _ = events.send(StoreEvent::Failed { error });
             }
+            Err(CheckpointError::Damaged(reason)) => {
+                progress.fail();
+                let error = format!("checkpoint failed in {}: {reason}", path.display());
+                _ = events.send(StoreEvent::Damaged { error });
+            }
         }
     }
 
@@ -202,8 +207,11 @@ impl CheckpointWorker {
         let BackupRequest { data_pin, journal_pin, created_at, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
+        let damage = &self.shared.damage;
+        let begin =
+            || Backup::begin(&self.state, damage.clone(), applied, created_at, messages_bytes, data_pin);
         // If the requester is gone, the backup is dropped and releases its pin.
-        let _ = reply.send(Backup::begin(self.state.clone(), applied, created_at, messages_bytes, data_pin));
+        let _ = reply.send(catch_panic(begin).inspect_err(|error| damage.report(error)));
         Ok(())
     }
 
@@ -247,7 +255,7 @@ impl CheckpointWorker {
     async fn run_sweep_step(&mut self) -> Result<(), CheckpointError> {
         self.yield_point().await;
         if let Some(sweep) = self.sweeps.last_mut()
-            && sweep::step(&self.state, sweep)?
+            && catch_panic(|| sweep::step(&self.state, sweep))?
         {
             self.sweeps.pop();
         }
@@ -263,10 +271,10 @@ impl CheckpointWorker {
     async fn reclaim_space(&mut self, blob_gc: &mut BlobGc) -> Result<(), CheckpointError> {
         if self.may_compact_chunks() {
             self.yield_point().await;
-            self.chunk_compactor.step(&self.state, &self.options)?;
+            catch_panic(|| self.chunk_compactor.step(&self.state, &self.options, &self.shared.damage))?;
         }
         self.yield_point().await;
-        Ok(blob_gc.step(&self.state, &self.options)?)
+        Ok(catch_panic(|| blob_gc.step(&self.state, &self.options, &self.shared.damage))?)
     }
 
     /// Reloads the last checkpoint, as at startup.
@@ -292,7 +300,7 @@ impl CheckpointWorker {
             memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
         for id in changed_queues.collect::<BTreeSet<_>>() {
             self.yield_point().await;
-            self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan)?;
+            catch_panic(|| self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan))?;
         }
         for &id in &memtable.deleted_queues {
             if self.state.queue(id)?.is_some() {

@@ -221,6 +221,8 @@ impl Journal {
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
             | StoreEvent::Checkpointed { .. }
+            | StoreEvent::Scrubbed { .. }
+            | StoreEvent::Damaged { .. }
             | StoreEvent::Compacted(_)
             | StoreEvent::DiskChecked(_)
             | StoreEvent::RolledBack(_)

@@ -173,7 +173,7 @@ fn compare_per_queue(
 }
 
 fn mismatch_error(description: &str) -> ReadError {
-    ReadError::State(format!(
+    ReadError::Damaged(format!(
         "{description}: checksum mismatch; rows are missing, modified, or older than the last checkpoint"
     ))
 }

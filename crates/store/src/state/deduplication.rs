@@ -140,7 +140,7 @@ pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds,
     for row in &state.ids {
         let (key, value) = row?;
         let entry =
-            decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
+            decode(&key, &value).map_err(|malformed| ReadError::Damaged(format!("ids: {malformed}")))?;
         let queue = queues.binary_search_by_key(&entry.0, |queue| queue.id).ok().map(|index| &queues[index]);
         match queue {
             Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&entry.1) => {

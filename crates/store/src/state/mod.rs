@@ -32,6 +32,7 @@ use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{Input, Malformed, chunk};
 use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
+use crate::event::DamageReporter;
 use crate::{OpenError, ReadError, StoreOptions};
 
 /// The maximum number of bytes to write between two calls of `StateDb::flush`. sled itself writes several
@@ -250,8 +251,9 @@ impl StateDb {
     /// The last applied entry and the engine record of the checkpoint, or zeros if there is none yet.
     pub(crate) fn applied(&self) -> Result<(LogId, EngineRecord), ReadError> {
         let row = self.meta.get(rows::STATE_KEY)?;
-        let decode =
-            |row: IVec| rows::decode_state(&row).map_err(|error| ReadError::State(format!("meta: {error}")));
+        let decode = |row: IVec| {
+            rows::decode_state(&row).map_err(|error| ReadError::Damaged(format!("meta: {error}")))
+        };
         row.map_or(Ok(Default::default()), decode)
     }
 
@@ -306,7 +308,7 @@ impl StateDb {
     /// The highest blob file number in use, or 0 if none was ever written.
     pub(crate) fn last_blob_file(&self) -> Result<u64, ReadError> {
         let number = self.meta.get(blobs::LAST_FILE_KEY)?.map_or(Ok(0), |row| Input::new(&row).u64());
-        number.map_err(|error| ReadError::State(format!("meta: {error}")))
+        number.map_err(|error| ReadError::Damaged(format!("meta: {error}")))
     }
 
     /// The last chunk of a sub-queue whose first sequence is at most `sequence`.
@@ -388,11 +390,11 @@ pub(crate) fn corrupt(tree: &'static str, key: ChunkKey, malformed: Malformed) -
 }
 
 pub(crate) fn chunk_key(key: &[u8]) -> Result<ChunkKey, ReadError> {
-    ChunkKey::decode(key).map_err(|error| ReadError::State(format!("invalid key: {error}")))
+    ChunkKey::decode(key).map_err(|error| ReadError::Damaged(format!("invalid key: {error}")))
 }
 
 fn decode_queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {
-    rows::decode_queue(key, row).map_err(|error| ReadError::State(format!("queues: {error}")))
+    rows::decode_queue(key, row).map_err(|error| ReadError::Damaged(format!("queues: {error}")))
 }
 
 /// How many times `SharedStateDb::replace` polls for readers to finish.
@@ -408,6 +410,7 @@ pub(crate) struct SharedStateDb {
     /// The database, or an error if reopening it after a swap failed. That error is fatal for the store.
     state: RwLock<Result<Arc<StateDb>, String>>,
     pub(crate) threads: Arc<dyn Threads>,
+    pub(crate) damage: DamageReporter,
     /// Keeps the directory locked during a swap, and after a failed one.
     _directory: Option<Arc<Directory>>,
 }
@@ -415,7 +418,16 @@ pub(crate) struct SharedStateDb {
 impl SharedStateDb {
     pub(crate) fn new(state: Arc<StateDb>) -> Self {
         let (threads, directory) = (Arc::clone(&state.threads), state.directory());
-        Self { state: RwLock::new(Ok(state)), threads, _directory: directory }
+        Self {
+            state: RwLock::new(Ok(state)),
+            threads,
+            damage: DamageReporter::default(),
+            _directory: directory,
+        }
+    }
+
+    pub(crate) fn reporting_to(self, damage: DamageReporter) -> Self {
+        Self { damage, ..self }
     }
 
     /// Returns the database for one read. Blocks during a swap.

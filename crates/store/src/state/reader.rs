@@ -19,7 +19,7 @@ use crate::encoding::rows::ChunkKey;
 use crate::error::catch_panic;
 
 /// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
-/// exists.
+/// exists. Damage that a read finds is also sent to the store's owner as a `StoreEvent::Damaged`.
 #[derive(Clone, Debug)]
 pub struct Reader {
     shared: Arc<SharedStateDb>,
@@ -37,7 +37,7 @@ impl Reader {
 
     fn read<T>(&self, read: impl FnOnce(&ReadTransaction) -> Result<T, ReadError>) -> Result<T, ReadError> {
         let transaction = ReadTransaction { state: self.shared.get()? };
-        catch_panic(|| read(&transaction))
+        catch_panic(|| read(&transaction)).inspect_err(|error| self.shared.damage.report(error))
     }
 
     /// Runs `job` on a blocking thread. It runs even if the returned future is dropped.

@@ -89,7 +89,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
     let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
     let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
-        .map_err(|malformed| ReadError::State(format!("producers: {malformed}")))?;
+        .map_err(|malformed| ReadError::Damaged(format!("producers: {malformed}")))?;
     Ok(Snapshot {
         applied,
         engine,
@@ -111,7 +111,7 @@ fn decode_rows<T>(
 ) -> Result<Vec<T>, ReadError> {
     let row = |row: Result<(sled::IVec, sled::IVec), sled::Error>| {
         let (key, value) = row?;
-        decode(&key, &value).map_err(|malformed| ReadError::State(format!("{name}: {malformed}")))
+        decode(&key, &value).map_err(|malformed| ReadError::Damaged(format!("{name}: {malformed}")))
     };
     tree.iter().map(row).collect()
 }

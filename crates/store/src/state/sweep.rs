@@ -52,7 +52,7 @@ pub(crate) fn load_sweeps(state: &StateDb) -> Result<Vec<Sweep>, ReadError> {
     let mut sweeps = Vec::new();
     for row in &state.sweeps {
         let (key, value) = row?;
-        let damaged = |malformed| ReadError::State(format!("sweeps: {malformed}"));
+        let damaged = |malformed| ReadError::Damaged(format!("sweeps: {malformed}"));
         let (sub_queue, from) = rows::decode_sweep_key(&key).map_err(damaged)?;
         sweeps.push(Sweep::new(sub_queue, from, rows::decode_sweep_end(&value).map_err(damaged)?));
     }

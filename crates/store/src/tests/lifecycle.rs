@@ -346,6 +346,8 @@ fn a_checkpoint_without_its_queue_record_fails() {
             | StoreEvent::Durable { .. }
             | StoreEvent::Truncated { .. }
             | StoreEvent::RolledBack(_)
+            | StoreEvent::Scrubbed { .. }
+            | StoreEvent::Damaged { .. }
             | StoreEvent::Compacted(_)
             | StoreEvent::DiskChecked(_) => {}
         }

@@ -133,10 +133,10 @@ impl Expiry {
         &mut self,
         state: &mut State,
         batch: &mut Batch,
-        read: Result<Window, String>,
+        read: Result<Window, Stopped>,
     ) -> Result<(), Stopped> {
         self.reading = None;
-        let window = read.map_err(|error| Stopped::Store(error.into()))?;
+        let window = read?;
         self.examine(state, batch, &window);
         self.update_timer(state, window.queue());
         Ok(())
