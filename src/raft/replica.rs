@@ -71,7 +71,8 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
     let mut engine = Engine::restore(snapshot.engine, snapshot.queues, snapshot.tracked)
         .with_topics(snapshot.topics, snapshot.bindings)
         .with_transactions(snapshot.transactions)
-        .with_producers(snapshot.producers);
+        .with_producers(snapshot.producers)
+        .with_tokens(snapshot.tokens);
     for (queue, sequence, id, at) in snapshot.deduplication_ids {
         engine.restore_deduplication_id(queue, sequence, at, id);
     }

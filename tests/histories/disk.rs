@@ -126,12 +126,14 @@ impl Disk {
             bindings,
             transactions,
             producers,
+            tokens,
             deduplication_ids,
         } = snapshot;
         let mut engine = Engine::restore(engine, queues, tracked)
             .with_topics(topics, bindings)
             .with_transactions(transactions)
-            .with_producers(producers);
+            .with_producers(producers)
+            .with_tokens(tokens);
         for (queue, sequence, id, at) in deduplication_ids {
             engine.restore_deduplication_id(queue, sequence, at, id);
         }

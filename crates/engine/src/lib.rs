@@ -22,6 +22,7 @@ mod removal;
 mod requeue;
 mod routing;
 mod sessions;
+mod tokens;
 mod topic;
 mod transactions;
 
@@ -43,6 +44,7 @@ pub use outcome::{
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
 pub use queue::{Depth, Eligibility, Queue, ReadyClass};
+use tokens::Tokens;
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;
@@ -50,7 +52,7 @@ use transactions::Transactions;
 /// How many lease owners of deleted queues each command cleans up.
 const OWNERS_SWEPT_PER_COMMAND: usize = 256;
 
-/// The replicated state: queues, leases, topics, and the results retained for retries.
+/// The replicated state: queues, leases, topics, access tokens, and the results retained for retries.
 #[derive(Debug, Default)]
 pub struct Engine {
     record: EngineRecord,
@@ -63,6 +65,7 @@ pub struct Engine {
     topics: Topics,
     transactions: Transactions,
     producers: Producers,
+    tokens: Tokens,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     dirty_queues: BTreeSet<QueueId>,
     /// The number of deduplication ids in all queues.
@@ -198,6 +201,7 @@ impl Engine {
         self.topics.take_dirty(&mut dirty);
         self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
+        self.tokens.take_dirty(&mut dirty);
         dirty
     }
 
@@ -210,6 +214,7 @@ impl Engine {
         self.topics.hash(hasher);
         self.transactions.hash(hasher);
         self.producers.hash(hasher);
+        self.tokens.hash(hasher);
     }
 
     /// Applies `command` at time `now` and appends its side effects to `effects`.
@@ -266,6 +271,7 @@ impl Engine {
             Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings, effects),
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
+            Command::ChangeTokens(changes) => self.tokens.change(changes),
         }
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::backup::fuzzing::RepairLevel;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{chunk, entry, producer, topic, transaction};
+use crate::encoding::{chunk, entry, producer, token, topic, transaction};
 use crate::state::deduplication;
 use crate::{backup, journal};
 
@@ -57,7 +57,7 @@ pub fn records(bytes: &[u8]) {
             }
         }
         3 => _ = deduplication::decode(key, value),
-        4 => _ = topic::decode_topic(key, value),
+        4 => _ = (topic::decode_topic(key, value), token::decode(key, value)),
         5 => {
             if let Ok((binding_key, binding)) = topic::decode_binding(key, value) {
                 let reencoded = topic::encode_binding(&binding);

@@ -31,8 +31,8 @@ mod state;
 mod store;
 
 pub use backup::{
-    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, install_snapshot, restore, restore_with_env,
-    stage_snapshot, verify,
+    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, install_snapshot, restore,
+    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
 pub use encoding::entry::EntryBuilder;
 pub use error::{OpenError, ReadError, is_media_error};

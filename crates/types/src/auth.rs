@@ -144,7 +144,7 @@ impl Permission {
     /// All permissions, from least to most privileged.
     pub const ALL: [Self; 4] = [Self::Publish, Self::Consume, Self::Manage, Self::Admin];
 
-    /// The lower-case name used in token files and messages.
+    /// The lower-case name used in stored tokens and in messages.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

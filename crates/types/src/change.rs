@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::{
     Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, Producer, ProducerName,
     QueueId, QueueRecord, Sequence, SubQueue, Timestamp, TopicName, Transaction,
@@ -83,17 +85,20 @@ pub struct DirtyRecords {
     /// Keyed by commit order.
     pub transactions: BTreeMap<u64, Option<Transaction>>,
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
+    /// The row of each access token, by id.
+    pub tokens: BTreeMap<String, Option<Bytes>>,
 }
 
 impl DirtyRecords {
     /// Adds `later`, whose records replace those with the same key.
     pub fn merge(&mut self, later: Self) {
-        let Self { queues, topics, bindings, transactions, producers } = later;
+        let Self { queues, topics, bindings, transactions, producers, tokens } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
         self.bindings.extend(bindings);
         self.transactions.extend(transactions);
         self.producers.extend(producers);
+        self.tokens.extend(tokens);
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{
     Binding, ClockOffset, Consumer, Content, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
-    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TopicName,
+    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TokenChange, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
@@ -231,6 +231,8 @@ pub enum Command {
         limit: u32,
     },
     Topic(TopicCommand),
+    /// Writes and deletes access tokens atomically.
+    ChangeTokens(Vec<TokenChange>),
     /// Records that the wall clock was adjusted.
     SetClock {
         offset: ClockOffset,

@@ -20,6 +20,7 @@ mod retry;
 mod sequence_set;
 mod settings;
 mod time;
+mod token;
 mod topic;
 
 pub use auth::{CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission};
@@ -56,6 +57,7 @@ pub use settings::{
     LimitExceeded, LimitUnit, Limits, Ordering, Overflow, QueueSettings, SettingsError, SettingsField,
 };
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};
+pub use token::{TokenChange, TokenRows};
 pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PatternWord, RoutingError, RoutingKey,
     RoutingPattern, TopicName,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | version u32 = 3 | created at u64 (ms) | term u64 | index u64 | crc u32 |
+//! header  | magic "BBQBACK\0" | version u32 = 4 | created at u64 (ms) | term u64 | index u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
 //! kind 2  | row count u64 | byte count u64 | hash u64 |      the trailer
@@ -23,7 +23,7 @@ use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
 /// The only file version that this build reads and writes. The file holds rows as they are stored, so it must
 /// rise whenever their encoding changes.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 pub(super) const HEADER_BYTES: usize = 40;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
@@ -334,7 +334,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x03".to_vec(),
+            b"BBQBACK\0\0\0\0\x04".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],

@@ -19,7 +19,8 @@ use bbq_types::{LogId, QueueId, Sequence, WallTime};
 use bytes::Bytes;
 use file::{BackupHeader, BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
 pub use restore::{
-    BackupInfo, RestoreError, install_snapshot, restore, restore_with_env, stage_snapshot, verify,
+    BackupInfo, RestoreError, install_snapshot, restore, restore_keeping_tokens, restore_with_env,
+    stage_snapshot, verify,
 };
 use tokio::sync::oneshot;
 

@@ -2,6 +2,9 @@
 //!
 //! The directory is built under a temporary name, fsynced and then renamed, so the target is either complete
 //! or untouched.
+//!
+//! A restore leaves out the access tokens unless it is asked to keep them, because those that were revoked
+//! after the backup would be valid again.
 
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -9,13 +12,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_types::{Epoch, LogId, WallTime};
+use sled::transaction::TransactionError;
 
 use super::file::{Block, DecodeError, Decoder, VERSION};
 use crate::directory::{self, Directory};
 use crate::encoding::rows::{self, ChunkKey};
+use crate::env::tree;
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::Context as _;
 use crate::state::blob_writer::BlobWriter;
+use crate::state::checksums::Checksums;
 use crate::state::{BYTES_PER_FLUSH, StateDb};
 use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 
@@ -23,6 +29,15 @@ use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 /// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
 /// restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
+
+/// What a backup file is loaded for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// An exact copy of the state, for another node.
+    Snapshot,
+    Restore,
+    RestoreKeepingTokens,
+}
 
 /// A summary of a backup's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,8 +98,8 @@ pub enum RestoreError {
     },
 }
 
-/// Creates the data directory `directory` from a backup file. Calls `progress` with the bytes read and the
-/// file size. Blocking.
+/// Creates the data directory `directory` from a backup file, without its access tokens. Calls `progress`
+/// with the bytes read and the file size. Blocking.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -94,13 +109,36 @@ pub fn restore(
     options: &StoreOptions,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
+    restore_for(Purpose::Restore, file, directory, options, &mut progress)
+}
+
+/// Like [`restore`], but keeps the access tokens, including those that were revoked after the backup.
+///
+/// # Errors
+/// See [`RestoreError`].
+pub fn restore_keeping_tokens(
+    file: &Path,
+    directory: &Path,
+    options: &StoreOptions,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<BackupInfo, RestoreError> {
+    restore_for(Purpose::RestoreKeepingTokens, file, directory, options, &mut progress)
+}
+
+fn restore_for(
+    purpose: Purpose,
+    file: &Path,
+    directory: &Path,
+    options: &StoreOptions,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<BackupInfo, RestoreError> {
     ensure_empty(directory)?;
     let temporary = temporary_path(directory);
     if temporary.is_dir() {
         // Left over from an interrupted restore.
         fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
-    let build_result = build_directory(file, &temporary, options, &mut progress);
+    let build_result = build_directory(purpose, file, &temporary, options, progress);
     let result = build_result.and_then(|info| {
         fs::rename(&temporary, directory).context("rename", &temporary)?;
         directory::sync(&OsEnv, parent(directory))?;
@@ -132,7 +170,7 @@ pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Resul
         directory::create(&*disk, path)?;
     }
     let staged_db = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
-    let info = load_backup(&staged_db, &state, file, (0, options), &mut |_, _| {})?;
+    let info = load_backup(&staged_db, &state, file, (Purpose::Snapshot, options), &mut |_, _| {})?;
     drop(staged_db);
     journal::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
     Ok(info)
@@ -189,6 +227,7 @@ fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
 }
 
 fn build_directory(
+    purpose: Purpose,
     file: &Path,
     temporary: &Path,
     options: &StoreOptions,
@@ -197,7 +236,7 @@ fn build_directory(
     let directory = Directory::open(Arc::new(OsEnv), temporary, options.sled_segment_bytes)?;
     let journal = directory.journal();
     let state = StateDb::open(directory, options)?;
-    let info = load_backup(&state, temporary, file, (EPOCH_SKIP, options), progress)?;
+    let info = load_backup(&state, temporary, file, (purpose, options), progress)?;
     journal::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
     drop(state);
     directory::sync(&OsEnv, temporary)?;
@@ -210,23 +249,30 @@ fn build_directory(
 /// See [`RestoreError`]. The contents of `env` are unusable after an error.
 pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let state = StateDb::with_env(env)?;
-    let info = load_backup(&state, &env.journal, file, (EPOCH_SKIP, options), &mut |_, _| {})?;
+    let info = load_backup(&state, &env.journal, file, (Purpose::Restore, options), &mut |_, _| {})?;
     journal::create_after(&*env.disk, &env.journal, info.applied, options.segment_bytes)?;
     Ok(info)
 }
 
-/// Loads a backup file into an empty state database and advances its epoch by `epoch_increment`.
+/// Loads a backup file into an empty state database.
 fn load_backup(
     state: &StateDb,
     path: &Path,
     file: &Path,
-    (epoch_increment, options): (u32, &StoreOptions),
+    (purpose, options): (Purpose, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
     let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
     let mut writer = BlobWriter::new(state, options.blob_file_bytes());
     let mut unflushed_bytes = 0;
+    let mut left_out = Checksums::default();
     let info = read_blocks(file, progress, |block| {
+        if purpose == Purpose::Restore && block.tree == "tokens" {
+            for (key, value) in &block.rows {
+                left_out.record_row_change(&block.tree, key, Some(value), None);
+            }
+            return Ok(());
+        }
         unflushed_bytes += insert_block(state, &mut writer, block).map_err(write_error)?;
         if unflushed_bytes >= BYTES_PER_FLUSH {
             unflushed_bytes = 0;
@@ -235,6 +281,8 @@ fn load_backup(
         Ok(())
     })?;
     writer.flush().map_err(write_error)?;
+    adjust_checksums(state, &left_out).map_err(write_error)?;
+    let epoch_increment = if purpose == Purpose::Snapshot { 0 } else { EPOCH_SKIP };
     let applied = advance_epoch(state, epoch_increment).map_err(write_error)?;
     if applied != info.applied {
         return Err(RestoreError::Damaged {
@@ -248,6 +296,14 @@ fn load_backup(
     }
     state.persist().map_err(write_error)?;
     Ok(info)
+}
+
+/// Adds `deltas` to the checksums that came with the backup.
+fn adjust_checksums(state: &StateDb, deltas: &Checksums) -> Result<(), ReadError> {
+    tree::transaction([&state.meta], |[meta]| deltas.write(&meta)).map_err(|error| match error {
+        TransactionError::Abort(()) => ReadError::State("the sled transaction was aborted".to_owned()),
+        TransactionError::Storage(error) => error.into(),
+    })
 }
 
 /// Writes the rows of a block. Returns the bytes written directly to sled, bypassing `writer`.

@@ -94,7 +94,7 @@ impl Report {
         Ok(())
     }
 
-    /// Adds damage found outside the store, for example in the token file.
+    /// Adds damage found outside the store, for example in a certificate.
     pub fn add(&mut self, finding: Finding) {
         self.damage.add(finding);
     }

@@ -38,6 +38,7 @@ pub(super) struct Plan {
     pub(super) bindings: RowWrites,
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
+    pub(super) tokens: RowWrites,
     /// Chunks before the cursor that have no delivery record left.
     pub(super) dead_chunks: Vec<ChunkInfo>,
     pub(super) sweeps: Vec<Sweep>,
@@ -48,7 +49,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
-        let DirtyRecords { queues, topics, bindings, transactions, producers } = dirty;
+        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens } = dirty;
         let queue_row =
             |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
@@ -66,6 +67,10 @@ impl Plan {
                 .map(|(key, value)| (transaction::key(*key), value.as_ref().map(transaction::encode)))
                 .collect(),
             producers: producer_writes(state, producers)?,
+            tokens: tokens
+                .iter()
+                .map(|(id, row)| (id.as_bytes().to_vec(), row.as_deref().map(<[u8]>::to_vec)))
+                .collect(),
             ..Self::default()
         })
     }
@@ -116,32 +121,65 @@ pub(super) fn commit(
     plan: &Plan,
 ) -> Result<(), CheckpointError> {
     let meta = rows::encode_state(applied, engine);
-    let StateDb { queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers, .. } =
-        state;
-    let trees =
-        [&state.meta, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers];
-    let result = tree::transaction(
-        trees,
-        |[meta_tree, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers]| {
-            meta_tree.insert(rows::STATE_KEY, meta.clone())?;
-            let mut checksums = plan.checksums.clone();
-            apply_row_writes(&queues, ("queues", &plan.queues), &mut checksums)?;
-            apply_row_writes(&topics, ("topics", &plan.topics), &mut checksums)?;
-            apply_row_writes(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
-            apply_row_writes(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
-            apply_row_writes(&producers, ("producers", &plan.producers), &mut checksums)?;
-            apply_row_writes(&records, ("records", &plan.records), &mut checksums)?;
-            checksums.write(&meta_tree)?;
-            for chunk in &plan.dead_chunks {
-                state.remove_chunk([&chunks, &parts], *chunk)?;
-            }
-            for sweep in &plan.sweeps {
-                let (key, until) = sweep.row();
-                sweeps.insert(key, until)?;
-            }
-            Ok(())
-        },
-    );
+    let StateDb {
+        queues,
+        chunks,
+        records,
+        parts,
+        sweeps,
+        topics,
+        bindings,
+        transactions,
+        producers,
+        tokens,
+        ..
+    } = state;
+    let trees = [
+        &state.meta,
+        queues,
+        chunks,
+        records,
+        parts,
+        sweeps,
+        topics,
+        bindings,
+        transactions,
+        producers,
+        tokens,
+    ];
+    let result = tree::transaction(trees, |trees| {
+        let [
+            meta_tree,
+            queues,
+            chunks,
+            records,
+            parts,
+            sweeps,
+            topics,
+            bindings,
+            transactions,
+            producers,
+            tokens,
+        ] = trees;
+        meta_tree.insert(rows::STATE_KEY, meta.clone())?;
+        let mut checksums = plan.checksums.clone();
+        apply_row_writes(&queues, ("queues", &plan.queues), &mut checksums)?;
+        apply_row_writes(&topics, ("topics", &plan.topics), &mut checksums)?;
+        apply_row_writes(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
+        apply_row_writes(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
+        apply_row_writes(&producers, ("producers", &plan.producers), &mut checksums)?;
+        apply_row_writes(&tokens, ("tokens", &plan.tokens), &mut checksums)?;
+        apply_row_writes(&records, ("records", &plan.records), &mut checksums)?;
+        checksums.write(&meta_tree)?;
+        for chunk in &plan.dead_chunks {
+            state.remove_chunk([&chunks, &parts], *chunk)?;
+        }
+        for sweep in &plan.sweeps {
+            let (key, until) = sweep.row();
+            sweeps.insert(key, until)?;
+        }
+        Ok(())
+    });
     match result {
         Ok(()) => Ok(()),
         Err(TransactionError::Abort(())) => {

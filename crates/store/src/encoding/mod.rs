@@ -10,6 +10,7 @@ pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;
 pub(crate) mod settings;
+pub(crate) mod token;
 pub(crate) mod topic;
 pub(crate) mod transaction;
 

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! key                value   meaning
-//! "sum"              u64     checksum of the trees queues, topics, bindings, transactions and producers
+//! "sum"              u64     checksum of queues, topics, bindings, transactions, producers and tokens
 //! "sum", queue u32   u64     checksum of the queue's rows in the tree records; omitted if 0
 //! "ids"              empty   marks the per-queue "ids" checksums as valid
 //! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
@@ -36,7 +36,7 @@ const IDS_TREE: &str = "ids";
 /// Either checksums or deltas to add to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksums {
-    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions` and `producers`.
+    /// The checksum of the trees `queues`, `topics`, `bindings`, `transactions`, `producers` and `tokens`.
     metadata: u64,
     records: BTreeMap<QueueId, u64>,
     ids: BTreeMap<QueueId, u64>,
@@ -132,6 +132,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
         ("bindings", bindings),
         ("transactions", transactions),
         ("producers", producers),
+        ("tokens", &state.tokens),
     ];
     for (name, tree) in trees {
         for row in tree {
@@ -151,7 +152,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     computed.ids.retain(|_, sum| *sum != 0);
     let Some(stored) = state.meta.get(SUM_KEY)? else { return initialize(state, &computed) };
     if decode_checksum(&stored) != computed.metadata {
-        return Err(mismatch_error("queues, topics, bindings, transactions and producers"));
+        return Err(mismatch_error("queues, topics, bindings, transactions, producers and tokens"));
     }
     compare_per_queue(RECORDS_TREE, &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?, &computed.records)?;
     if state.meta.get(IDS_KEY)?.is_none() {

@@ -55,6 +55,7 @@ pub(crate) struct StateDb {
     pub(crate) bindings: Tree,
     pub(crate) transactions: Tree,
     pub(crate) producers: Tree,
+    pub(crate) tokens: Tree,
     pub(crate) ids: Tree,
     pub(crate) blobs: BlobFiles,
     pub(crate) threads: Arc<dyn Threads>,
@@ -150,6 +151,7 @@ impl StateDb {
             bindings: tree("bindings")?,
             transactions: tree("transactions")?,
             producers: tree("producers")?,
+            tokens: tree("tokens")?,
             ids: tree("ids")?,
             blobs,
             threads,
@@ -188,7 +190,7 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 11] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 12] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
@@ -200,6 +202,7 @@ impl StateDb {
             ("bindings", &self.bindings),
             ("transactions", &self.transactions),
             ("producers", &self.producers),
+            ("tokens", &self.tokens),
             ("ids", &self.ids),
         ]
     }

@@ -10,7 +10,7 @@ use std::ops::Bound;
 
 use bbq_types::{
     Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, Producer, ProducerName,
-    QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TopicName, Transaction,
+    QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName, Transaction,
 };
 
 use super::sweep::{Sweep, load_sweeps};
@@ -18,7 +18,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, producer, to_u64, topic, transaction};
+use crate::encoding::{Malformed, producer, to_u64, token, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -41,6 +41,7 @@ pub struct Snapshot {
     pub transactions: Vec<(u64, Transaction)>,
     /// The producers whose request results are retained for retries.
     pub producers: Vec<(ProducerName, Producer)>,
+    pub tokens: TokenRows,
     /// The unexpired deduplication ids, ordered by queue and sequence.
     pub deduplication_ids: Vec<DeduplicationEntry>,
 }
@@ -90,6 +91,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
     let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
         .map_err(|malformed| ReadError::Damaged(format!("producers: {malformed}")))?;
+    let tokens = decode_rows(&state.tokens, "tokens", token::decode)?.into_iter().collect();
     Ok(Snapshot {
         applied,
         engine,
@@ -99,6 +101,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         bindings,
         transactions,
         producers,
+        tokens,
         deduplication_ids: ids,
     })
 }

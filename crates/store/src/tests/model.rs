@@ -128,6 +128,7 @@ impl Model {
             | Command::Expire { .. }
             | Command::Prune { .. }
             | Command::SetClock { .. }
+            | Command::ChangeTokens(_)
             | Command::Topic(_) => {}
         }
         Vec::new()

@@ -325,7 +325,10 @@ impl<S: ScriptStore> Script<S> {
                 optional(format!("{released} released"))
             }
             Outcome::Detached { messages } => optional(format!("{messages} detached")),
-            Outcome::Created(Created::New(_)) | Outcome::Pruned | Outcome::ClockSet => optional("ok"),
+            Outcome::Created(Created::New(_))
+            | Outcome::Pruned
+            | Outcome::ClockSet
+            | Outcome::TokensChanged => optional("ok"),
             Outcome::Dropped { messages } => optional(format!("{messages} gone")),
             Outcome::Created(Created::Existed(_)) => required("exists"),
             Outcome::Created(Created::Conflict) => required("conflict"),

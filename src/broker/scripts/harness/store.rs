@@ -124,11 +124,12 @@ impl MemoryStore {
             .tracked
             .iter()
             .map(|(&(id, sequence), delivery_state)| (id, sequence, delivery_state.clone()));
-        let DirtyRecords { queues, topics, bindings, transactions, producers } = self.rows.clone();
+        let DirtyRecords { queues, topics, bindings, transactions, producers, tokens } = self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
             .with_topics(existing(topics), existing(bindings))
             .with_transactions(existing(transactions))
-            .with_producers(existing(producers));
+            .with_producers(existing(producers))
+            .with_tokens(existing(tokens).into_iter().collect());
         for (&(queue, sequence), &(id, at)) in &self.deduplication_ids {
             if self.rows.queues[&queue].deduplication_start <= sequence {
                 engine.restore_deduplication_id(queue, sequence, at, id);

@@ -21,7 +21,7 @@ use super::settings::{put_settings, read_settings};
 use super::{
     Input, Malformed, producer, put_bytes, put_consumer, put_lease_owner, put_lease_refs, put_varint,
     read_consumer, read_flag, read_lease_owner, read_lease_refs, read_list, read_priority, read_queue_id,
-    read_queue_name, to_u64, topic, transaction,
+    read_queue_name, to_u64, token, topic, transaction,
 };
 
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
@@ -248,6 +248,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_varint(out, u64::from(*limit));
         }
         Command::Topic(command) => topic::put_command(out, command),
+        Command::ChangeTokens(changes) => token::put_command(out, changes),
     }
 }
 
@@ -327,6 +328,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
             limit: input.varint_u32()?,
         },
         tag @ 30..=33 => Command::Topic(topic::read_command(tag, input)?),
+        token::COMMAND_TAG => Command::ChangeTokens(token::read_command(input)?),
         _ => return Err(Malformed("unknown command tag")),
     })
 }
