@@ -28,9 +28,12 @@ pub enum Stopped {
     /// The node cannot participate in its cluster.
     #[error("{0}")]
     Cluster(Arc<str>),
-    /// The node lost log entries that it had acknowledged, so it must never vote again.
+    /// The leader lacks entries that this node knows to be committed.
     #[error("{0}")]
-    LostEntries(Arc<str>),
+    Diverged(Arc<str>),
+    /// The leader sent an entry that this node cannot apply. The entry is not in this node's journal.
+    #[error("{0}")]
+    BadEntry(Arc<str>),
 }
 
 impl Stopped {

@@ -186,18 +186,26 @@ pub enum NodeError {
     Raft(#[from] RaftError),
 }
 
+impl NodeError {
+    /// Whether the node's files do not verify or do not agree.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Recovery(error) => error.is_damage(),
+            Self::Raft(error) => error.is_damage(),
+        }
+    }
+}
+
 impl From<RaftError> for Stopped {
     fn from(error: RaftError) -> Self {
         let message = error.to_string().into();
         match error {
-            RaftError::Disk(_) | RaftError::Append(_) | RaftError::Unreadable(_) | RaftError::Recovery(_) => {
-                Self::Store(message)
-            }
-            RaftError::LostEntries { .. } => Self::LostEntries(message),
-            RaftError::Entry { .. }
-            | RaftError::UnsupportedVersion { .. }
-            | RaftError::ConflictingCommit { .. }
-            | RaftError::Library(_) => Self::Cluster(message),
+            error if error.is_damage() => Self::Damaged(message),
+            RaftError::ConflictingCommit { .. } => Self::Diverged(message),
+            RaftError::Entry { .. } => Self::BadEntry(message),
+            RaftError::UnsupportedVersion { .. } | RaftError::Library(_) => Self::Cluster(message),
+            _ => Self::Store(message),
         }
     }
 }

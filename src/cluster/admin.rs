@@ -67,12 +67,7 @@ impl ClusterAdmin {
         let (reply, bootstrapped) = oneshot::channel();
         cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, tokens), reply));
         match bootstrapped.await {
-            Ok(Ok(())) => {
-                let directory = cluster.data_dir();
-                let marked =
-                    tokio::task::spawn_blocking(move || membership.mark_initialized(&directory)).await;
-                marked.map_err(|error| not_ready_error(&error))?.map_err(|error| not_ready_error(&error))
-            }
+            Ok(Ok(())) => Ok(()),
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
             Err(_) => Err(ClusterError::Unavailable("the server is shutting down".into())),
         }

@@ -1,9 +1,7 @@
-//! Joining a cluster with a join token, and starting a node.
+//! Joining a cluster with a join token.
 //!
-//! [`join`] registers the node with the leader and stores its identity and certificates. [`start`] runs at
-//! every startup: it checks that the node may still take part, and fetches a snapshot if it has no state yet.
-
-use std::sync::Arc;
+//! [`join`] registers the node with the leader and stores its identity. The node then has no data, so it gets
+//! its first snapshot like a node that has lost its data (see `repair`).
 
 use anyhow::bail;
 use bbq_client::proto::JoinClusterRequest;
@@ -12,9 +10,7 @@ use bbq_store as store;
 
 use super::join_token::JoinToken;
 use super::membership::Membership;
-use super::open::{NodeContext, StartedNode, open};
-use super::peers::PeerConnections;
-use super::snapshot;
+use super::open::NodeContext;
 use super::unix_time;
 use crate::transport::tls::{self, CertificateSet};
 
@@ -72,7 +68,9 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         }
         error => anyhow::Error::new(error).context("cannot join the cluster"),
     })?;
-    let membership = Membership::new(response.cluster, response.node, address, *listen, response.addresses);
+    let members =
+        response.addresses.into_iter().map(|address| crate::raft::Node { id: 0, address }).collect();
+    let membership = Membership::new(response.cluster, response.node, address, *listen, members);
     let certificates = CertificateSet {
         ca: response.ca,
         ca_key: response.ca_key,
@@ -101,42 +99,4 @@ fn join_profile(join_token: &JoinToken) -> anyhow::Result<Profile> {
         client_key: base.client_key,
         ..Profile::new(super::profile_url(&join_token.addresses))
     })
-}
-
-/// Opens the data directory and recovers the node. A new member first fetches a snapshot from the leader.
-///
-/// # Errors
-/// If the directory cannot be opened, the journal is damaged, or the node must not rejoin its cluster.
-pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyhow::Result<StartedNode> {
-    let directory = &context.config.data_dir;
-    match Membership::load(directory)? {
-        Some(Membership { node, address, seeds, .. })
-            if !seeds.is_empty() && context.advertised_address()? != address =>
-        {
-            bail!(
-                "node {node} is registered in the cluster at {address}, but its address is now {}; start it \
-                 at the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and \
-                 rejoin",
-                context.advertised_address()?
-            )
-        }
-        Some(Membership { node, lost_entries: true, .. }) => bail!(
-            "this node lost acknowledged entries, and its vote could make the cluster lose them too; remove \
-             it (`bbq cluster remove {node}`) and rejoin with an empty data directory"
-        ),
-        Some(Membership { node, is_initialized: true, .. }) if !store::has_cluster_config(directory) => {
-            bail!(
-                "this node's journal is missing, but the cluster relies on its entries; remove the node \
-             (`bbq cluster remove {node}`) and rejoin with an empty data directory"
-            )
-        }
-        Some(membership) if !membership.seeds.is_empty() && !store::has_cluster_config(directory) => {
-            peers.set_identity(membership.cluster, membership.node);
-            let first_snapshot = snapshot::fetch_initial(context, peers, &membership).await;
-            let started = snapshot::install(context, peers, (first_snapshot, None)).await?;
-            membership.mark_initialized(directory)?;
-            Ok(started)
-        }
-        membership => open(context, peers, membership).await,
-    }
 }

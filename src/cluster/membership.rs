@@ -1,7 +1,7 @@
 //! This node's identity in its cluster, stored as `node.json` in the data directory.
 //!
-//! A standalone server has no such file. The file is kept outside the journal directory, so that a node can
-//! tell that it has lost its journal and must not vote again.
+//! A standalone server has no such file. The file is kept outside the journal directory, so that a node that
+//! has lost its journal still knows whom to ask for a snapshot.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -30,18 +30,8 @@ pub struct Membership {
     pub address: String,
     /// The address to listen on after a restart, unless another one is configured.
     pub listen: SocketAddr,
-    /// The members' addresses when this node joined, used to fetch the first snapshot. Empty on the node that
-    /// created the cluster.
-    #[serde(rename = "others")]
-    pub seeds: Vec<String>,
-    /// Whether the node has ever held the cluster's state. From then on, the cluster relies on the entries in
-    /// this node's journal.
-    #[serde(default, rename = "is_settled")]
-    pub is_initialized: bool,
-    /// Whether the node lost acknowledged entries. If so, it must not start again, because its vote could
-    /// elect a leader that lacks those entries.
-    #[serde(default, rename = "has_forgotten", skip_serializing_if = "std::ops::Not::not")]
-    pub lost_entries: bool,
+    /// The last known members. A node that has no usable data asks them for a snapshot.
+    pub members: Vec<raft::Node>,
     /// The id of the cluster that this node left by [`force_new_cluster`].
     #[serde(default, rename = "left", skip_serializing_if = "Option::is_none")]
     previous_cluster: Option<u64>,
@@ -49,18 +39,14 @@ pub struct Membership {
 
 impl Membership {
     #[must_use]
-    pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr, seeds: Vec<String>) -> Self {
-        Self {
-            version: FORMAT_VERSION,
-            cluster,
-            node,
-            address,
-            listen,
-            seeds,
-            is_initialized: false,
-            lost_entries: false,
-            previous_cluster: None,
-        }
+    pub fn new(
+        cluster: u64,
+        node: u64,
+        address: String,
+        listen: SocketAddr,
+        members: Vec<raft::Node>,
+    ) -> Self {
+        Self { version: FORMAT_VERSION, cluster, node, address, listen, members, previous_cluster: None }
     }
 
     /// Whether this node is or was a member of `cluster`. Former membership counts because the node may still
@@ -73,7 +59,7 @@ impl Membership {
     /// This node as the only member of the new cluster `cluster`.
     #[must_use]
     fn into_forced_cluster(self, cluster: u64) -> Self {
-        Self { cluster, seeds: Vec::new(), lost_entries: false, previous_cluster: Some(self.cluster), ..self }
+        Self { cluster, members: Vec::new(), previous_cluster: Some(self.cluster), ..self }
     }
 
     /// Reads `node.json`; `None` if it does not exist. Blocks.
@@ -104,18 +90,18 @@ impl Membership {
         Ok(Some(membership))
     }
 
-    /// Records that this node has the cluster's state. Blocks.
-    ///
-    /// # Errors
-    /// If the directory cannot be written.
-    pub fn mark_initialized(self, directory: &Path) -> io::Result<()> {
-        Self { is_initialized: true, ..self }.save(directory)
+    /// The last known members other than this node.
+    pub fn peers(&self) -> impl Iterator<Item = &raft::Node> {
+        self.members.iter().filter(|member| member.id != self.node)
     }
 
-    /// Records that this node lost entries and must not start again. Blocks.
-    pub(super) fn mark_lost_entries(directory: &Path) -> anyhow::Result<()> {
+    /// Stores the current members, if they have changed. Blocks.
+    pub(super) fn update_members(directory: &Path, members: Vec<raft::Node>) -> anyhow::Result<()> {
         let membership = Self::load(directory)?.context("this server is not in a cluster")?;
-        Ok(Self { lost_entries: true, ..membership }.save(directory)?)
+        if membership.members != members {
+            Self { members, ..membership }.save(directory)?;
+        }
+        Ok(())
     }
 
     /// Writes `node.json` atomically and durably. Blocks.
@@ -162,6 +148,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     let membership = membership.into_forced_cluster(cluster);
     membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
     let member = raft::Node { id: node, address: membership.address };
+    super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
     raft::force_new_cluster(&opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;
     Ok(ForcedCluster { node, last_index })

@@ -11,28 +11,34 @@ mod join;
 mod join_token;
 mod membership;
 mod open;
+mod outage;
 mod peers;
+mod repair;
 mod router;
 mod snapshot;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use admin::ClusterAdmin;
 use admin::JoinState;
+use anyhow::Context as _;
 use bbq_types::WallTime;
 use forward::Forwarder;
 use http::HeaderValue;
-pub use join::{join, start};
+pub use join::join;
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use membership::{ForcedCluster, Membership, force_new_cluster};
 pub use open::{NodeContext, StartedNode};
+use outage::RepairRequests;
 pub use peers::PeerConnections;
+use repair::Repair;
+pub use repair::{Cause, Startup, start};
 pub use router::{Route, Router, Stack};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
@@ -46,6 +52,9 @@ use crate::transport::nodes::FrameHandler;
 const CONF_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node without a leader checks that it is still a member.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The pause before a node that could not apply the leader's entry receives it again.
+const BAD_ENTRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Builds the service stack that handles calls while this node is the leader.
 pub type BuildStack = Box<dyn Fn(Handle, Arc<Cluster>) -> anyhow::Result<Stack> + Send + Sync>;
@@ -78,7 +87,8 @@ pub struct Cluster {
     nodes_header: watch::Sender<Option<HeaderValue>>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
-    is_stopping: AtomicBool,
+    stopping: CancellationToken,
+    repair_requests: RepairRequests,
     join_state: JoinState,
 }
 
@@ -100,7 +110,8 @@ impl Cluster {
             route: watch::Sender::new(Route::NoLeader),
             nodes_header: watch::Sender::default(),
             node: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
+            stopping: CancellationToken::new(),
+            repair_requests: RepairRequests::default(),
             join_state: JoinState::default(),
         });
         let weak = Arc::downgrade(&cluster);
@@ -128,28 +139,13 @@ impl Cluster {
         Router::new(Arc::clone(self))
     }
 
-    /// The error message for calls while there is no leader. Names the unreachable voters.
+    /// The error message for calls while there is no leader.
     async fn no_leader_message(&self) -> String {
-        let Ok(status) = self.status().await else {
-            return "the server is shutting down".into();
-        };
-        let is_unreachable = |node: &&raft::Node| {
-            status.config.voters.contains(&node.id)
-                && status.node(node.id).is_some_and(|node| !node.is_reachable)
-        };
-        let unreachable = status.config.nodes.iter().filter(is_unreachable);
-        let unreachable: Vec<_> =
-            unreachable.map(|node| format!("node {} ({})", node.id, node.address)).collect();
-        if unreachable.is_empty() {
-            return "the cluster is electing a leader; try again in a moment".into();
+        match self.status().await {
+            Ok(status) => outage::explain(&status, &self.repair_requests.recent()),
+            Err(_) if self.stopping.is_cancelled() => "the server is shutting down".into(),
+            Err(_) => "this node is reloading its data; try again in a moment".into(),
         }
-        let verb = if unreachable.len() == 1 { "is" } else { "are" };
-        format!(
-            "the cluster has no quorum as seen from this node: {} {verb} unreachable. Start the nodes that \
-             are down, or try another node. If most nodes are permanently lost, `bbq cluster force-new` \
-             makes this node a one-node cluster",
-            unreachable.join(" and ")
-        )
     }
 
     /// Subscribes to changes of the route, which says where calls are handled.
@@ -194,10 +190,10 @@ impl Cluster {
         FrameHandler(Arc::new(move |connection| {
             let cluster = Arc::clone(&cluster);
             Box::pin(async move {
-                if let Some(connection) = cluster.peers.serve_inbound(connection).await
-                    && let Err(error) = snapshot::serve(&cluster, connection).await
+                if let Some((node, connection)) = cluster.peers.serve_inbound(connection).await
+                    && let Err(error) = snapshot::serve(&cluster, node, connection).await
                 {
-                    tracing::info!("cannot send a snapshot to another node: {error:#}");
+                    tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
                 }
             })
         }))
@@ -205,54 +201,104 @@ impl Cluster {
 
     /// Stops the node and prevents it from being restarted.
     pub fn stop(&self) {
-        self.is_stopping.store(true, Ordering::SeqCst);
+        self.stopping.cancel();
         self.send_command(NodeCommand::Stop);
     }
 
-    /// Runs the node until [`Cluster::stop`]. If the node falls too far behind, restarts it from a snapshot.
+    /// Runs the node until [`Cluster::stop`]. Restarts it from a snapshot whenever it is too far behind, or its
+    /// data is damaged.
     ///
     /// # Errors
     /// If the store or Raft fails, or the node was removed from the cluster.
-    pub async fn run(self: Arc<Self>, mut started: StartedNode) -> anyhow::Result<()> {
+    pub async fn run(self: Arc<Self>, mut startup: Startup) -> anyhow::Result<()> {
         loop {
-            let (node, handle) = started;
-            let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
-            let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
-            *self.lock_node() = Some(handle);
-            if self.is_stopping.load(Ordering::SeqCst) {
-                self.send_command(NodeCommand::Stop);
-            }
-            let _watch_task =
-                AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).watch_node(leadership, config)));
-            let mut node_run = std::pin::pin!(node.run());
-            let new_snapshot = tokio::select! {
-                exit = &mut node_run => {
-                    if let Err(Stopped::LostEntries(_)) = &exit
-                        && let Err(error) = Membership::mark_lost_entries(&self.data_dir())
-                    {
-                        tracing::error!(
-                            "do not restart this node: it lost entries, and could not record the loss in \
-                             node.json: {error:#}"
-                        );
-                    }
-                    return exit.map(drop).map_err(Into::into);
+            let next = async {
+                match startup {
+                    Startup::Recovered(started) => self.run_node(*started).await,
+                    Startup::NeedsRepair(repair) => self.run_repair(repair).await,
                 }
-                fetched = snapshot::fetch_when_needed(&self.context, &self.peers, watchers) => fetched,
+            };
+            let next = tokio::select! {
+                next = next => next?,
                 () = self.peers.until_removed() => anyhow::bail!(
                     "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer \
                      needed; delete that directory, or rejoin with a new one",
                     self.data_dir().display()
                 ),
             };
+            let Some(next) = next else { return Ok(()) };
+            startup = next;
+        }
+    }
+
+    /// Repairs the node, and refuses calls meanwhile. Returns `None` if the server is stopping.
+    async fn run_repair(&self, repair: Repair) -> anyhow::Result<Option<Startup>> {
+        self.set_route(Route::Repairing(outage::explain_repair(&repair).into()));
+        raft::record_absence();
+        let repaired = self.stopping.run_until_cancelled(repair.run(&self.context, &self.peers)).await;
+        repaired.transpose()
+    }
+
+    /// Runs the node until it stops, and returns what takes its place; `None` if the server is stopping.
+    async fn run_node(self: &Arc<Self>, (node, handle): StartedNode) -> anyhow::Result<Option<Startup>> {
+        let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
+        let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
+        *self.lock_node() = Some(handle);
+        if self.stopping.is_cancelled() {
             self.send_command(NodeCommand::Stop);
-            let last_index = match node_run.await? {
-                ExitRole::Leader => u64::MAX,
-                ExitRole::Follower(last_index) => last_index,
-            };
-            if self.is_stopping.load(Ordering::SeqCst) {
-                return Ok(());
+        }
+        let watch_task =
+            AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).watch_node(leadership, config)));
+        let mut node_run = std::pin::pin!(node.run());
+        let (exit, snapshot) = tokio::select! {
+            exit = &mut node_run => (exit, None),
+            snapshot = snapshot::fetch_when_needed(&self.context, &self.peers, watchers) => {
+                self.send_command(NodeCommand::Stop);
+                (node_run.await, Some(snapshot))
             }
-            started = snapshot::install(&self.context, &self.peers, (new_snapshot, Some(last_index))).await?;
+        };
+        // The task must not overwrite the route that is set next.
+        watch_task.abort();
+        _ = watch_task.await;
+        let (role, snapshot) = match (exit, snapshot) {
+            (Err(stopped), _) => return self.recover_from(stopped).await.map(Some),
+            (Ok(role), Some(snapshot)) if !self.stopping.is_cancelled() => (role, snapshot),
+            (Ok(_), _) => return Ok(None),
+        };
+        let last_index = match role {
+            ExitRole::Leader => u64::MAX,
+            ExitRole::Follower(last_index) => last_index,
+        };
+        let installed = snapshot.install_if_after(last_index, &self.context).await?;
+        installed.start(&self.context, &self.peers).await.map(Some)
+    }
+
+    /// Decides how to go on after the node has failed. Only a member with peers can.
+    async fn recover_from(&self, stopped: Stopped) -> anyhow::Result<Startup> {
+        let nodes = self.config().nodes;
+        let repair = match &stopped {
+            Stopped::Damaged(reason) if nodes.len() > 1 => Repair::new(Cause::Damage, &**reason),
+            Stopped::Diverged(reason) => Repair::new(Cause::Divergence, &**reason),
+            Stopped::BadEntry(reason) => {
+                tracing::error!("{reason}; reloading this node without that entry");
+                self.set_route(Route::Deposed);
+                sleep(BAD_ENTRY_DELAY).await;
+                return start(&self.context, &self.peers).await;
+            }
+            Stopped::Damaged(_) | Stopped::Store(_) | Stopped::Cluster(_) => return Err(stopped.into()),
+        };
+        let (directory, recorded) = (self.data_dir(), repair.clone());
+        let record = tokio::task::spawn_blocking(move || {
+            Membership::update_members(&directory, nodes)?;
+            anyhow::Ok(recorded.record(&directory)?)
+        });
+        record.await?.with_context(|| format!("{stopped}; cannot begin the repair"))?;
+        Ok(Startup::NeedsRepair(repair))
+    }
+
+    fn set_route(&self, route: Route) {
+        if let Route::Forward(previous) = self.route.send_replace(route) {
+            previous.abort_calls_after_grace();
         }
     }
 
@@ -261,8 +307,12 @@ impl Cluster {
         leadership: watch::Receiver<Leadership>,
         config: watch::Receiver<ClusterConfig>,
     ) {
-        let membership_checks = self.check_membership_while_leaderless(leadership.clone());
-        tokio::join!(self.watch_leadership(leadership), self.watch_config(config), membership_checks);
+        tokio::join!(
+            self.watch_leadership(leadership.clone()),
+            self.watch_config(config),
+            self.check_membership_while_leaderless(leadership),
+            repair::watch_old_files(self.data_dir()),
+        );
     }
 
     /// Periodically asks the peers whether this node is still a member, as long as no leader is known. A node
@@ -298,9 +348,7 @@ impl Cluster {
                     }
                 },
             };
-            if let Route::Forward(previous) = self.route.send_replace(route) {
-                previous.abort_calls_after_grace();
-            }
+            self.set_route(route);
             if leadership.changed().await.is_err() {
                 return;
             }
@@ -326,6 +374,7 @@ impl Cluster {
             if current.cluster_id != 0 {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
                 let (tokens, contents) = (Arc::clone(&self.authenticator.table), current.tokens.clone());
+                let (directory, members) = (self.data_dir(), current.nodes.clone());
                 self.peers.set_config(current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
                 (self.hooks.on_addresses)(&addresses);
@@ -333,6 +382,11 @@ impl Cluster {
                     tokio::task::spawn_blocking(move || tokens.apply_replicated(&contents)).await;
                 if let Ok(Err(error)) = apply_result {
                     tracing::error!(%error, "cannot apply the cluster's token table");
+                }
+                let saved =
+                    tokio::task::spawn_blocking(move || Membership::update_members(&directory, members));
+                if let Ok(Err(error)) = saved.await {
+                    tracing::warn!("cannot save the list of members: {error:#}");
                 }
             }
             if config.changed().await.is_err() {

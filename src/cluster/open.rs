@@ -11,7 +11,7 @@ use bbq_store::{self as store, OpenError};
 
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
-use crate::broker::{NodeHandle, NodeTask};
+use crate::broker::{NodeError, NodeHandle, NodeTask};
 use crate::config::Config;
 use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions};
 
@@ -68,22 +68,13 @@ pub(super) async fn open(
         Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
     let options = match &membership {
         Some(membership) => {
-            peers.set_identity(membership.cluster, membership.node);
             let tokens = std::fs::read(config.data_dir.join("tokens.json")).unwrap_or_default();
             Some(raft_options(membership, tokens))
         }
         None => None,
     };
     let opened = tokio::task::spawn_blocking(move || {
-        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), options.is_some());
-        let opened = match (opened, &options) {
-            (Err(damage @ OpenError::Corrupt { .. }), Some(RaftOptions { id: node, .. })) => bail!(
-                "{damage}. This is node {node} of a cluster, so do not restore an old copy of its directory: \
-                 the cluster relies on its entries. Remove it (`bbq cluster remove {node}`) and rejoin with \
-                 an empty data directory"
-            ),
-            (opened, _) => opened?,
-        };
+        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), options.is_some())?;
         let settings = crate::broker::BrokerSettings {
             quotas: config.quotas.namespaces.clone(),
             ..config.broker.clone()
@@ -91,6 +82,12 @@ pub(super) async fn open(
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)
     });
     opened.await.context("cannot open the data directory")?
+}
+
+/// Whether [`open`] failed because the node's files do not verify or do not agree.
+pub(super) fn is_damage(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(OpenError::is_damage)
+        || error.downcast_ref().is_some_and(NodeError::is_damage)
 }
 
 /// Calls `open`. If `wait` is set, retries while this process itself holds the data directory's lock. That

@@ -113,8 +113,12 @@ impl PeerConnections {
         messages
     }
 
-    /// Serves an inbound connection until it closes. If the peer wants a snapshot, returns the connection.
-    pub(super) async fn serve_inbound(&self, mut connection: FramedConnection) -> Option<FramedConnection> {
+    /// Serves an inbound connection until it closes. If the peer wants a snapshot, returns its id and the
+    /// connection.
+    pub(super) async fn serve_inbound(
+        &self,
+        mut connection: FramedConnection,
+    ) -> Option<(u64, FramedConnection)> {
         let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, connection.next()).await else { return None };
         let Hello { cluster, from, to, wants_snapshot } = Hello::decode(hello).ok()?;
         let cluster_and_node_id = *self.cluster_and_node_id.borrow();
@@ -137,7 +141,7 @@ impl PeerConnections {
             return None;
         }
         if wants_snapshot && !self.is_removed(from) {
-            return Some(connection);
+            return Some((from, connection));
         }
         loop {
             if self.is_removed(from) {

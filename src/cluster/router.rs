@@ -44,6 +44,8 @@ pub enum Route {
     NoLeader,
     /// This node was the leader, and does not know its successor yet.
     Deposed,
+    /// This node has no usable data. The text says so to callers.
+    Repairing(Arc<str>),
     /// Another node is the leader.
     Forward(Arc<Forwarder>),
     /// This node is the leader.
@@ -88,6 +90,7 @@ impl Router {
                 Route::Forward(forwarder) if !is_forwarded => {
                     return forwarder.send(&self.cluster.authenticator, request).await;
                 }
+                Route::Repairing(message) => return retry_elsewhere_response(&no_leader(&message)),
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
@@ -128,7 +131,9 @@ impl Service<Request<Body>> for Router {
         }
         let local_stack = match &*self.route.borrow() {
             Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
-            Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed => None,
+            Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed | Route::Repairing(_) => {
+                None
+            }
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();

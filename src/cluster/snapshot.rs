@@ -1,12 +1,14 @@
-//! Snapshot transfer (Raft paper, §7): a node that is new or too far behind downloads the leader's latest
-//! checkpoint, and then catches up from the log.
+//! Snapshot transfer (Raft paper, §7): a node that has no data or is too far behind downloads the leader's
+//! latest checkpoint, and then catches up from the log.
 //!
-//! The follower downloads the snapshot over a dedicated connection. The follower still votes during the
-//! download, because the cluster may need its vote for a quorum. While the connection is open, the leader
+//! The follower downloads the snapshot over a dedicated connection. A follower that is only behind still
+//! votes meanwhile, because the cluster may need it for a quorum. While the connection is open, the leader
 //! does not purge the log entries that follow the snapshot, so the follower closes the connection only when
 //! it has caught up.
+//!
+//! The follower sends a [`SnapshotRequest`]. The leader sends the cluster configuration, a backup in chunks,
+//! and an empty frame. Any other node closes the connection.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +17,16 @@ use anyhow::{Context as _, anyhow};
 use bbq_store::{self as store, BackupRequest};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
+use prost::Message as _;
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 
-use super::membership::Membership;
-use super::open::{self, NodeContext, StartedNode};
+use super::open::{self, NodeContext};
 use super::peers::{PeerConnections, REMOVED_FRAME};
+use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
-use crate::raft::{ClusterConfig, SyncState};
+use crate::raft::{self, ClusterConfig, ConfChange, SyncState};
 use crate::service;
 use crate::transport::nodes::FramedConnection;
 
@@ -30,12 +34,30 @@ use crate::transport::nodes::FramedConnection;
 const DOWNLOAD_FILE: &str = "install.backup";
 
 /// The delay before retrying when the other node did not provide a snapshot.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a local failure, typically a full disk. It is longer than [`RETRY_DELAY`], because each
 /// attempt downloads the whole snapshot again.
 const LOCAL_ERROR_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// How often a new node warns that it is still waiting for a snapshot.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long either side waits for the next frame. A peer whose disk hangs keeps the connection open.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The follower's first frame.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct SnapshotRequest {
+    /// Whether the follower has nothing of what it has acknowledged, and does not run Raft.
+    #[prost(bool, tag = "1")]
+    pub(super) has_no_data: bool,
+}
+
+/// A snapshot that the leader has begun to send.
+pub(super) struct Offer {
+    /// The encoded [`ClusterConfig`].
+    cluster_config: Bytes,
+    leader_connection: FramedConnection,
+}
+
+/// An installed snapshot, with the connection that keeps the leader from purging its journal.
+pub(super) struct Installed(FramedConnection);
 
 /// A downloaded snapshot, staged next to the node's current state.
 pub(super) struct Snapshot {
@@ -47,10 +69,10 @@ pub(super) struct Snapshot {
     leader_connection: FramedConnection,
 }
 
-enum FetchError {
-    /// The other node is unreachable, is not the leader, or stopped sending.
+pub(super) enum FetchError {
+    /// The other node is unreachable, is not the leader, or stopped sending, or this node was removed.
     Remote(anyhow::Error),
-    /// This node cannot store the snapshot, or was removed from the cluster.
+    /// This node cannot store the snapshot.
     Local(anyhow::Error),
 }
 
@@ -60,9 +82,44 @@ impl From<anyhow::Error> for FetchError {
     }
 }
 
-/// Sends a snapshot if this node is the leader: the cluster configuration, a backup in chunks, and an empty
-/// frame. Then retains the journal until the follower closes the connection.
-pub(super) async fn serve(cluster: &Cluster, mut connection: FramedConnection) -> anyhow::Result<()> {
+impl FetchError {
+    /// Logs the failure, and returns the delay before the next attempt.
+    pub(super) fn log(&self, address: &str) -> Duration {
+        match self {
+            Self::Remote(error) => {
+                tracing::info!(address, "this peer did not provide a snapshot: {error:#}");
+                RETRY_DELAY
+            }
+            Self::Local(error) => {
+                tracing::warn!(address, "cannot store the snapshot: {error:#}");
+                LOCAL_ERROR_RETRY_DELAY
+            }
+        }
+    }
+}
+
+/// The next frame; `None` if the connection ends or stalls.
+async fn next_frame(connection: &mut FramedConnection) -> Option<Bytes> {
+    Some(timeout(FRAME_TIMEOUT, connection.next()).await.ok()??.ok()?.freeze())
+}
+
+/// Sends a snapshot to node `to` if this node is the leader. Then retains the journal until the follower
+/// closes the connection.
+pub(super) async fn serve(
+    cluster: &Cluster,
+    to: u64,
+    mut connection: FramedConnection,
+) -> anyhow::Result<()> {
+    let request = SnapshotRequest::decode(next_frame(&mut connection).await.context("no request came")?)?;
+    if request.has_no_data {
+        cluster.repair_requests.record(to);
+        if cluster.broker_handle().is_none() {
+            return Ok(());
+        }
+        let member = cluster.config().nodes.into_iter().find(|node| node.id == to);
+        cluster.commit_conf_change(&ConfChange::Reset(member.context("it is not a member")?)).await?;
+        tracing::info!(node = to, "a node has no usable data; it is a learner until it has caught up");
+    }
     let journal_pin = Arc::new(());
     let (reply, exported) = oneshot::channel();
     cluster.send_command(NodeCommand::Snapshot(BackupRequest {
@@ -76,7 +133,7 @@ pub(super) async fn serve(cluster: &Cluster, mut connection: FramedConnection) -
     let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
     // Read the configuration only now, so that it includes every change that the checkpoint covers.
     let cluster_config = cluster.status().await?.config;
-    connection.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
+    connection.send(Bytes::from(cluster_config.encode_to_vec())).await?;
     while let Some(chunk) = chunks.next().await {
         connection.send(chunk?).await?;
     }
@@ -86,101 +143,53 @@ pub(super) async fn serve(cluster: &Cluster, mut connection: FramedConnection) -
     Ok(())
 }
 
-/// Tries to download a snapshot from one node. On failure, logs the reason and returns the retry delay.
-async fn try_fetch(
-    context: &NodeContext,
+/// Asks `peer` for a snapshot.
+pub(super) async fn request(
     peers: &PeerConnections,
-    (node, address): (u64, &str),
-) -> Result<Snapshot, Duration> {
-    let path = context.config.data_dir.join(DOWNLOAD_FILE);
-    let fetched = fetch(context, peers, (node, address), &path).await;
-    if fetched.is_err() {
-        // Free the space for the next attempt.
-        _ = std::fs::remove_file(&path);
-    }
-    match fetched {
-        Ok(snapshot) => Ok(snapshot),
-        Err(FetchError::Remote(error)) => {
-            tracing::info!(address, "this peer did not provide a snapshot: {error:#}");
-            Err(RETRY_DELAY)
+    peer: &raft::Node,
+    request: SnapshotRequest,
+) -> Result<Offer, FetchError> {
+    let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
+    let mut leader_connection = peers.request_snapshot(peer.id, &peer.address).await.map_err(remote_error)?;
+    leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
+    match next_frame(&mut leader_connection).await {
+        None => Err(FetchError::Remote(anyhow!("it is not the leader"))),
+        Some(frame) if frame == REMOVED_FRAME => {
+            peers.mark_removed();
+            Err(FetchError::Remote(anyhow!("this node was removed from the cluster")))
         }
-        Err(FetchError::Local(error)) => {
-            tracing::warn!(address, "cannot store the snapshot: {error:#}");
-            Err(LOCAL_ERROR_RETRY_DELAY)
-        }
+        Some(cluster_config) => Ok(Offer { cluster_config, leader_connection }),
     }
 }
 
-async fn fetch(
-    context: &NodeContext,
-    peers: &PeerConnections,
-    (node, address): (u64, &str),
-    path: &Path,
-) -> Result<Snapshot, FetchError> {
-    let remote_error = |reason: &'static str| FetchError::Remote(anyhow!(reason));
-    let requested = peers.request_snapshot(node, address).await;
-    let mut leader_connection = requested.map_err(|error| FetchError::Remote(error.into()))?;
-    let cluster_config = leader_connection
-        .next()
-        .await
-        .and_then(Result::ok)
-        .ok_or_else(|| remote_error("the peer is not the leader"))?
-        .freeze();
-    if cluster_config == REMOVED_FRAME {
-        peers.mark_removed();
-        return Err(anyhow!("this node was removed from the cluster").into());
+impl Offer {
+    /// Downloads the snapshot, and stages it next to the node's current state.
+    pub(super) async fn download(self, context: &NodeContext) -> Result<Snapshot, FetchError> {
+        let path = context.config.data_dir.join(DOWNLOAD_FILE);
+        let staged = self.download_to(context, &path).await;
+        _ = tokio::fs::remove_file(&path).await;
+        staged
     }
-    let mut file = std::fs::File::create(path).context("cannot create the download file")?;
-    let mut bytes = 0;
-    loop {
-        let chunk = leader_connection
-            .next()
-            .await
-            .and_then(Result::ok)
-            .ok_or_else(|| remote_error("the download was interrupted"))?;
-        if chunk.is_empty() {
-            break;
-        }
-        bytes += chunk.len();
-        file.write_all(&chunk).context("cannot write the download file")?;
-    }
-    drop(file);
-    let config = Arc::clone(&context.config);
-    let path = path.to_owned();
-    let staged = tokio::task::spawn_blocking(move || {
-        let staged = store::stage_snapshot(&config.data_dir, &path, &config.store);
-        std::fs::remove_file(&path)?;
-        anyhow::Ok(staged?)
-    });
-    let applied_index = staged.await.context("cannot unpack the snapshot")??.applied.index;
-    tracing::info!(bytes, entry = applied_index, "downloaded a snapshot");
-    Ok(Snapshot { cluster_config, applied_index, leader_connection })
-}
 
-/// Downloads a new node's first snapshot, retrying until one of the seed nodes is the leader.
-pub(super) async fn fetch_initial(
-    context: &NodeContext,
-    peers: &PeerConnections,
-    membership: &Membership,
-) -> Snapshot {
-    let mut last_warning = Instant::now();
-    loop {
-        let mut delay = RETRY_DELAY;
-        for address in &membership.seeds {
-            match try_fetch(context, peers, (0, address)).await {
-                Ok(snapshot) => return snapshot,
-                Err(retry_after) => delay = delay.max(retry_after),
+    async fn download_to(self, context: &NodeContext, path: &Path) -> Result<Snapshot, FetchError> {
+        let Self { cluster_config, mut leader_connection } = self;
+        let mut file = tokio::fs::File::create(path).await.context("cannot create the download file")?;
+        loop {
+            let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));
+            let chunk = next_frame(&mut leader_connection).await.ok_or_else(interrupted)?;
+            if chunk.is_empty() {
+                break;
             }
+            file.write_all(&chunk).await.context("cannot write the download file")?;
         }
-        if last_warning.elapsed() >= WARNING_INTERVAL {
-            last_warning = Instant::now();
-            let nodes = membership.seeds.join(", ");
-            tracing::warn!(
-                nodes,
-                "still waiting for a snapshot from the leader; is a majority of the nodes up?"
-            );
-        }
-        sleep(delay).await;
+        file.flush().await.context("cannot write the download file")?;
+        let (config, path) = (Arc::clone(&context.config), path.to_owned());
+        let staged = tokio::task::spawn_blocking(move || {
+            store::stage_snapshot(&config.data_dir, &path, &config.store)
+        });
+        let staged = staged.await.context("cannot unpack the snapshot")?.map_err(anyhow::Error::new)?;
+        tracing::info!(bytes = staged.bytes, entry = staged.applied.index, "downloaded a snapshot");
+        Ok(Snapshot { cluster_config, applied_index: staged.applied.index, leader_connection })
     }
 }
 
@@ -199,43 +208,64 @@ pub(super) async fn fetch_when_needed(
             return std::future::pending().await;
         }
         let leader = if let Leadership::Remote(leader) = *leadership.borrow() { leader } else { 0 };
-        let address = cluster_config.borrow().address(leader).map(str::to_owned);
+        let leader = cluster_config.borrow().nodes.iter().find(|node| node.id == leader).cloned();
         let mut delay = RETRY_DELAY;
-        if let Some(address) = address {
+        if let Some(leader) = leader {
             tracing::info!("this node is too far behind; downloading a snapshot");
-            match try_fetch(context, peers, (leader, &address)).await {
+            let fetch =
+                async { request(peers, &leader, SnapshotRequest::default()).await?.download(context).await };
+            match fetch.await {
                 Ok(snapshot) => return snapshot,
-                Err(retry_after) => delay = retry_after,
+                Err(error) => delay = error.log(&leader.address),
             }
         }
         sleep(delay).await;
     }
 }
 
-/// Installs the snapshot and starts a node from the installed state.
-///
-/// `last_index` is the last index in the stopped node's journal, or `None` for a new node. If the journal
-/// already reaches the snapshot's index, the snapshot is not installed, because the node would lose entries
-/// that it has acknowledged.
-pub(super) async fn install(
-    context: &NodeContext,
-    peers: &Arc<PeerConnections>,
-    (snapshot, last_index): (Snapshot, Option<u64>),
-) -> anyhow::Result<StartedNode> {
-    let Snapshot { cluster_config, applied_index, leader_connection } = snapshot;
-    if last_index.is_none_or(|last_index| last_index < applied_index) {
+impl Snapshot {
+    /// Replaces the stopped node's state with the snapshot.
+    pub(super) async fn install(self, context: &NodeContext) -> anyhow::Result<Installed> {
+        let Self { cluster_config, leader_connection, .. } = self;
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
             open::retry_while_locked(|| store::install_snapshot(&config.data_dir, &cluster_config), true)
         });
         installed.await??;
+        Ok(Installed(leader_connection))
     }
-    let started = open::open(context, peers, Membership::load(&context.config.data_dir)?).await?;
-    let mut sync_state = started.1.sync_state.clone();
-    tokio::spawn(async move {
-        // The wait also ends if the node stops. Closing the connection lets the leader purge its journal.
-        _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
-        drop(leader_connection);
-    });
-    Ok(started)
+
+    /// Installs the snapshot unless the journal, which ends at `last_index`, already reaches it. The node would
+    /// then lose entries that it has acknowledged.
+    pub(super) async fn install_if_after(
+        self,
+        last_index: u64,
+        context: &NodeContext,
+    ) -> anyhow::Result<Installed> {
+        if last_index < self.applied_index {
+            self.install(context).await
+        } else {
+            Ok(Installed(self.leader_connection))
+        }
+    }
+}
+
+impl Installed {
+    /// Starts a node from the installed state.
+    pub(super) async fn start(
+        self,
+        context: &NodeContext,
+        peers: &Arc<PeerConnections>,
+    ) -> anyhow::Result<Startup> {
+        let startup = repair::start(context, peers).await?;
+        if let Startup::Recovered(started) = &startup {
+            let mut sync_state = started.1.sync_state.clone();
+            tokio::spawn(async move {
+                // The wait also ends if the node stops. Closing the connection lets the leader purge its journal.
+                _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
+                drop(self.0);
+            });
+        }
+        Ok(startup)
+    }
 }

@@ -53,7 +53,7 @@ pub struct ClusterConfig {
 }
 
 /// A member of the cluster.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, serde::Serialize, serde::Deserialize)]
 pub struct Node {
     /// The node's id, starting at 1.
     #[prost(uint64, tag = "1")]
@@ -70,6 +70,9 @@ pub(super) struct MemberList {
     nodes: Vec<Node>,
     #[prost(uint64, tag = "2")]
     next_node_id: u64,
+    /// The node of a [`ConfChange::Reset`]; otherwise 0.
+    #[prost(uint64, tag = "15")]
+    reset: u64,
 }
 
 /// Wire-compatible with raft-rs's `ConfChangeV2`, but encoded and decoded by prost.
@@ -105,6 +108,12 @@ pub enum Role {
 pub enum ConfChange {
     /// Sets the role of each listed node; `None` removes the node. An empty list ends joint consensus.
     Members(Vec<(Node, Option<Role>)>),
+    /// Makes a member that has lost its data a learner, and forgets what it has acknowledged.
+    ///
+    /// The node does not run Raft meanwhile, so a majority without it commits this entry. From then on, that
+    /// majority has every entry that the node may have acknowledged, and refuses any candidate that the node
+    /// may have voted for.
+    Reset(Node),
     /// Replaces the token table.
     Tokens(Bytes),
     /// Raises the feature version.
@@ -151,7 +160,7 @@ impl ClusterConfig {
         (self.voters, self.learners) = (conf_state.voters.clone(), conf_state.learners.clone());
         (self.voters_outgoing, self.learners_next) =
             (conf_state.voters_outgoing.clone(), conf_state.learners_next.clone());
-        if let Some(MemberList { nodes, next_node_id }) = nodes {
+        if let Some(MemberList { nodes, next_node_id, .. }) = nodes {
             (self.nodes, self.next_node_id) = (nodes, next_node_id);
         }
     }
@@ -164,13 +173,16 @@ impl ConfChange {
             Self::Tokens(tokens) => (TOKENS_TAG, tokens.to_vec()),
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
-            Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes)),
+            Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
+            Self::Reset(node) => {
+                (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], node.id))
+            }
         };
         [vec![tag], bytes].concat().into()
     }
 }
 
-fn encode_members(config: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
+fn encode_members(config: &ClusterConfig, changes: &[(Node, Option<Role>)], reset: u64) -> Vec<u8> {
     let ClusterConfig { mut nodes, mut next_node_id, .. } = config.clone();
     let mut change = WireConfChange::default();
     for (node, role) in changes {
@@ -190,12 +202,12 @@ fn encode_members(config: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> V
     nodes.sort_by_key(|node| node.id);
     // Changing several nodes at once needs joint consensus, which the leader ends on a later tick.
     change.transition = if changes.len() > 1 { ConfChangeTransition::Explicit as i32 } else { 0 };
-    change.context = MemberList { nodes, next_node_id }.encode_to_vec();
+    change.context = MemberList { nodes, next_node_id, reset }.encode_to_vec();
     change.encode_to_vec()
 }
 
-/// Decodes a membership entry into the change for raft-rs and, if present, the new member list.
-pub(super) fn decode_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<MemberList>)> {
+/// Decodes a membership entry into the changes for raft-rs and, if present, the new member list.
+pub(super) fn decode_members(data: &Bytes) -> io::Result<(Vec<ConfChangeV2>, Option<MemberList>)> {
     let wire = WireConfChange::decode(data.clone()).map_err(io::Error::other)?;
     let mut change = ConfChangeV2::default();
     change.set_transition(match wire.transition {
@@ -212,10 +224,15 @@ pub(super) fn decode_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<M
     };
     change.changes = wire.changes.iter().map(single).collect::<Vec<_>>().into();
     if wire.context.is_empty() {
-        return Ok((change, None));
+        return Ok((vec![change], None));
     }
     let nodes = MemberList::decode(&wire.context[..]).map_err(io::Error::other)?;
-    Ok((change, Some(nodes)))
+    // raft-rs forgets a node's progress only when the node is removed.
+    let removal = (nodes.reset != 0).then(|| {
+        let changes = vec![single(&WireConfChangeSingle { kind: 1, node: nodes.reset })].into();
+        ConfChangeV2 { changes, ..ConfChangeV2::default() }
+    });
+    Ok((removal.into_iter().chain([change]).collect(), Some(nodes)))
 }
 
 /// The new feature version, if `payload` is such an entry.

@@ -34,7 +34,9 @@ impl ConfigStore {
         let is_new = stored.is_none();
         let config = match stored.map(ClusterConfig::decode) {
             None => initial,
-            Some(decoded) => decoded.map_err(|error| RaftError::Disk(io::Error::other(error)))?,
+            Some(decoded) => {
+                decoded.map_err(|error| RaftError::Disk(io::Error::new(io::ErrorKind::InvalidData, error)))?
+            }
         };
         let mut store = Self { config, file, supported_version };
         store.check_version(store.config.feature_version)?;
@@ -59,12 +61,11 @@ impl ConfigStore {
         // A configuration that came with a snapshot may already include some of these entries.
         let applied_index = self.config.index;
         for entry in committed.iter().filter(|entry| entry.index > applied_index) {
-            let malformed = |error| RaftError::Entry { id: log::entry_id(entry), error };
             if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-                let (change, nodes) = decode_members(&entry.data).map_err(malformed)?;
-                let conf_state = raft.apply_conf_change(&change)?;
-                self.config.apply_members(&conf_state, nodes);
-                raft.mut_store().conf_state = conf_state;
+                // Every node skips the same entries, so they still agree on the configuration.
+                if let Err(error) = self.apply_members(entry, raft) {
+                    tracing::error!(entry = %log::entry_id(entry), %error, "skipping an invalid membership change");
+                }
             } else if let Some(tokens) = decode_tokens(&entry.data) {
                 self.config.tokens = tokens;
             } else if let Some(version) = decode_feature_version(&entry.data) {
@@ -77,6 +78,15 @@ impl ConfigStore {
             changed = true;
         }
         if changed { self.write() } else { Ok(()) }
+    }
+
+    fn apply_members(&mut self, entry: &Entry, raft: &mut RawNode<Log>) -> io::Result<()> {
+        let (changes, nodes) = decode_members(&entry.data)?;
+        for change in changes {
+            raft.mut_store().conf_state = raft.apply_conf_change(&change).map_err(io::Error::other)?;
+        }
+        self.config.apply_members(&raft.store().conf_state, nodes);
+        Ok(())
     }
 }
 

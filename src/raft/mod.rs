@@ -33,6 +33,7 @@ pub use driver::{Mailbox, NodeCommand, Transport};
 pub use message::{NodeReport, RaftMessage};
 pub use node::RaftNode;
 pub use peers::SyncState;
+pub(crate) use status::record_absence;
 pub use status::{ClusterStatus, NodeStatus};
 pub(crate) use voters::PeerDiskSpace;
 
@@ -43,7 +44,7 @@ use crate::raft::replica::RecoveryError;
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
 /// raised version.
-pub const FEATURE_VERSION: u32 = 4;
+pub const FEATURE_VERSION: u32 = 5;
 
 /// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]
@@ -58,20 +59,17 @@ pub struct RaftOptions {
     pub feature_version: u32,
 }
 
-/// A fatal error: the node must stop.
+/// An error after which the [`RaftNode`] must not be used again.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     /// The vote or the cluster configuration could not be read or written.
     #[error("cannot access the stored vote or cluster configuration: {0}")]
     Disk(io::Error),
     /// Reading entries from the journal failed.
-    #[error(
-        "cannot read old entries of the journal: {0}. Check the disk. If the node does not start again, \
-         remove it from the cluster (`bbq cluster remove`) and rejoin with an empty data directory"
-    )]
+    #[error("cannot read old entries of the journal: {0}")]
     Unreadable(io::Error),
     /// An entry could not be applied, usually because a newer binary wrote it.
-    #[error("cannot apply the leader's entry {id}: {error}; upgrade this node")]
+    #[error("cannot apply the leader's entry {id}: {error}; check the versions in `bbq cluster status`")]
     Entry { id: LogId, error: io::Error },
     /// The cluster's feature version is newer than this binary's.
     #[error(
@@ -86,22 +84,37 @@ pub enum RaftError {
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
     /// This node's log ends at index `last`, although it had acknowledged entries up to `acknowledged`.
-    #[error(
-        "this node acknowledged entry {acknowledged}, but its log ends at {last}: its disk lost synced \
-         data. Remove the node from the cluster (`bbq cluster remove`) and rejoin with an empty data \
-         directory"
-    )]
+    #[error("this node acknowledged entry {acknowledged}, but its journal ends at entry {last}")]
     LostEntries { acknowledged: u64, last: u64 },
+    /// The stored configuration lacks a change that the checkpoint covers.
+    #[error("the stored cluster configuration is that of entry {stored}, but entry {required} changed it")]
+    StaleConfig { stored: u64, required: u64 },
     /// The leader has a different entry at an index that this node knows to be committed.
     #[error(
         "entry {committed} was committed, but the leader has a different entry at that index: another \
          node lost acknowledged entries (was its data directory restored from an old copy?). This node \
-         still has all entries up to {last}. To inspect its messages, copy its data directory, run \
-         `bbq cluster force-new DIR` on the copy, and start a server on it"
+         has all entries up to {last}"
     )]
     ConflictingCommit { committed: LogId, last: u64 },
     #[error("raft: {0}")]
     Library(#[from] raft::Error),
+}
+
+impl RaftError {
+    /// Whether this node's files do not verify or do not agree, as opposed to a failure of the machine.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Disk(error) => error.kind() == io::ErrorKind::InvalidData,
+            Self::Recovery(error) => error.is_damage(),
+            Self::Unreadable(_) | Self::LostEntries { .. } | Self::StaleConfig { .. } => true,
+            Self::Entry { .. }
+            | Self::UnsupportedVersion { .. }
+            | Self::Append(_)
+            | Self::ConflictingCommit { .. }
+            | Self::Library(_) => false,
+        }
+    }
 }
 
 /// Why a [`ConfChange`] was not accepted.

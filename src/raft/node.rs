@@ -247,7 +247,15 @@ impl RaftNode {
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
             return Err(ProposeError::NotLeader);
         }
-        if raft.has_pending_conf() && matches!(change, ConfChange::Members { .. }) {
+        // raft-rs would replace such a proposal with an empty entry.
+        let must_wait = match change {
+            ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
+            ConfChange::Members(_) | ConfChange::Reset(_) => {
+                raft.has_pending_conf() || self.config().is_joint()
+            }
+            _ => false,
+        };
+        if must_wait {
             return Err(ProposeError::Pending);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };

@@ -27,6 +27,8 @@ pub struct NodeStatus {
     pub match_index: u64,
     /// Whether the node has sent a message recently.
     pub is_reachable: bool,
+    /// Whether the node stays out of elections, because it may have lost the end of its journal.
+    pub is_abstaining: bool,
     /// The node's latest report.
     pub report: NodeReport,
 }
@@ -60,6 +62,13 @@ pub(super) fn record_metrics(raft: &RaftNode) {
     }
 }
 
+/// Updates the gauges for a member that does not run Raft.
+pub(crate) fn record_absence() {
+    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader"] {
+        metrics::gauge!(name).set(0.0);
+    }
+}
+
 pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
     let last_index = replica.last_id().index;
     let Some(raft) = raft else {
@@ -81,6 +90,12 @@ fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
     let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
     nodes.map(|node| {
         let (match_index, is_reachable) = raft.progress(node).unwrap_or_else(|| (0, raft.is_reachable(node)));
-        NodeStatus { id: node, match_index, is_reachable, report: raft.peer_report(node).unwrap_or_default() }
+        NodeStatus {
+            id: node,
+            match_index,
+            is_reachable,
+            is_abstaining: false,
+            report: raft.peer_report(node).unwrap_or_default(),
+        }
     })
 }

@@ -34,11 +34,12 @@ pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
 pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
     let config = raft.config();
     let last_index = raft.last_index();
-    // A learner with match index 0 is still fetching its snapshot, however short the log is.
+    // The learner must have the entry that made it a learner. An acknowledgement from before it lost its data
+    // cannot reach that far.
     let is_caught_up = |node: &&Node| {
         config.learners.contains(&node.id)
             && raft.progress(node.id).is_some_and(|(matched, reachable)| {
-                reachable && matched > 0 && matched + LEARNER_LAG_MAX >= last_index
+                reachable && matched >= config.index && matched + LEARNER_LAG_MAX >= last_index
             })
     };
     let mut caught_up: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();

@@ -73,7 +73,9 @@ pub(super) fn open_token_table(
     permissions::restrict_to_owner(&profile_path)?;
     let table = Arc::new(TokenTable::open(&tokens_path)?);
     if let Some(replicated_tokens) = replicated_tokens {
-        table.apply_replicated(replicated_tokens)?;
+        if !replicated_tokens.is_empty() {
+            table.apply_replicated(replicated_tokens)?;
+        }
         return Ok(table);
     }
     if !table.has_admin(now()) {

@@ -30,7 +30,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
 use crate::cluster::{
-    self, BuildStack, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route, Router,
+    self, BuildStack, Cause, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route,
+    Router, Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, PlaintextAddress};
@@ -133,7 +134,10 @@ pub async fn run(
             () = signals.shutdown() => return Ok(()),
         },
     };
-    let replicated_tokens = started.1.config.borrow().tokens.clone();
+    let (replicated_tokens, is_new_member) = match &started {
+        Startup::Recovered(node) => (node.1.config.borrow().tokens.clone(), false),
+        Startup::NeedsRepair(repair) => (bytes::Bytes::new(), repair.cause == Cause::NoData),
+    };
     let tokens =
         first_start::open_token_table(&config, grpc_address, ca, is_member.then_some(&replicated_tokens))?;
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
@@ -202,7 +206,14 @@ pub async fn run(
     };
     first_start::write_web_url(&config, web.as_deref())?;
 
-    tasks.spawn(track_readiness(route, readiness.clone()));
+    tasks.spawn(track_readiness(route.clone(), readiness.clone()));
+    if is_new_member {
+        tokio::select! {
+            () = async { while cluster.config().cluster_id == 0 && route.changed().await.is_ok() {} } => {}
+            result = &mut broker_task => return result.context("the broker's task failed")?,
+            () = signals.shutdown() => return Ok(()),
+        }
+    }
     ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
 
     let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, &identity).await;
@@ -272,6 +283,7 @@ async fn track_readiness(mut route: watch::Receiver<Route>, readiness: Readiness
     loop {
         let phase = match &*route.borrow_and_update() {
             Route::NoLeader | Route::Deposed => Phase::Leaderless,
+            Route::Repairing(_) => Phase::Repairing,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
         };
         readiness.set_unless_stopping(phase);

@@ -24,6 +24,8 @@ pub enum Phase {
     Starting,
     /// A cluster member that cannot reach a leader.
     Leaderless,
+    /// A cluster member that is getting its data from the other nodes.
+    Repairing,
     /// Accepting calls.
     Ready,
     /// Finishing calls in flight and rejecting new ones.
@@ -39,6 +41,7 @@ impl Phase {
         match self {
             Self::Starting => "starting",
             Self::Leaderless => "no leader",
+            Self::Repairing => "waiting for a snapshot",
             Self::Ready => "ready",
             Self::Draining => "draining",
             Self::Failed => "failed",
@@ -71,8 +74,7 @@ impl Readiness {
     /// Sets the phase, unless the server is draining or has failed.
     pub fn set_unless_stopping(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
-            let is_change =
-                matches!(current, Phase::Starting | Phase::Leaderless | Phase::Ready) && *current != phase;
+            let is_change = !matches!(current, Phase::Draining | Phase::Failed) && *current != phase;
             if is_change {
                 *current = phase;
             }

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
-use crate::env::Disk;
+use crate::env::{Disk, OsEnv};
 use crate::error::Context;
-use crate::{FORMAT, OpenError, space};
+use crate::{FORMAT, OpenError, StoreOptions, space};
 
 /// The files that an interrupted first start can leave behind.
 const FIRST_START_FILES: [&str; 2] = ["LOCK", "FORMAT.new"];
@@ -29,8 +29,9 @@ pub(crate) struct Directory {
     _lock: Option<DirectoryLock>,
 }
 
+/// The exclusive lock on a data directory, held until dropped.
 #[derive(Debug)]
-pub(crate) struct DirectoryLock(File);
+pub struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
     /// Releases the lock. Closing the file is not enough, because a child process shares the descriptor
@@ -238,6 +239,49 @@ pub(crate) fn install_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenErr
     fs::File::create(&marker).and_then(|file| file.sync_all()).context("create", &marker)?;
     disk.sync_directory(root).context("fsync directory", root)?;
     finish_install(disk, root)
+}
+
+/// Takes the exclusive lock on a data directory without opening it. Blocking.
+///
+/// # Errors
+/// [`OpenError::Locked`], or an I/O error.
+pub fn lock_directory(root: &Path) -> Result<DirectoryLock, OpenError> {
+    lock(&OsEnv, root)
+}
+
+/// The directories that hold the store's data.
+const DATA_DIRECTORIES: [&str; 5] = ["journal", "state", "state.next", "state.old", "bodies"];
+
+/// Whether the store in `root` has any journal, state or blob file, valid or not. Blocking.
+#[must_use]
+pub fn has_data(root: &Path) -> bool {
+    let has_files = |name| fs::read_dir(root.join(name)).is_ok_and(|mut files| files.next().is_some());
+    DATA_DIRECTORIES.into_iter().any(has_files)
+}
+
+/// Empties the store in `root` without reading it, so that a snapshot can be installed. The caller holds the
+/// lock. Blocking.
+///
+/// The old files move to the existing directory `target`. They are deleted if there is no `target`, or if an
+/// earlier, interrupted attempt has already put their predecessors there.
+///
+/// # Errors
+/// An I/O error.
+pub fn set_aside(root: &Path, target: Option<&Path>, options: &StoreOptions) -> Result<(), OpenError> {
+    finish_install(&OsEnv, root)?;
+    for name in DATA_DIRECTORIES.into_iter().chain(["FORMAT"]) {
+        let path = root.join(name);
+        match target.map(|target| target.join(name)).filter(|moved| !moved.exists()) {
+            _ if !path.exists() => {}
+            Some(moved) => fs::rename(&path, moved).context("set aside", &path)?,
+            None if path.is_dir() => fs::remove_dir_all(&path).context("remove", &path)?,
+            // `write_format` replaces it.
+            None => {}
+        }
+    }
+    target.map_or(Ok(()), |target| sync(&OsEnv, target))?;
+    write_format(&OsEnv, root, options.sled_segment_bytes)?;
+    STAGED_DIRECTORIES.iter().try_for_each(|name| create(&OsEnv, &root.join(name)))
 }
 
 /// Removes the staging directories of an earlier attempt.

@@ -34,6 +34,7 @@ pub use backup::{
     Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, install_snapshot, restore,
     restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
+pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};
 pub use encoding::entry::EntryBuilder;
 pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};

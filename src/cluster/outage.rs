@@ -1,0 +1,73 @@
+//! Tells callers why a node cannot serve them: which nodes are missing, and what the operator can do.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::repair::{Cause, Repair};
+use crate::raft::ClusterStatus;
+
+/// How long a node counts as waiting for a repair after it last asked for a snapshot.
+const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
+
+/// The command that ends a wait for nodes that will never return.
+const FORCE_NEW_ADVICE: &str = "If they are lost for good, `bbq cluster force-new DIR` makes a stopped node a \
+    one-node cluster, at the risk of losing confirmed messages";
+
+/// When each member last said that it has no usable data. Such a member sends no Raft messages.
+#[derive(Default)]
+pub(super) struct RepairRequests(Mutex<BTreeMap<u64, Instant>>);
+
+impl RepairRequests {
+    pub(super) fn record(&self, node: u64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
+    }
+
+    /// The members that are waiting for a repair.
+    pub(super) fn recent(&self) -> Vec<u64> {
+        let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.retain(|_, asked_at| asked_at.elapsed() < REPAIR_REQUEST_TTL);
+        requests.keys().copied().collect()
+    }
+}
+
+/// Why a running node has no leader. `repairing` lists the members that are waiting for a repair.
+pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
+    let voters = status.config.nodes.iter().filter(|node| status.config.voters.contains(&node.id));
+    let problems: Vec<_> = voters
+        .filter_map(|node| {
+            let peer = status.node(node.id)?;
+            let problem = match (peer.is_reachable, peer.is_abstaining) {
+                (false, _) if repairing.contains(&node.id) => "has no usable data and cannot vote",
+                (false, _) => "is unreachable",
+                (true, true) => "may have lost the end of its journal, so it waits for all other nodes",
+                (true, false) => return None,
+            };
+            Some(format!("node {} ({}) {problem}", node.id, node.address))
+        })
+        .collect();
+    if problems.is_empty() {
+        return "the cluster is electing a leader; try again in a moment".into();
+    }
+    format!(
+        "the cluster has no quorum as seen from this node: {}. Start the nodes that are down, or try another \
+         node. {FORCE_NEW_ADVICE}",
+        problems.join("; ")
+    )
+}
+
+/// Why a node that is being repaired refuses calls. Callers are not authenticated yet, so the text names no
+/// files.
+pub(super) fn explain_repair(repair: &Repair) -> String {
+    let problem = match repair.cause {
+        Cause::NoData => "has no data yet",
+        Cause::Damage => "found its data damaged (see its log)",
+        Cause::Divergence => "has confirmed entries that the leader lacks (see its log)",
+    };
+    format!(
+        "this node {problem}, and is waiting for a snapshot; try another node. The repair needs a majority of \
+         the nodes without this one, so start those that are down. {FORCE_NEW_ADVICE}"
+    )
+}
