@@ -82,7 +82,7 @@ impl ClusterAdmin {
             .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         match &config.nodes[..] {
             [node] if node.address != address => {
-                let node = raft::Node { id: node.id, address };
+                let node = raft::Node { id: node.id, address, public_key: Vec::new() };
                 cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
@@ -163,7 +163,7 @@ impl ClusterAdmin {
         let certificates = tls::issue(&cluster.data_dir(), &names)
             .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         let id = config.next_node_id;
-        let node = raft::Node { id, address };
+        let node = raft::Node { id, address, public_key: Vec::new() };
         cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
         Ok(proto::JoinClusterResponse {
             cluster: config.cluster_id,

@@ -68,8 +68,11 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         }
         error => anyhow::Error::new(error).context("cannot join the cluster"),
     })?;
-    let members =
-        response.addresses.into_iter().map(|address| crate::raft::Node { id: 0, address }).collect();
+    let members = response
+        .addresses
+        .into_iter()
+        .map(|address| crate::raft::Node { id: 0, address, public_key: Vec::new() })
+        .collect();
     let membership = Membership::new(response.cluster, response.node, address, *listen, members);
     let certificates = CertificateSet {
         ca: response.ca,

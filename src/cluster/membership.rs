@@ -147,7 +147,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     // The new cluster id makes this node and any returning old member reject each other's connections.
     let membership = membership.into_forced_cluster(cluster);
     membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
-    let member = raft::Node { id: node, address: membership.address };
+    let member = raft::Node { id: node, address: membership.address, public_key: Vec::new() };
     super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
     raft::force_new_cluster(&opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;

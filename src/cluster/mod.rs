@@ -417,6 +417,9 @@ impl Cluster {
                     Ok(Err(error @ ProposeError::NotLeader)) => {
                         return Err(ClusterError::Unavailable(format!("{error}; try again")));
                     }
+                    Ok(Err(error @ ProposeError::Outdated)) => {
+                        return Err(ClusterError::NotReady(error.to_string()));
+                    }
                     Ok(Ok(())) => return Ok(()),
                     Err(_) => return Err(busy_error()),
                 }

@@ -48,7 +48,7 @@ impl NodeContext {
 /// This node's [`RaftOptions`]. `tokens` becomes the token table if the node is creating the cluster.
 pub(super) fn raft_options(membership: &Membership, tokens: Vec<u8>) -> RaftOptions {
     let Membership { cluster, node, address, .. } = membership.clone();
-    let config = ClusterConfig::new(cluster, vec![raft::Node { id: node, address }]);
+    let config = ClusterConfig::new(cluster, vec![raft::Node { id: node, address, public_key: Vec::new() }]);
     RaftOptions {
         id: node,
         initial_config: ClusterConfig { tokens: tokens.into(), ..config },

@@ -16,6 +16,8 @@ use super::log::MEMBERS_TAG;
 const TOKENS_TAG: u8 = 3;
 /// First byte of an entry that raises the feature version.
 const FEATURE_VERSION_TAG: u8 = 4;
+/// First byte of an entry that holds an [`InvitationChange`].
+const INVITATIONS_TAG: u8 = 6;
 
 /// All replicated state other than the queues.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -50,6 +52,9 @@ pub struct ClusterConfig {
     /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) that all members support.
     #[prost(uint32, tag = "10")]
     pub feature_version: u32,
+    /// The join tokens that are neither used nor revoked. Some may have expired.
+    #[prost(message, repeated, tag = "15")]
+    pub invitations: Vec<Invitation>,
 }
 
 /// A member of the cluster.
@@ -61,6 +66,34 @@ pub struct Node {
     /// The `host:port` at which the other nodes reach it.
     #[prost(string, tag = "2")]
     pub address: String,
+    /// The Ed25519 public key by which the other nodes authenticate it.
+    #[prost(bytes = "vec", tag = "3")]
+    pub public_key: Vec<u8>,
+}
+
+/// The cluster's record of a join token.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Invitation {
+    /// The id that is reserved for the new node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The SHA-256 of the token's secret.
+    #[prost(bytes = "vec", tag = "2")]
+    pub secret_hash: Vec<u8>,
+    /// When the token expires, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub expires_at_ms: u64,
+}
+
+/// A change to [`ClusterConfig::invitations`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct InvitationChange {
+    /// A new invitation. It is ignored if its node id has been given out in the meantime.
+    #[prost(message, optional, tag = "1")]
+    pub add: Option<Invitation>,
+    /// The node ids of the invitations to delete.
+    #[prost(uint64, repeated, tag = "2")]
+    pub delete: Vec<u64>,
 }
 
 /// The member list after a membership change. Travels in the change's `context`.
@@ -114,6 +147,10 @@ pub enum ConfChange {
     /// majority has every entry that the node may have acknowledged, and refuses any candidate that the node
     /// may have voted for.
     Reset(Node),
+    /// Adds an invited node as a learner, and deletes its invitation.
+    Join(Node),
+    /// Creates or deletes invitations.
+    Invitations(InvitationChange),
     /// Replaces the token table.
     Tokens(Bytes),
     /// Raises the feature version.
@@ -161,12 +198,33 @@ impl ClusterConfig {
         (self.voters_outgoing, self.learners_next) =
             (conf_state.voters_outgoing.clone(), conf_state.learners_next.clone());
         if let Some(MemberList { nodes, next_node_id, .. }) = nodes {
-            (self.nodes, self.next_node_id) = (nodes, next_node_id);
+            self.invitations.retain(|invitation| nodes.iter().all(|node| node.id != invitation.node));
+            // An invitation may have reserved a higher id after this change was proposed.
+            (self.nodes, self.next_node_id) = (nodes, next_node_id.max(self.next_node_id));
+        }
+    }
+
+    /// Applies a committed change of the invitations.
+    pub(super) fn apply_invitations(&mut self, InvitationChange { add, delete }: InvitationChange) {
+        self.invitations.retain(|invitation| !delete.contains(&invitation.node));
+        if let Some(invitation) = add.filter(|invitation| invitation.node >= self.next_node_id) {
+            self.next_node_id = invitation.node.saturating_add(1);
+            self.invitations.push(invitation);
         }
     }
 }
 
 impl ConfChange {
+    /// Whether the change would admit a node that `config` no longer allows. The caller's own check may be
+    /// older than the previous membership change.
+    pub(super) fn is_outdated(&self, config: &ClusterConfig) -> bool {
+        match self {
+            Self::Join(node) => config.invitations.iter().all(|invitation| invitation.node != node.id),
+            Self::Reset(node) => config.address(node.id).is_none(),
+            _ => false,
+        }
+    }
+
     /// Encodes the change as the payload of a log entry.
     pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
@@ -174,6 +232,10 @@ impl ConfChange {
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
+            Self::Invitations(change) => (INVITATIONS_TAG, change.encode_to_vec()),
+            Self::Join(node) => {
+                (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], 0))
+            }
             Self::Reset(node) => {
                 (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], node.id))
             }
@@ -233,6 +295,11 @@ pub(super) fn decode_members(data: &Bytes) -> io::Result<(Vec<ConfChangeV2>, Opt
         ConfChangeV2 { changes, ..ConfChangeV2::default() }
     });
     Ok((removal.into_iter().chain([change]).collect(), Some(nodes)))
+}
+
+/// The change of the invitations, if `payload` is such an entry.
+pub(super) fn decode_invitations(payload: &Bytes) -> Option<InvitationChange> {
+    InvitationChange::decode(payload.strip_prefix(&[INVITATIONS_TAG])?).ok()
 }
 
 /// The new feature version, if `payload` is such an entry.

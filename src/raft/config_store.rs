@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::config::{decode_feature_version, decode_members, decode_tokens};
+use super::config::{decode_feature_version, decode_invitations, decode_members, decode_tokens};
 use super::log::{self, Log};
 use super::{ClusterConfig, Node, RaftError};
 
@@ -71,6 +71,8 @@ impl ConfigStore {
             } else if let Some(version) = decode_feature_version(&entry.data) {
                 self.check_version(version)?;
                 self.config.feature_version = version;
+            } else if let Some(change) = decode_invitations(&entry.data) {
+                self.config.apply_invitations(change);
             } else {
                 continue;
             }

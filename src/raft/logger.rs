@@ -70,7 +70,7 @@ mod tests {
         let Opened { journal, store, snapshot, replay, .. } =
             bbq_store::open(directory.path(), &StoreOptions::default()).unwrap();
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None).unwrap();
-        let initial_config = ClusterConfig::new(7, vec![Node { id: 1, address: String::new() }]);
+        let initial_config = ClusterConfig::new(7, vec![Node { id: 1, ..Node::default() }]);
         let options = RaftOptions { id: 1, initial_config, seed: 0, feature_version: FEATURE_VERSION };
 
         // With a single dispatcher, `tracing` would let another test's thread disable the call site for all.

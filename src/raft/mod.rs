@@ -26,7 +26,7 @@ mod voters;
 use std::io;
 
 use bbq_types::LogId;
-pub use config::{ClusterConfig, ConfChange, Node, Role};
+pub use config::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node, Role};
 pub use config_store::force_new_cluster;
 pub(crate) use driver::{DriverEvent, RaftDriver, StatePublishers};
 pub use driver::{Mailbox, NodeCommand, Transport};
@@ -124,4 +124,6 @@ pub enum ProposeError {
     NotLeader,
     #[error("another membership change is in progress; try again in a moment")]
     Pending,
+    #[error("the node was removed, or its join token was used or revoked")]
+    Outdated,
 }

@@ -250,13 +250,16 @@ impl RaftNode {
         // raft-rs would replace such a proposal with an empty entry.
         let must_wait = match change {
             ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
-            ConfChange::Members(_) | ConfChange::Reset(_) => {
+            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Join(_) => {
                 raft.has_pending_conf() || self.config().is_joint()
             }
             _ => false,
         };
         if must_wait {
             return Err(ProposeError::Pending);
+        }
+        if change.is_outdated(self.config()) {
+            return Err(ProposeError::Outdated);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
         self.propose_entry(log::to_raft_entry(id, &change.encode_payload(&self.config_store.config)))

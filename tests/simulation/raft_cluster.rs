@@ -314,7 +314,7 @@ impl Node {
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
             .map_err(|error| format!("node {node_id} cannot recover: {error}"))?;
-        let node = |node_id| raft::Node { id: node_id, address: String::new() };
+        let node = |node_id| raft::Node { id: node_id, ..raft::Node::default() };
         let initial_config = ClusterConfig::new(1, (1..=world.images.len() as u64).map(node).collect());
         let options = RaftOptions {
             id: node_id,

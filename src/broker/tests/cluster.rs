@@ -40,7 +40,7 @@ struct Cluster {
 }
 
 fn node(id: u64) -> raft::Node {
-    raft::Node { id, address: String::new() }
+    raft::Node { id, ..raft::Node::default() }
 }
 
 impl Cluster {
