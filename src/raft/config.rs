@@ -16,6 +16,8 @@ use super::log::MEMBERS_TAG;
 const TOKENS_TAG: u8 = 3;
 /// First byte of an entry that raises the feature version.
 const FEATURE_VERSION_TAG: u8 = 4;
+/// First byte of an entry that replaces the certificate authority.
+const CA_TAG: u8 = 5;
 /// First byte of an entry that holds an [`InvitationChange`].
 const INVITATIONS_TAG: u8 = 6;
 
@@ -52,6 +54,9 @@ pub struct ClusterConfig {
     /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) that all members support.
     #[prost(uint32, tag = "10")]
     pub feature_version: u32,
+    /// The certificate authority that clients trust, with its private key, as PEM. Must not be logged.
+    #[prost(bytes = "bytes", tag = "14")]
+    pub ca: Bytes,
     /// The join tokens that are neither used nor revoked. Some may have expired.
     #[prost(message, repeated, tag = "15")]
     pub invitations: Vec<Invitation>,
@@ -155,6 +160,8 @@ pub enum ConfChange {
     Tokens(Bytes),
     /// Raises the feature version.
     FeatureVersion(u32),
+    /// Replaces [`ClusterConfig::ca`].
+    Ca(Bytes),
 }
 
 impl ClusterConfig {
@@ -232,6 +239,7 @@ impl ConfChange {
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
+            Self::Ca(ca) => (CA_TAG, ca.to_vec()),
             Self::Invitations(change) => (INVITATIONS_TAG, change.encode_to_vec()),
             Self::Join(node) => {
                 (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], 0))
@@ -295,6 +303,11 @@ pub(super) fn decode_members(data: &Bytes) -> io::Result<(Vec<ConfChangeV2>, Opt
         ConfChangeV2 { changes, ..ConfChangeV2::default() }
     });
     Ok((removal.into_iter().chain([change]).collect(), Some(nodes)))
+}
+
+/// The new certificate authority, if `payload` is such an entry.
+pub(super) fn decode_ca(payload: &Bytes) -> Option<Bytes> {
+    payload.strip_prefix(&[CA_TAG]).map(Bytes::copy_from_slice)
 }
 
 /// The change of the invitations, if `payload` is such an entry.

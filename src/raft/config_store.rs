@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::config::{decode_feature_version, decode_invitations, decode_members, decode_tokens};
+use super::config::{decode_ca, decode_feature_version, decode_invitations, decode_members, decode_tokens};
 use super::log::{self, Log};
 use super::{ClusterConfig, Node, RaftError};
 
@@ -73,6 +73,8 @@ impl ConfigStore {
                 self.config.feature_version = version;
             } else if let Some(change) = decode_invitations(&entry.data) {
                 self.config.apply_invitations(change);
+            } else if let Some(ca) = decode_ca(&entry.data) {
+                self.config.ca = ca;
             } else {
                 continue;
             }
@@ -107,6 +109,7 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
         index: last_index,
         tokens: old_config.tokens,
         feature_version: old_config.feature_version,
+        ca: old_config.ca,
         ..ClusterConfig::new(cluster_id, vec![node])
     };
     config.next_node_id = config.next_node_id.max(old_config.next_node_id);
@@ -119,6 +122,8 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
                 config.tokens = tokens;
             } else if let Some(version) = decode_feature_version(&payload) {
                 config.feature_version = version;
+            } else if let Some(ca) = decode_ca(&payload) {
+                config.ca = ca;
             }
         }
     }

@@ -27,7 +27,7 @@ use super::{
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
 pub(crate) const RECORD_HEADER_BYTES: usize = 32;
 const COMMANDS_KIND: u8 = 1;
-const CONFIG_KINDS: std::ops::RangeInclusive<u8> = 2..=4;
+const CONFIG_KINDS: std::ops::RangeInclusive<u8> = 2..=6;
 /// The extra initial capacity of an entry's buffer, which is enough for a few small commands.
 const SMALL_ENTRY_BYTES: usize = 512;
 
