@@ -13,7 +13,7 @@ use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::config::{decode_ca, decode_feature_version, decode_invitations, decode_members, decode_tokens};
-use super::log::{self, Log};
+use super::log::Log;
 use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
@@ -64,7 +64,7 @@ impl ConfigStore {
             if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 // Every node skips the same entries, so they still agree on the configuration.
                 if let Err(error) = self.apply_members(entry, raft) {
-                    tracing::error!(entry = %log::entry_id(entry), %error, "skipping an invalid membership change");
+                    tracing::error!(entry = entry.index, %error, "skipping an invalid membership change");
                 }
             } else if let Some(tokens) = decode_tokens(&entry.data) {
                 self.config.tokens = tokens;

@@ -152,7 +152,7 @@ async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoRespons
     let phase = readiness.phase();
     let code = match phase {
         Phase::Ready => StatusCode::OK,
-        Phase::Starting | Phase::Leaderless | Phase::Draining | Phase::Failed => {
+        Phase::Starting | Phase::Leaderless | Phase::Repairing | Phase::Draining | Phase::Failed => {
             StatusCode::SERVICE_UNAVAILABLE
         }
     };
