@@ -8,7 +8,7 @@
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::explain;
-use super::admin::{peek, topics};
+use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::dispatch::Dispatcher;
 use super::dispatch::streams::{self, Streams};
@@ -223,6 +223,7 @@ impl Coordinator {
             Request::ListTopics { page_request, reply } => {
                 prepare_response(reply, Ok(topics::list(state, &page_request)))
             }
+            Request::ChangeTokens { changes, reply } => tokens::change(state, batch, changes, reply),
             Request::StartBackup { reply } if self.streams.is_draining() => {
                 prepare_response(reply, Err(BrokerError::Draining))
             }

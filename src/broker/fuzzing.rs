@@ -57,6 +57,7 @@ pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
         next_lease_owner: AtomicU64::new(0),
         stop_reason: Arc::new(OnceLock::new()),
         clock: ClockView::default(),
+        tokens: tokio::sync::watch::channel(bbq_types::TokenRows::default()).1,
     });
     (handle, Listener { inbox, bounds, request_count: 0, names: Vec::new() })
 }
@@ -178,7 +179,10 @@ impl Listener {
                 self.check_queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
-            Request::ReceiveTimeout(_) | Request::StartWatch { .. } | Request::StartBackup { .. } => {}
+            Request::ReceiveTimeout(_)
+            | Request::ChangeTokens { .. }
+            | Request::StartWatch { .. }
+            | Request::StartBackup { .. } => {}
             Request::MoveMessages { .. }
             | Request::DeleteMessages { .. }
             | Request::PromoteMessages { .. } => {

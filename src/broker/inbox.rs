@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
     Content, FairShare, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt, ReceiptFailure, Sequence,
-    SmallList, Timestamp, TopicName,
+    SmallList, Timestamp, TokenChange, TokenRows, TopicName,
 };
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::admin::explain::{BlockedReason, ExplainTarget};
 use super::admin::peek::first_ready_at;
@@ -57,6 +57,7 @@ pub(super) struct HandleState {
     /// Why the broker stopped, once it has.
     pub(super) stop_reason: Arc<OnceLock<BrokerError>>,
     pub(super) clock: ClockView,
+    pub(super) tokens: watch::Receiver<TokenRows>,
 }
 
 impl Drop for HandleState {
@@ -170,6 +171,9 @@ requests! {
     /// Lists topics in name order.
     ListTopics => pub fn topics(page_request: PageRequest<String>) -> Page<TopicView, TopicName>;
 
+    /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
+    ChangeTokens => pub fn change_tokens(changes: Vec<TokenChange>) -> ();
+
     // Used by the hand-written methods below.
     Subscribe => fn open_stream(
         queue: QueueName, lease_owner: LeaseOwnerId, options: ConsumerOptions
@@ -203,6 +207,12 @@ impl Handle {
     #[must_use]
     pub fn clock(&self) -> &ClockView {
         &self.shared.clock
+    }
+
+    /// The committed access tokens.
+    #[must_use]
+    pub fn tokens(&self) -> &watch::Receiver<TokenRows> {
+        &self.shared.tokens
     }
 
     /// Publishes messages to one queue atomically. A shorthand for [`submit`](Self::submit).

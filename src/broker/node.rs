@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bbq_store::Opened;
+use bbq_types::TokenRows;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -52,6 +53,8 @@ pub struct NodeHandle {
     pub config: watch::Receiver<ClusterConfig>,
     /// How far the node is behind the leader.
     pub sync_state: watch::Receiver<SyncState>,
+    /// The committed access tokens.
+    pub tokens: watch::Receiver<TokenRows>,
 }
 
 impl NodeTask {
@@ -75,7 +78,8 @@ impl NodeTask {
         if let Some(options) = options {
             driver.enable_raft(RaftNode::new(options, &mut replica, checkpoint_index)?);
         }
-        let handle = NodeHandle { commands, leadership: leadership_receiver, config, sync_state };
+        let tokens = replica.committed_tokens().subscribe();
+        let handle = NodeHandle { commands, tokens, leadership: leadership_receiver, config, sync_state };
         Ok((Self { replica, driver, settings, leadership }, handle))
     }
 
@@ -131,6 +135,7 @@ impl NodeTask {
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.driver.advance(&mut self.replica)?;
+            self.replica.publish_committed_tokens();
             if self.driver.is_stopping() {
                 // Take no final checkpoint: a checkpoint must not include uncommitted entries, and the
                 // journal has every entry anyway.

@@ -89,7 +89,10 @@ impl Broker {
         let (metrics_sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
         let stop_reason = Arc::new(OnceLock::new());
         let (stats, watch) = StatsPublisher::new(Arc::clone(&stop_reason));
+        // A leader starts a broker only once its whole log is committed.
+        replica.committed_tokens().send_replace(replica.engine.tokens().clone());
         let handle = Handle::new(HandleState {
+            tokens: replica.committed_tokens().subscribe(),
             queue_metrics,
             watch,
             inbox: Arc::clone(&sender),

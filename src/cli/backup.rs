@@ -15,14 +15,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
 use bbq_store::check::{Finding, Findings, Report, check};
-use bbq_store::{BackupInfo, StoreOptions, restore, verify};
+use bbq_store::{BackupInfo, StoreOptions, restore, restore_keeping_tokens, verify};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
-use super::output::{Output, byte_progress_bar};
+use super::output::{Output, byte_progress_bar, print_stderr};
 use super::record::{count_with_noun, format_time};
 use crate::server;
 
@@ -42,6 +42,9 @@ pub(super) struct Restore {
     /// The data directory to create; it must be new or empty
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: PathBuf,
+    /// Keep the backup's tokens; those that were revoked after the backup become valid again
+    #[arg(long)]
+    keep_tokens: bool,
 }
 
 /// A temporary file that is removed on drop unless `should_keep` is set.
@@ -106,18 +109,30 @@ impl BackupArgs {
 
 impl Restore {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let Self { file, data_dir } = self;
+        let Self { file, data_dir, keep_tokens } = self;
         let (from, to) = (file.clone(), data_dir.clone());
         let restored = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
-            let restored = restore(&from, &to, &StoreOptions::default(), |read, total| {
+            let progress = |read, total| {
                 bar.set_length(total);
                 bar.set_position(read);
-            });
+            };
+            let restored = if keep_tokens {
+                restore_keeping_tokens(&from, &to, &StoreOptions::default(), progress)
+            } else {
+                restore(&from, &to, &StoreOptions::default(), progress)
+            };
             bar.finish_and_clear();
             restored
         });
         let restored = restored.await.context("the restore failed")??;
+        if keep_tokens {
+            // The backup has no secrets, so the profile needs a new admin token.
+            server::request_admin_token(&data_dir)?;
+            print_stderr(format_args!(
+                "warning: tokens that were revoked after the backup are valid again; review `bbq token list`"
+            ));
+        }
         let path = data_dir.display();
         let text = format!(
             "{path} holds the state at entry {}; `bbq serve --data-dir {path}` serves it",

@@ -1,8 +1,8 @@
 //! The `bbq` command line, with one file per family of commands.
 //!
-//! `serve`, `restore`, `check` and `cluster force-new` work on a data directory. The other commands are
-//! ordinary clients built on `bbq-client`. Results go to standard output, as one JSON object per line with
-//! `--json`. Hints, warnings and errors go to standard error.
+//! `serve`, `restore`, `check`, `token recover` and `cluster force-new` work on a data directory. The other
+//! commands are ordinary clients built on `bbq-client`. Results go to standard output, as one JSON object per
+//! line with `--json`. Hints, warnings and errors go to standard error.
 
 mod apply;
 mod argument;

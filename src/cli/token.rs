@@ -1,8 +1,9 @@
-//! `bbq token create|list|rotate|revoke`.
+//! `bbq token create|list|rotate|revoke|recover`.
 //!
 //! A new secret is printed alone on standard output, so that a script can capture it. The server cannot show
 //! it again.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,9 +16,23 @@ use super::argument::{duration, grant};
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
 use super::record::{self, format_timestamp, json_object};
+use crate::server;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenCommand {
+    #[command(flatten)]
+    Call(TokenCall),
+    /// If every admin token is lost: make the server write a profile with a new one
+    Recover {
+        /// The data directory of the server, running or stopped; in a cluster, of the running leader
+        #[arg(value_name = "DIR")]
+        data_dir: PathBuf,
+    },
+}
+
+/// The commands that call the server.
+#[derive(Debug, Subcommand)]
+pub(super) enum TokenCall {
     /// Create a token; its secret is shown only now
     Create(CreateTokenArgs),
     /// List tokens, without their secrets
@@ -57,6 +72,24 @@ pub(super) struct CreateTokenArgs {
 
 impl TokenCommand {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        match self {
+            Self::Call(call) => call.run(global).await,
+            Self::Recover { data_dir } => recover(global, &data_dir),
+        }
+    }
+}
+
+fn recover(global: &GlobalArgs, data_dir: &Path) -> Result<()> {
+    let profile = server::request_admin_token(data_dir)?.display().to_string();
+    let text = format!(
+        "the server will write a new admin token to {profile}, within a second or at its next start. In a \
+         cluster, only the leader does; a follower logs a warning"
+    );
+    Output::new(global).print_result(text, &json!({"profile": profile}))
+}
+
+impl TokenCall {
+    async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create(CreateTokenArgs { name, grants, ttl, certificate: None }) => {

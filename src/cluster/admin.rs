@@ -62,10 +62,9 @@ impl ClusterAdmin {
         let saved = membership.clone();
         let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
         saved.map_err(|error| not_ready_error(&error))?.map_err(|error| not_ready_error(&error))?;
-        let tokens = cluster.authenticator.table.serialize().map_err(|error| not_ready_error(&error))?;
         cluster.peers.set_identity(id, FIRST_NODE_ID);
         let (reply, bootstrapped) = oneshot::channel();
-        cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, tokens), reply));
+        cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership), reply));
         match bootstrapped.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
@@ -96,13 +95,12 @@ impl ClusterAdmin {
         let (tokens, now) =
             (Arc::clone(&cluster.authenticator.table), std::time::SystemTime::UNIX_EPOCH + unix_time());
         let admin_grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-        let created = tokio::task::spawn_blocking(move || {
-            tokens.create("invited node", vec![admin_grant], Some(JOIN_TOKEN_TTL), now)
-        });
-        let (_, secret) = created
-            .await
-            .map_err(|error| not_ready_error(&error))?
-            .map_err(|error| not_ready_error(&error))?;
+        let plan = tokens.plan_create("invited node", vec![admin_grant], Some(JOIN_TOKEN_TTL), now);
+        let plan = plan.map_err(|error| not_ready_error(&error))?;
+        let broker =
+            cluster.broker_handle().ok_or_else(|| not_ready_error(&"this node is not the leader"))?;
+        broker.change_tokens(plan.changes).await.map_err(|error| not_ready_error(&error))?;
+        let (_, secret) = plan.result;
         let config = cluster.config();
         let ca = std::fs::read_to_string(cluster.data_dir().join("ca.pem"))
             .map_err(|error| not_ready_error(&error))?;

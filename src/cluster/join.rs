@@ -29,7 +29,7 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         tracing::info!(node = existing.node, "already a member; ignoring the join token");
         return Ok(());
     }
-    if directory.join("FORMAT").exists() && directory.join("tokens.json").exists() {
+    if store::has_journal(&directory) {
         bail!(
             "{} holds the data of a standalone server, which joining a cluster would replace; use a new \
              directory (--data-dir)",

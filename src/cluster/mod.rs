@@ -43,7 +43,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
 use crate::middleware::auth::Authenticator;
-use crate::middleware::tokens::Replicate;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
 use crate::transport::nodes::FrameHandler;
@@ -93,8 +92,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates the handle, and hooks into `authenticator` so that changes to its token table are replicated
-    /// through the Raft log.
+    /// Creates the handle. While a node runs, `authenticator`'s token table follows its state.
     #[must_use]
     pub fn new(
         context: NodeContext,
@@ -102,7 +100,7 @@ impl Cluster {
         authenticator: Arc<Authenticator>,
         hooks: Hooks,
     ) -> Arc<Self> {
-        let cluster = Arc::new(Self {
+        Arc::new(Self {
             context,
             peers,
             authenticator,
@@ -113,17 +111,7 @@ impl Cluster {
             stopping: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
             join_state: JoinState::default(),
-        });
-        let weak = Arc::downgrade(&cluster);
-        cluster.authenticator.table.set_replication(Replicate(Box::new(move |contents| {
-            let Some(cluster) = weak.upgrade().filter(|cluster| cluster.config().cluster_id != 0) else {
-                return Ok(());
-            };
-            let change = ConfChange::Tokens(contents.to_vec().into());
-            let result = tokio::runtime::Handle::current().block_on(cluster.commit_conf_change(&change));
-            result.map_err(std::io::Error::other)
-        })));
-        cluster
+        })
     }
 
     /// Ends the forwarded calls, so that they do not delay shutdown.
@@ -243,6 +231,8 @@ impl Cluster {
     async fn run_node(self: &Arc<Self>, (node, handle): StartedNode) -> anyhow::Result<Option<Startup>> {
         let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
         let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
+        let (table, tokens) = (Arc::clone(&self.authenticator.table), handle.tokens.clone());
+        let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
         *self.lock_node() = Some(handle);
         if self.stopping.is_cancelled() {
             self.send_command(NodeCommand::Stop);
@@ -373,16 +363,10 @@ impl Cluster {
             let current = config.borrow_and_update().clone();
             if current.cluster_id != 0 {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
-                let (tokens, contents) = (Arc::clone(&self.authenticator.table), current.tokens.clone());
                 let (directory, members) = (self.data_dir(), current.nodes.clone());
                 self.peers.set_config(current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
                 (self.hooks.on_addresses)(&addresses);
-                let apply_result =
-                    tokio::task::spawn_blocking(move || tokens.apply_replicated(&contents)).await;
-                if let Ok(Err(error)) = apply_result {
-                    tracing::error!(%error, "cannot apply the cluster's token table");
-                }
                 let saved =
                     tokio::task::spawn_blocking(move || Membership::update_members(&directory, members));
                 if let Ok(Err(error)) = saved.await {

@@ -45,13 +45,13 @@ impl NodeContext {
     }
 }
 
-/// This node's [`RaftOptions`]. `tokens` becomes the token table if the node is creating the cluster.
-pub(super) fn raft_options(membership: &Membership, tokens: Vec<u8>) -> RaftOptions {
+/// This node's [`RaftOptions`].
+pub(super) fn raft_options(membership: &Membership) -> RaftOptions {
     let Membership { cluster, node, address, .. } = membership.clone();
     let config = ClusterConfig::new(cluster, vec![raft::Node { id: node, address, public_key: Vec::new() }]);
     RaftOptions {
         id: node,
-        initial_config: ClusterConfig { tokens: tokens.into(), ..config },
+        initial_config: config,
         seed: rand::random(),
         feature_version: raft::FEATURE_VERSION,
     }
@@ -66,13 +66,7 @@ pub(super) async fn open(
     let config = Arc::clone(&context.config);
     let mailbox =
         Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
-    let options = match &membership {
-        Some(membership) => {
-            let tokens = std::fs::read(config.data_dir.join("tokens.json")).unwrap_or_default();
-            Some(raft_options(membership, tokens))
-        }
-        None => None,
-    };
+    let options = membership.as_ref().map(raft_options);
     let opened = tokio::task::spawn_blocking(move || {
         let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), options.is_some())?;
         let settings = crate::broker::BrokerSettings {

@@ -186,10 +186,10 @@ mod tests {
 
     /// In `authorization`, the word `secret` is replaced with a valid secret.
     async fn outcome(path: &str, authorization: &[&str]) -> Code {
-        let directory = tempfile::tempdir().unwrap();
-        let table = Arc::new(TokenTable::open(&directory.path().join("tokens.json")).unwrap());
+        let table = Arc::new(TokenTable::default());
         let grants = vec![Grant { permission: Permission::Publish, queues: QueuePattern::All }];
-        let (_, secret) = table.create("one", grants, None, SystemTime::UNIX_EPOCH).unwrap();
+        let (_, secret) =
+            table.commit(table.plan_create("one", grants, None, SystemTime::UNIX_EPOCH).unwrap());
         let authenticator = Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH };
         let service =
             layer(Arc::new(authenticator), &["/grpc.health.v1.Health/"]).layer(responding(|request| {

@@ -44,10 +44,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_layers_compose() {
-        let directory = tempfile::tempdir().unwrap();
-        let table = Arc::new(TokenTable::open(&directory.path().join("tokens.json")).unwrap());
+        let table = Arc::new(TokenTable::default());
         let grant = Grant { permission: Permission::Publish, queues: QueuePattern::All };
-        let (_, secret) = table.create("test", vec![grant], None, SystemTime::UNIX_EPOCH).unwrap();
+        let (_, secret) =
+            table.commit(table.plan_create("test", vec![grant], None, SystemTime::UNIX_EPOCH).unwrap());
         let stack = ServiceBuilder::new()
             .layer(peer::layer(|_: &Request<Body>| None))
             .layer(metrics::layer(&["/a/B"]))

@@ -1,4 +1,4 @@
-//! The replicated cluster configuration: members, access tokens and the feature version.
+//! The replicated cluster configuration: members and the feature version.
 //!
 //! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
 //! as in raft-rs and etcd. (In §6 of the Raft paper, it takes effect when it is appended.) Each node stores
@@ -12,8 +12,6 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfSt
 
 use super::log::MEMBERS_TAG;
 
-/// First byte of an entry that replaces the token table.
-const TOKENS_TAG: u8 = 3;
 /// First byte of an entry that raises the feature version.
 const FEATURE_VERSION_TAG: u8 = 4;
 /// First byte of an entry that replaces the certificate authority.
@@ -21,7 +19,7 @@ const CA_TAG: u8 = 5;
 /// First byte of an entry that holds an [`InvitationChange`].
 const INVITATIONS_TAG: u8 = 6;
 
-/// All replicated state other than the queues.
+/// All replicated state other than the engine's.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ClusterConfig {
     /// Random id chosen when the cluster is created; 0 on a standalone server.
@@ -48,9 +46,6 @@ pub struct ClusterConfig {
     /// Outgoing voters that become learners when joint consensus ends.
     #[prost(uint64, repeated, tag = "8")]
     pub learners_next: Vec<u64>,
-    /// The contents of the token file.
-    #[prost(bytes = "bytes", tag = "9")]
-    pub tokens: Bytes,
     /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) that all members support.
     #[prost(uint32, tag = "10")]
     pub feature_version: u32,
@@ -156,8 +151,6 @@ pub enum ConfChange {
     Join(Node),
     /// Creates or deletes invitations.
     Invitations(InvitationChange),
-    /// Replaces the token table.
-    Tokens(Bytes),
     /// Raises the feature version.
     FeatureVersion(u32),
     /// Replaces [`ClusterConfig::ca`].
@@ -235,7 +228,6 @@ impl ConfChange {
     /// Encodes the change as the payload of a log entry.
     pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
-            Self::Tokens(tokens) => (TOKENS_TAG, tokens.to_vec()),
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
@@ -321,9 +313,4 @@ pub(super) fn decode_feature_version(payload: &Bytes) -> Option<u32> {
         [FEATURE_VERSION_TAG, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
         _ => None,
     }
-}
-
-/// The new token table, if `payload` is such an entry.
-pub(super) fn decode_tokens(payload: &Bytes) -> Option<Bytes> {
-    (payload.first() == Some(&TOKENS_TAG)).then(|| payload.slice(1..))
 }

@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::config::{decode_ca, decode_feature_version, decode_invitations, decode_members, decode_tokens};
+use super::config::{decode_ca, decode_feature_version, decode_invitations, decode_members};
 use super::log::Log;
 use super::{ClusterConfig, Node, RaftError};
 
@@ -66,8 +66,6 @@ impl ConfigStore {
                 if let Err(error) = self.apply_members(entry, raft) {
                     tracing::error!(entry = entry.index, %error, "skipping an invalid membership change");
                 }
-            } else if let Some(tokens) = decode_tokens(&entry.data) {
-                self.config.tokens = tokens;
             } else if let Some(version) = decode_feature_version(&entry.data) {
                 self.check_version(version)?;
                 self.config.feature_version = version;
@@ -107,7 +105,6 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
     let last_index = journal.last_id().index;
     let mut config = ClusterConfig {
         index: last_index,
-        tokens: old_config.tokens,
         feature_version: old_config.feature_version,
         ca: old_config.ca,
         ..ClusterConfig::new(cluster_id, vec![node])
@@ -118,9 +115,7 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
     if first_index <= last_index {
         for record in reader.read(first_index, last_index + 1)? {
             let (_, payload) = record.map_err(io::Error::other)?;
-            if let Some(tokens) = decode_tokens(&payload) {
-                config.tokens = tokens;
-            } else if let Some(version) = decode_feature_version(&payload) {
+            if let Some(version) = decode_feature_version(&payload) {
                 config.feature_version = version;
             } else if let Some(ca) = decode_ca(&payload) {
                 config.ca = ca;

@@ -271,7 +271,7 @@ impl RaftDriver {
             .sync_state
             .send_if_modified(|current| std::mem::replace(current, sync_state) != sync_state);
         self.publishers.config.send_if_modified(|current| {
-            // Compare only the index: the token table may be large, and this runs after every entry.
+            // Compare only the index: this runs after every entry.
             let changed = current.index != config.index;
             if changed {
                 current.clone_from(config);

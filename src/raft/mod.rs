@@ -21,6 +21,7 @@ mod peers;
 mod pending;
 pub mod replica;
 mod status;
+mod tokens;
 mod voters;
 
 use std::io;

@@ -17,9 +17,12 @@ use bbq_store::{
     EntryBuilder, Journal, NotifyOn, OpenError, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
     drop_in_background,
 };
-use bbq_types::{Change, LogId, Timestamp};
+use bbq_types::{Change, LogId, Timestamp, TokenRows};
 use bytes::Bytes;
+use tokio::sync::watch;
 use xxhash_rust::xxh3::Xxh3;
+
+use super::tokens::CommittedTokens;
 
 /// Why the state could not be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +68,7 @@ pub struct Replica {
     /// The checkpoint that the store reloaded after a truncation. The state is rebuilt from it once the
     /// journal has finished truncating.
     rebuild_from: Option<Arc<Recovered>>,
+    committed_tokens: CommittedTokens,
 }
 
 fn restore_engine(snapshot: Snapshot) -> Engine {
@@ -98,6 +102,7 @@ impl Replica {
         let hash_log = hash_log_path.map(HashLog::open).transpose().map_err(hash_log_error)?;
         let last_entry_time = engine.record().now;
         let mut replica = Self {
+            committed_tokens: CommittedTokens::new(engine.tokens().clone()),
             engine,
             journal,
             store,
@@ -218,6 +223,21 @@ impl Replica {
         match self.rebuild_from.take_if(|_| !self.journal.is_truncating()) {
             Some(recovered) => self.rebuild(recovered),
             None => Ok(()),
+        }
+    }
+
+    /// The channel with the committed access tokens. A leader sends to it after the commit of each change,
+    /// and a follower calls [`Self::publish_committed_tokens`].
+    #[must_use]
+    pub fn committed_tokens(&self) -> &watch::Sender<TokenRows> {
+        self.committed_tokens.sender()
+    }
+
+    /// Publishes the engine's tokens if they have changed, and that change is now committed.
+    pub fn publish_committed_tokens(&mut self) {
+        if self.is_ready() {
+            let (last_index, commit_index) = (self.last_id().index, self.journal.commit_index());
+            self.committed_tokens.observe(self.engine.tokens(), last_index, commit_index);
         }
     }
 

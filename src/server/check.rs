@@ -1,12 +1,11 @@
-//! The part of `bbq check` that verifies the files outside the store: certificates, tokens and the profile.
+//! The part of `bbq check` that verifies the files outside the store: the certificates and the profile.
 
 use std::path::{Path, PathBuf};
 
 use bbq_client::Profile;
 use bbq_store::check::{Finding, Report};
 
-use super::first_start::{PROFILE_FILE, TOKENS_FILE};
-use crate::middleware::tokens::{TokenFileError, TokenTable};
+use super::first_start::PROFILE_FILE;
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
 const PROFILE_ADVICE: &str = "correct it, or restore it from a backup";
@@ -19,15 +18,6 @@ pub fn check(directory: &Path, report: &mut Report) {
             other => (directory.to_owned(), other.to_string()),
         };
         report.add(file_finding(file, problem, GENERATED_ADVICE));
-    }
-    match TokenTable::open(&directory.join(TOKENS_FILE)) {
-        Ok(_) => {}
-        Err(TokenFileError::Corrupt { path, reason }) => {
-            report.add(file_finding(path, reason, TokenFileError::ADVICE));
-        }
-        Err(TokenFileError::Read { path, error }) => {
-            report.add(file_finding(path, error.to_string(), TokenFileError::ADVICE));
-        }
     }
     let profile = directory.join(PROFILE_FILE);
     if profile.exists()

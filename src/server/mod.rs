@@ -3,6 +3,7 @@
 //! Startup goes from the inside out (store, broker, services, listeners) and shutdown from the outside in
 //! (readiness, streams, connections, broker, store), so that no component outlives one that it depends on.
 
+mod admin_token;
 mod check;
 mod connections;
 mod first_start;
@@ -19,6 +20,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use admin_token::AdminTokenIssuer;
+pub use admin_token::request_admin_token;
 use anyhow::Context as _;
 pub use check::check;
 pub use first_start::WEB_URL_FILE;
@@ -134,12 +137,9 @@ pub async fn run(
             () = signals.shutdown() => return Ok(()),
         },
     };
-    let (replicated_tokens, is_new_member) = match &started {
-        Startup::Recovered(node) => (node.1.config.borrow().tokens.clone(), false),
-        Startup::NeedsRepair(repair) => (bytes::Bytes::new(), repair.cause == Cause::NoData),
-    };
-    let tokens =
-        first_start::open_token_table(&config, grpc_address, ca, is_member.then_some(&replicated_tokens))?;
+    let is_new_member = matches!(&started, Startup::NeedsRepair(repair) if repair.cause == Cause::NoData);
+    permissions::restrict_to_owner(&config.data_dir.join(first_start::PROFILE_FILE))?;
+    let tokens = Arc::new(TokenTable::default());
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
     // The services and the middleware stack are built each time this node becomes leader.
@@ -163,12 +163,26 @@ pub async fn run(
     let router = cluster.router();
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
+    let admin_tokens = AdminTokenIssuer {
+        config: config.clone(),
+        address: grpc_address,
+        ca,
+        table: Arc::clone(&tokens),
+        cluster: Arc::clone(&cluster),
+    };
     if !is_member {
         tokio::select! {
             _ = route.wait_for(|route| !matches!(route, Route::NoLeader)) => {}
             result = &mut broker_task => return result.context("the broker's task failed")?,
         }
+        if let Err(error) = admin_tokens.start_standalone().await {
+            // If the broker has failed, its error names the cause.
+            cluster.stop();
+            broker_task.await.context("the broker's task failed")??;
+            return Err(error);
+        }
     }
+    tasks.spawn(admin_tokens.serve_requests());
 
     // All listeners share one router, which serves locally or forwards to the leader.
     let drain = match config.limits.connection_age_ms {
@@ -263,7 +277,8 @@ fn stack_builder(
     Box::new(move |handle, cluster| {
         *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
         tokio::spawn(broker::refresh_oldest_message_times(handle.clone()));
-        let table = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
+        let table =
+            Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
         let services = Services::new(handle, config.limits.clone(), table);
         // A new reporter starts in the SERVING state.
         let (reporter, health_service) = tonic_health::server::health_reporter();

@@ -33,12 +33,15 @@ impl Rig {
         let opened = store::open(dir, &config.store).unwrap();
         let (handle, broker) = broker::start(opened, config.broker.clone()).unwrap();
         tokio::spawn(broker.run());
-        let table = Arc::new(TokenTable::open(&dir.join("tokens.json")).unwrap());
+        let table = Arc::new(TokenTable::default());
         let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-        let (_, secret) = table.create("test", vec![all], None, tokens::now()).unwrap();
+        let plan = table.plan_create("test", vec![all], None, tokens::now()).unwrap();
+        handle.change_tokens(plan.changes).await.unwrap();
+        let (_, secret) = plan.result;
         let authenticator =
             tokens::start_authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
-        let shared = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
+        let shared =
+            Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let (_, health) = tonic_health::server::health_reporter();
         let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };

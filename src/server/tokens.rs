@@ -1,28 +1,63 @@
-//! Adapts the middleware's token table and identities to the service's traits, and runs the background tasks
-//! that expire tokens and save their last-use times.
+//! Adapts the middleware's token table and identities to the service's traits, commits its changes through
+//! the broker, and runs the background tasks that expire tokens and save their last-use times.
 
 use std::sync::Arc;
 use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
 
 use bbq_types::{CertificatePattern, Duration, Owner, Permission, WallTime};
 use futures_util::future::BoxFuture;
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::jwks;
-use crate::broker::wall_clock;
+use crate::broker::{Handle, wall_clock};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::middleware::auth::Authenticator;
 use crate::middleware::identity::{self, Grant, Identity, QueuePattern};
 use crate::middleware::jwt::JwtVerifier;
-use crate::middleware::tokens::{CreateError, RevokeError, RotateError, Secret, Token, TokenTable};
-use crate::service::{NewToken, Principal, TokenError, TokenGrant, TokenRecord, TokenStore};
+use crate::middleware::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
+use crate::service::{NewToken, Principal, TokenError, TokenGrant, TokenRecord, TokenReply, TokenStore};
 
 /// Implements the service's token store, and enforces `auth.token_ttl_max_ms`.
 pub(super) struct TableTokenStore {
     authenticator: Arc<Authenticator>,
+    writer: TokenWriter,
     ttl_max: Option<StdDuration>,
+}
+
+/// Commits changes of the token table through the broker of one leadership term.
+pub(super) struct TokenWriter {
+    table: Arc<TokenTable>,
+    broker: Handle,
+}
+
+impl TokenWriter {
+    /// Also brings `table` up to date, so that a new leader never authenticates with stale tokens.
+    pub(super) fn new(table: Arc<TokenTable>, broker: Handle) -> Self {
+        table.update(broker.tokens());
+        Self { table, broker }
+    }
+
+    /// Plans a change against the current tokens, and returns once it is committed and in the table.
+    pub(super) async fn commit<T, E: From<TokenError>>(
+        &self,
+        plan: impl FnOnce(&TokenTable) -> Result<Plan<T>, E>,
+    ) -> Result<T, E> {
+        let lock = self.table.lock_changes().await;
+        let Plan { changes, result } = plan(&self.table)?;
+        let (table, broker) = (Arc::clone(&self.table), self.broker.clone());
+        // A task of its own holds the lock. Otherwise a caller that gives up would let the next change be
+        // planned against tokens that are about to change, and could bring back a revoked one.
+        let committed = tokio::spawn(async move {
+            let committed = broker.change_tokens(changes).await;
+            table.update(broker.tokens());
+            drop(lock);
+            committed.map_err(|error| error.to_string())
+        });
+        committed.await.unwrap_or_else(|error| Err(error.to_string())).map_err(TokenError::Store)?;
+        Ok(result)
+    }
 }
 
 /// Presents a middleware identity to the service.
@@ -55,6 +90,10 @@ pub(super) fn now() -> SystemTime {
 const EXPIRY_INTERVAL: StdDuration = StdDuration::from_millis(500);
 /// How often the tokens' last-use times are saved.
 const SAVE_LAST_USE_INTERVAL: StdDuration = StdDuration::from_secs(3600);
+/// How long saving the last-use times may delay a shutdown.
+const SAVE_LAST_USE_TIMEOUT: StdDuration = StdDuration::from_secs(5);
+/// How many last-use times go into one log entry. A revocation waits for at most one such entry.
+const LAST_USES_PER_ENTRY: usize = 100;
 
 /// Creates the authenticator, and spawns the tasks that refresh JWT keys and abort expired streams.
 pub(super) fn start_authenticator(
@@ -87,18 +126,25 @@ pub(super) async fn save_last_use_hourly(table: Arc<TokenTable>, cluster: Arc<Cl
 
 /// Saves the last-use times on the leader, which sees every call and is the only node that changes tokens.
 pub(super) async fn save_last_use(table: &Arc<TokenTable>, cluster: &Cluster) {
-    let table = Arc::clone(table);
-    if cluster.broker_handle().is_some()
-        && let Ok(Err(error)) = spawn_blocking(move || table.save_last_use()).await
-    {
+    let Some(broker) = cluster.broker_handle() else { return };
+    let writer = TokenWriter::new(Arc::clone(table), broker);
+    let saved = timeout(SAVE_LAST_USE_TIMEOUT, async {
+        let ids = table.ids_with_unsaved_use();
+        for ids in ids.chunks(LAST_USES_PER_ENTRY) {
+            writer.commit(|table| anyhow::Ok(table.plan_save_last_use(ids))).await?;
+        }
+        anyhow::Ok(())
+    });
+    if let Err(error) = saved.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         tracing::info!(%error, "cannot save the last-use times of tokens");
     }
 }
 
 impl TableTokenStore {
-    pub(super) fn new(config: &Config, authenticator: Arc<Authenticator>) -> Self {
+    pub(super) fn new(config: &Config, authenticator: Arc<Authenticator>, broker: Handle) -> Self {
         let ttl_max = Some(StdDuration::from_millis(config.auth.token_ttl_max_ms));
-        Self { authenticator, ttl_max: ttl_max.filter(|max| !max.is_zero()) }
+        let writer = TokenWriter::new(Arc::clone(&authenticator.table), broker);
+        Self { authenticator, writer, ttl_max: ttl_max.filter(|max| !max.is_zero()) }
     }
 
     /// Applies the maximum lifetime, which is also the default, to a requested lifetime.
@@ -115,34 +161,43 @@ impl TableTokenStore {
 }
 
 impl TokenStore for TableTokenStore {
-    fn create(
-        &self,
-        name: &str,
-        grants: &[TokenGrant],
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        grants: &'a [TokenGrant],
         time_to_live: Option<Duration>,
         certificate: Option<CertificatePattern>,
-    ) -> Result<NewToken, TokenError> {
-        let grants = grants.iter().enumerate().map(into_grant).collect::<Result<Vec<_>, _>>()?;
-        let (table, time_to_live) = (&self.authenticator.table, time_to_live.map(Into::into));
-        let created = match certificate {
-            None => table.create(name, grants, self.lifetime(time_to_live)?, now()).map(to_new_token),
-            Some(pattern) => {
-                let created = table.create_for_certificate(pattern, name, grants, time_to_live, now());
-                created.map(|token| NewToken { token: to_record(token), secret: String::new() })
-            }
-        };
-        created.map_err(|error| create_error(&error))
+    ) -> TokenReply<'a, NewToken> {
+        Box::pin(async move {
+            let grants = grants.iter().enumerate().map(into_grant).collect::<Result<Vec<_>, _>>()?;
+            let time_to_live = time_to_live.map(Into::into);
+            let Some(pattern) = certificate else {
+                let time_to_live = self.lifetime(time_to_live)?;
+                let plan = |table: &TokenTable| {
+                    table.plan_create(name, grants, time_to_live, now()).map_err(|error| create_error(&error))
+                };
+                return self.writer.commit(plan).await.map(to_new_token);
+            };
+            let plan = |table: &TokenTable| {
+                let plan = table.plan_create_for_certificate(pattern, name, grants, time_to_live, now());
+                plan.map_err(|error| create_error(&error))
+            };
+            let token = self.writer.commit(plan).await?;
+            Ok(NewToken { token: to_record(token), secret: String::new() })
+        })
     }
 
-    fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError> {
-        let rotated = self.authenticator.table.rotate(id, overlap.into(), self.ttl_max, now());
-        rotated.map(to_new_token).map_err(|error| match error {
-            RotateError::NotFound => TokenError::NotFound(id.to_owned()),
-            RotateError::NoSecret | RotateError::Replaced(_) => {
-                TokenError::Invalid { field: "id", problem: error.to_string() }
-            }
-            RotateError::Create(error) => create_error(&error),
-        })
+    fn rotate<'a>(&'a self, id: &'a str, overlap: Duration) -> TokenReply<'a, NewToken> {
+        let plan = move |table: &TokenTable| {
+            table.plan_rotate(id, overlap.into(), self.ttl_max, now()).map_err(|error| match error {
+                RotateError::NotFound => TokenError::NotFound(id.to_owned()),
+                RotateError::NoSecret | RotateError::Replaced(_) => {
+                    TokenError::Invalid { field: "id", problem: error.to_string() }
+                }
+                RotateError::Create(error) => create_error(&error),
+            })
+        };
+        Box::pin(async move { self.writer.commit(plan).await.map(to_new_token) })
     }
 
     fn authenticate<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
@@ -159,12 +214,13 @@ impl TokenStore for TableTokenStore {
         self.authenticator.table.list().into_iter().map(to_record).collect()
     }
 
-    fn revoke(&self, id: &str) -> Result<(), TokenError> {
-        self.authenticator.table.revoke(id, now()).map_err(|error| match error {
-            RevokeError::NotFound { id } => TokenError::NotFound(id),
-            RevokeError::LastAdmin { id } => TokenError::LastAdmin(id),
-            RevokeError::Write { .. } => TokenError::Store(error.to_string()),
-        })
+    fn revoke<'a>(&'a self, id: &'a str) -> TokenReply<'a, ()> {
+        Box::pin(self.writer.commit(move |table| {
+            table.plan_revoke(id, now()).map_err(|error| match error {
+                RevokeError::NotFound { id } => TokenError::NotFound(id),
+                RevokeError::LastAdmin { id } => TokenError::LastAdmin(id),
+            })
+        }))
     }
 }
 
@@ -179,7 +235,6 @@ fn create_error(error: &CreateError) -> TokenError {
         CreateError::Grants { .. } => TokenError::Invalid { field: "grants", problem },
         CreateError::TimeToLive { .. } => TokenError::Invalid { field: "time_to_live", problem },
         CreateError::TooMany => TokenError::TooMany(problem),
-        CreateError::Write { .. } => TokenError::Store(problem),
     }
 }
 

@@ -13,7 +13,7 @@ use super::proto::admin_service_server::AdminService;
 use super::response::{Heartbeats, ResponseStream};
 use super::selection::{Filter, Selection};
 use super::status::InvalidField;
-use super::tokens::{grant_to_proto, run_blocking};
+use super::tokens::grant_to_proto;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{Services, proto, queue_settings, validate, wire};
 use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, Waiting};
@@ -264,8 +264,7 @@ impl AdminService for Services {
         request: Request<proto::RevokeTokenRequest>,
     ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
         Caller::from_request(&request)?.require_admin(&request.get_ref().id)?;
-        let (tokens, id) = (self.tokens.clone(), request.into_inner().id);
-        run_blocking(move || tokens.revoke(&id)).await??;
+        self.tokens.revoke(&request.into_inner().id).await?;
         Ok(Response::new(proto::RevokeTokenResponse {}))
     }
 

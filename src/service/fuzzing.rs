@@ -23,7 +23,8 @@ use tower_service::Service as _;
 use super::proto::{self, PublishRequest};
 use super::validate::BoundedCodec;
 use super::{
-    Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenStore,
+    Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenReply,
+    TokenStore,
 };
 use crate::broker::fuzzing::{ConfiguredBounds, listen};
 
@@ -245,7 +246,7 @@ impl Principal for TestPrincipal {
     }
 }
 
-/// A token store that only counts calls. It does not assert, because it runs on blocking threads.
+/// A token store that only counts calls.
 #[derive(Default)]
 struct CountingTokenStore {
     calls: AtomicUsize,
@@ -268,22 +269,22 @@ impl CountingTokenStore {
 }
 
 impl TokenStore for CountingTokenStore {
-    fn create(
-        &self,
-        name: &str,
-        grants: &[TokenGrant],
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        grants: &'a [TokenGrant],
         _: Option<Duration>,
         _: Option<CertificatePattern>,
-    ) -> Result<NewToken, TokenError> {
+    ) -> TokenReply<'a, NewToken> {
         if !(1..=128).contains(&name.len()) || !(1..=100).contains(&grants.len()) {
             self.violations.fetch_add(1, Ordering::Relaxed);
         }
         let token = TokenRecord { grants: grants.to_vec(), ..self.token() };
-        Ok(NewToken { token, secret: "secret".to_owned() })
+        Box::pin(async { Ok(NewToken { token, secret: "secret".to_owned() }) })
     }
 
-    fn rotate(&self, _: &str, _: Duration) -> Result<NewToken, TokenError> {
-        Err(TokenError::NotFound(self.token().id))
+    fn rotate<'a>(&'a self, _: &'a str, _: Duration) -> TokenReply<'a, NewToken> {
+        Box::pin(async { Err(TokenError::NotFound(self.token().id)) })
     }
 
     fn authenticate<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
@@ -294,8 +295,8 @@ impl TokenStore for CountingTokenStore {
         vec![self.token(), self.token()]
     }
 
-    fn revoke(&self, _: &str) -> Result<(), TokenError> {
-        Err(TokenError::NotFound(self.token().id))
+    fn revoke<'a>(&'a self, _: &'a str) -> TokenReply<'a, ()> {
+        Box::pin(async { Err(TokenError::NotFound(self.token().id)) })
     }
 }
 

@@ -46,7 +46,7 @@ use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
 pub use response::attach_guards;
 pub use settings::RequestLimits;
-pub use tokens::{NewToken, TokenError, TokenRecord, TokenStore};
+pub use tokens::{NewToken, TokenError, TokenRecord, TokenReply, TokenStore};
 use tonic::{Request, Response, Status};
 
 use self::response::ReadPermit;

@@ -61,28 +61,31 @@ pub enum TokenError {
     /// The token limit has been reached.
     #[error("{0}")]
     TooMany(String),
-    #[error("the token could not be stored: {0}")]
+    #[error("the token change may not have been stored: {0}")]
     Store(String),
 }
 
-/// Persistent token storage. Methods that change tokens block on file I/O.
+/// The result of a token change.
+pub type TokenReply<'a, T> = BoxFuture<'a, Result<T, TokenError>>;
+
+/// Persistent token storage. A change returns once it is committed and in effect.
 pub trait TokenStore: Send + Sync {
     /// Creates a token. A `time_to_live` of `None` selects the longest allowed lifetime.
     ///
     /// # Errors
     /// If an argument is invalid, the token limit is reached, or the token cannot be stored.
-    fn create(
-        &self,
-        name: &str,
-        grants: &[TokenGrant],
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        grants: &'a [TokenGrant],
         time_to_live: Option<Duration>,
         certificate: Option<CertificatePattern>,
-    ) -> Result<NewToken, TokenError>;
+    ) -> TokenReply<'a, NewToken>;
     /// Creates a replacement for token `id`, which then expires after `overlap`.
     ///
     /// # Errors
     /// If the token does not exist, has no secret or was already rotated, or the change cannot be stored.
-    fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError>;
+    fn rotate<'a>(&'a self, id: &'a str, overlap: Duration) -> TokenReply<'a, NewToken>;
     /// Authenticates a secret or JWT. Returns `None` if it is unknown, expired or revoked.
     fn authenticate<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>>;
     /// Returns all tokens, ordered by ID.
@@ -91,7 +94,7 @@ pub trait TokenStore: Send + Sync {
     ///
     /// # Errors
     /// If the token does not exist or is the last admin token, or the change cannot be stored.
-    fn revoke(&self, id: &str) -> Result<(), TokenError>;
+    fn revoke<'a>(&'a self, id: &'a str) -> TokenReply<'a, ()>;
 }
 
 impl From<TokenError> for Status {
@@ -141,8 +144,7 @@ impl Services {
         let pattern = (!certificate_name.is_empty()).then(|| certificate_name.parse::<CertificatePattern>());
         let pattern =
             pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
-        let tokens = self.tokens.clone();
-        let created = run_blocking(move || tokens.create(&name, &grants, time_to_live, pattern)).await??;
+        let created = self.tokens.create(&name, &grants, time_to_live, pattern).await?;
         caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
@@ -154,8 +156,7 @@ impl Services {
     ) -> Result<proto::RotateTokenResponse, Status> {
         let overlap =
             request.overlap.map_or(Ok(OVERLAP_DEFAULT), |overlap| validate::duration("overlap", overlap))?;
-        let tokens = self.tokens.clone();
-        let created = run_blocking(move || tokens.rotate(&request.id, overlap)).await??;
+        let created = self.tokens.rotate(&request.id, overlap).await?;
         caller.audit.set_detail(describe_for_audit(&created.token));
         Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
@@ -196,15 +197,6 @@ fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<TokenGrant, Inva
         }
     };
     Ok(TokenGrant { permission, queues: grant.queue_pattern })
-}
-
-/// Runs file I/O on the blocking thread pool.
-pub(super) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|_| Reason::Internal.status("the token table's task failed"))
 }
 
 pub(super) fn grant_to_proto(grant: TokenGrant) -> proto::Grant {

@@ -196,7 +196,6 @@ async fn a_damaged_file_prevents_startup() {
         (only_file(&data.join("state"), "snap."), 7),
         (data.join("state/conf"), 3),
         (data.join("FORMAT"), 5),
-        (data.join("tokens.json"), 60),
         (data.join("ca.pem"), 300),
         (data.join("server.pem"), 300),
         (data.join("server.key"), 100),

@@ -324,8 +324,7 @@ async fn a_token_is_created_listed_and_revoked() {
     let mut names = list.iter().map(|token| token["name"].as_str().unwrap()).collect::<Vec<_>>();
     names.sort_unstable();
     assert_eq!(names, ["admin", "worker"]);
-    let files = std::fs::read_to_string(server.data().join("tokens.json")).unwrap();
-    assert!(!files.contains(secret) && !list.iter().any(|token| token.get("secret").is_some()));
+    assert!(!list.iter().any(|token| token.get("secret").is_some()));
 
     let worker = server.profile_of(Some(secret), Transport::Auto);
     let path = server.data().join("worker.toml");

@@ -252,17 +252,21 @@ async fn a_restart_creates_no_second_admin_token_and_restores_file_permissions()
     use std::os::unix::fs::PermissionsExt as _;
 
     let mut server = Server::start().await;
-    let tokens = server.data().join("tokens.json");
-    let before = std::fs::read(&tokens).unwrap();
+    let profile = server.profile();
+    assert!(server.stop().await.success());
+    std::fs::set_permissions(server.profile_path(), std::fs::Permissions::from_mode(0o666)).unwrap();
+    let mut server = server.restart().await;
+    assert_eq!(std::fs::metadata(server.profile_path()).unwrap().permissions().mode() & 0o777, 0o600);
+    server.process.stderr.contains("other users could have written this file").await;
     assert!(server.stop().await.success());
     std::fs::remove_file(server.profile_path()).unwrap();
-    std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o666)).unwrap();
 
     let server = server.restart().await;
-    assert_eq!(std::fs::read(&tokens).unwrap(), before, "the tokens are unchanged");
     assert!(!server.profile_path().exists());
-    assert_eq!(std::fs::metadata(&tokens).unwrap().permissions().mode() & 0o777, 0o600);
-    for expected in ["the admin profile is missing", "other users could have written this file"] {
+    for expected in ["the admin profile is missing", "bbq token recover"] {
         server.process.stderr.contains(expected).await;
     }
+    let profile = bbq_client::Profile { url: format!("https://{}", server.address), ..profile };
+    let client = bbq_client::Client::connect_lazily(&profile).unwrap();
+    assert_eq!(client.all_tokens().await.unwrap().len(), 1);
 }

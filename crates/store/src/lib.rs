@@ -49,7 +49,9 @@ pub use state::reader::Reader;
 pub use state::recovery::{DeduplicationEntry, Recovered, Snapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use store::open_with_disk;
-pub use store::{Lookup, Opened, Pressure, Store, has_cluster_config, init_directory, open, open_with_env};
+pub use store::{
+    Lookup, Opened, Pressure, Store, has_cluster_config, has_journal, init_directory, open, open_with_env,
+};
 
 /// The only data directory format that this build reads and writes.
 pub const FORMAT: u32 = 4;

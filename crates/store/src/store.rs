@@ -442,6 +442,13 @@ pub fn init_directory(path: &Path, options: &StoreOptions) -> Result<(), OpenErr
     directory::Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes).map(drop)
 }
 
+/// Whether a store was ever opened or restored in the data directory. [`init_directory`] alone leaves the
+/// journal empty. Blocking.
+#[must_use]
+pub fn has_journal(path: &Path) -> bool {
+    std::fs::read_dir(path.join("journal")).is_ok_and(|mut files| files.next().is_some())
+}
+
 /// Whether the data directory belongs to a cluster node. Blocking.
 #[must_use]
 pub fn has_cluster_config(path: &Path) -> bool {

@@ -5,6 +5,7 @@
 
 pub(super) mod explain;
 pub(super) mod peek;
+pub(super) mod tokens;
 pub(super) mod topics;
 
 use std::collections::HashMap;

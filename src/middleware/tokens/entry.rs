@@ -24,7 +24,7 @@ pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
 
 #[derive(Clone, Debug)]
 pub(super) struct TokenEntry {
-    /// The token as last written to the file.
+    /// The token as it is in the replicated state.
     pub(super) token: Token,
     pub(super) hash: Option<SecretHash>,
     pub(super) identity: Arc<Identity>,
@@ -32,7 +32,7 @@ pub(super) struct TokenEntry {
     last_use: Arc<AtomicU64>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TokenLookup {
     pub(super) by_id: TokensById,
     /// The tokens for each pattern, newest first.

@@ -3,23 +3,25 @@
 //!
 //! The table never reads a clock; callers pass the time. An expired token is rejected like an unknown one.
 //!
-//! Invariants: a local change is replicated (in a cluster) and synced to the file before it takes effect.
+//! The tokens are rows of the replicated state, and the table is an index of the committed rows. It does no
+//! I/O: a `plan_` method validates a change and returns the rows to write, and the server commits them.
+//!
+//! Invariant: only [`TokenTable::update`] changes the table, so a change takes effect after its commit.
 
 mod entry;
-mod file;
+mod row;
 
 use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
-use bbq_types::{CertificateNames, CertificatePattern};
+use bbq_types::{CertificateNames, CertificatePattern, TokenChange, TokenRows};
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
+use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::identity::{Grant, Identity};
 
-/// The maximum number of tokens. Every change rewrites the file, at a few hundred bytes per token.
+/// The maximum number of tokens. Every change rebuilds the table.
 pub const TOKENS_MAX: usize = 10_000;
 /// The maximum length of a token name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -63,71 +65,72 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// All tokens of a server, in memory and on disk. Methods that change tokens block on I/O.
+/// A validated change that has not been committed yet.
 #[derive(Debug)]
-pub struct TokenTable {
-    path: PathBuf,
-    /// Serializes changes. It is separate from `tokens` so that lookups never wait for the disk.
-    change_lock: Mutex<()>,
-    tokens: RwLock<TokenLookup>,
-    replicate: OnceLock<Replicate>,
+#[must_use]
+pub struct Plan<T> {
+    /// The rows to write, atomically.
+    pub changes: Vec<TokenChange>,
+    /// What to tell the caller after the commit.
+    pub result: T,
 }
 
-/// Replicates the new contents of the token file before they are written locally. It may block.
-pub struct Replicate(pub ReplicateFn);
-
-pub type ReplicateFn = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
-
-impl fmt::Debug for Replicate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Replicate(..)")
-    }
+/// The committed tokens. Empty until the first [`update`](Self::update).
+#[derive(Debug, Default)]
+pub struct TokenTable {
+    /// The rows that `tokens` was built from. The lock serializes updates without blocking lookups.
+    rows: Mutex<TokenRows>,
+    tokens: RwLock<TokenLookup>,
+    change_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl TokenTable {
-    /// Loads the table. A missing file gives an empty table.
-    pub fn open(path: &Path) -> Result<Self, TokenFileError> {
-        let tokens = file::read(path)?;
-        Ok(Self {
-            path: path.to_owned(),
-            change_lock: Mutex::new(()),
-            tokens: RwLock::new(TokenLookup::new(tokens)),
-            replicate: OnceLock::new(),
-        })
-    }
-
-    /// Installs the replication hook. From then on, a change fails unless it has been replicated.
-    pub fn set_replication(&self, replicate: Replicate) {
-        _ = self.replicate.set(replicate);
-    }
-
-    /// The table, serialized as in the token file.
+    /// Brings the table up to date with the committed rows, and aborts the streams of deleted tokens.
     ///
-    /// # Errors
-    /// If serializing fails.
-    pub fn serialize(&self) -> io::Result<Vec<u8>> {
-        file::serialize(&self.snapshot())
+    /// Does nothing if the channel is closed, because its node has stopped, and the table may already hold
+    /// the newer rows of the node that replaced it.
+    pub fn update(&self, committed: &watch::Receiver<TokenRows>) {
+        let mut old_rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        // Read the rows under the lock, so that a slow caller cannot install older ones over newer ones.
+        let rows = committed.borrow().clone();
+        if committed.has_changed().is_err() || rows.is_clone_of(&old_rows) {
+            return;
+        }
+        let mut old_tokens = self.read().by_id.clone();
+        let mut tokens = TokensById::new();
+        for (id, row) in rows.iter() {
+            let entry = if old_rows.get(id) == Some(row) {
+                old_tokens.remove(id)
+            } else if let Some((token, hash)) = row::decode(id, row) {
+                if old_tokens.get(id).is_some_and(|old| old.hash == hash) {
+                    old_tokens.remove(id).map(|old| old.with_token(token))
+                } else {
+                    Some(Arc::new(TokenEntry::new(token, hash)))
+                }
+            } else {
+                tracing::error!(id, "cannot decode a token, so it is refused; check this node's version");
+                None
+            };
+            tokens.extend(entry.map(|entry| (id.clone(), entry)));
+        }
+        let tokens = TokenLookup::new(tokens);
+        *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
+        *old_rows = rows;
+        old_tokens.values().for_each(|deleted| deleted.identity.revoke());
     }
 
-    /// Replaces the tokens with the leader's. They take effect even if writing the local file fails.
-    pub fn apply_replicated(&self, contents: &[u8]) -> Result<(), TokenFileError> {
-        let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
-        let mut tokens = file::parse(contents).map_err(corrupt)?;
-        let (_change_guard, old_tokens) = self.begin_change();
-        if tokens.values().map(|entry| &entry.token).eq(old_tokens.values().map(|entry| &entry.token)) {
-            return Ok(());
+    /// Keeps the table up to date until the channel closes.
+    pub async fn follow(&self, mut committed: watch::Receiver<TokenRows>) {
+        self.update(&committed);
+        while committed.changed().await.is_ok() {
+            self.update(&committed);
         }
-        for (id, entry) in &old_tokens {
-            match tokens.get_mut(id) {
-                Some(new_entry) if new_entry.hash == entry.hash => {
-                    *new_entry = entry.with_token(new_entry.token.clone());
-                }
-                Some(_) | None => entry.identity.revoke(),
-            }
-        }
-        self.set_lookup(tokens.clone());
-        file::write(&self.path, &tokens)
-            .map_err(|error| TokenFileError::Read { path: self.path.clone(), error })
+    }
+
+    /// Serializes changes. A plan is only valid if this lock is held from before the planning until the table
+    /// has been updated.
+    pub async fn lock_changes(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.change_lock).lock_owned().await
     }
 
     /// Finds the identity for a secret, if its token is valid at `now`.
@@ -151,61 +154,48 @@ impl TokenTable {
         candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
-    /// Creates a token. A `time_to_live` of `None` means that it never expires.
-    pub fn create(
+    /// Plans a new token. A `time_to_live` of `None` means that it never expires.
+    pub fn plan_create(
         &self,
         name: &str,
         grants: Vec<Grant>,
         time_to_live: Option<Duration>,
         now: SystemTime,
-    ) -> Result<(Token, Secret), CreateError> {
-        self.save_secret_then_create(name, grants, time_to_live, now, |_| Ok(()))
+    ) -> Result<Plan<(Token, Secret)>, CreateError> {
+        let mut plan = new_token(&self.read().by_id, name, grants, time_to_live, now)?;
+        let (token, secret) = &plan.result;
+        plan.changes.push(row::put(token, Some(&SecretHash::of(&secret.0))));
+        Ok(plan)
     }
 
-    /// Like [`Self::create`], but calls `save_secret` first, so that a crash cannot leave a token whose
-    /// secret is lost.
-    pub fn save_secret_then_create(
-        &self,
-        name: &str,
-        grants: Vec<Grant>,
-        time_to_live: Option<Duration>,
-        now: SystemTime,
-        save_secret: impl FnOnce(&str) -> io::Result<()>,
-    ) -> Result<(Token, Secret), CreateError> {
-        let (_change_guard, mut tokens) = self.begin_change();
-        let (token, secret) = new_token(&mut tokens, name, grants, time_to_live, now)?;
-        save_secret(&secret.0).map_err(|error| CreateError::Write { path: self.path.clone(), error })?;
-        self.add(tokens, &token, Some(&secret)).map(|()| (token, secret))
-    }
-
-    /// Creates a token without a secret, for clients whose certificate matches `certificate`.
-    pub fn create_for_certificate(
+    /// Plans a token without a secret, for clients whose certificate matches `certificate`.
+    pub fn plan_create_for_certificate(
         &self,
         certificate: CertificatePattern,
         name: &str,
         grants: Vec<Grant>,
         time_to_live: Option<Duration>,
         now: SystemTime,
-    ) -> Result<Token, CreateError> {
-        let (_change_guard, mut tokens) = self.begin_change();
-        let (token, _) = new_token(&mut tokens, name, grants, time_to_live, now)?;
+    ) -> Result<Plan<Token>, CreateError> {
+        let Plan { mut changes, result: (token, _) } =
+            new_token(&self.read().by_id, name, grants, time_to_live, now)?;
         let token = Token { certificate: Some(certificate), ..token };
-        self.add(tokens, &token, None).map(|()| token)
+        changes.push(row::put(&token, None));
+        Ok(Plan { changes, result: token })
     }
 
-    /// Creates a replacement for token `id`, which then expires after `overlap`.
+    /// Plans a replacement for token `id`, which then expires after `overlap`.
     ///
     /// The replacement has the same lifetime as the old token. That lifetime is capped at `ttl_max`, unless
     /// the old token is the last admin token.
-    pub fn rotate(
+    pub fn plan_rotate(
         &self,
         id: &str,
         overlap: Duration,
         ttl_max: Option<Duration>,
         now: SystemTime,
-    ) -> Result<(Token, Secret), RotateError> {
-        let (_change_guard, mut tokens) = self.begin_change();
-        let old = Arc::clone(tokens.get(id).ok_or(RotateError::NotFound)?);
+    ) -> Result<Plan<(Token, Secret)>, RotateError> {
+        let old = self.read().by_id.get(id).cloned().ok_or(RotateError::NotFound)?;
         let Token { name, grants, created_at, expires_at, replaced_by, .. } = &old.token;
         if old.hash.is_none() {
             return Err(RotateError::NoSecret);
@@ -214,41 +204,44 @@ impl TokenTable {
             return Err(RotateError::Replaced(replacement_id.clone()));
         }
         let lifetime = expires_at.and_then(|expiry| expiry.duration_since(*created_at).ok());
-        let ttl_max = ttl_max.filter(|_| !is_last_admin(&tokens, &old, now));
-        let (token, secret) =
-            new_token(&mut tokens, name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
-        let overlap_end = now.checked_add(overlap).map(file::truncate_to_milliseconds);
-        let (expires_at, replaced_by) =
-            (overlap_end.into_iter().chain(*expires_at).min(), Some(token.id.clone()));
-        tokens.insert(id.to_owned(), old.with_token(Token { expires_at, replaced_by, ..old.token.clone() }));
-        self.add(tokens, &token, Some(&secret))?;
-        Ok((token, secret))
+        let ttl_max = ttl_max.filter(|_| !is_last_admin(&self.read().by_id, &old, now));
+        let mut plan =
+            self.plan_create(name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
+        let overlap_end = now.checked_add(overlap).map(row::truncate_to_milliseconds);
+        let replaced = Token {
+            expires_at: overlap_end.into_iter().chain(*expires_at).min(),
+            replaced_by: Some(plan.result.0.id.clone()),
+            ..old.token.clone()
+        };
+        // This goes first, so that an expired token that the plan evicts stays evicted.
+        plan.changes.insert(0, row::put(&replaced, old.hash.as_ref()));
+        Ok(plan)
     }
 
-    /// Deletes a token and aborts its open streams.
-    pub fn revoke(&self, id: &str, now: SystemTime) -> Result<(), RevokeError> {
-        let (_change_guard, mut tokens) = self.begin_change();
-        let Some(entry) = tokens.remove(id) else { return Err(RevokeError::NotFound { id: id.to_owned() }) };
-        if is_last_admin(&tokens, &entry, now) {
+    /// Plans the deletion of a token.
+    pub fn plan_revoke(&self, id: &str, now: SystemTime) -> Result<Plan<()>, RevokeError> {
+        let tokens = self.read();
+        let entry = tokens.by_id.get(id).ok_or_else(|| RevokeError::NotFound { id: id.to_owned() })?;
+        if is_last_admin(&tokens.by_id, entry, now) {
             return Err(RevokeError::LastAdmin { id: id.to_owned() });
         }
-        self.commit(tokens).map_err(|error| RevokeError::Write { path: self.path.clone(), error })?;
-        entry.identity.revoke();
-        Ok(())
+        Ok(Plan { changes: vec![row::delete(id)], result: () })
     }
 
-    /// Persists the tokens' last-use times, if any has changed.
-    pub fn save_last_use(&self) -> io::Result<()> {
-        let (_change_guard, tokens) = self.begin_change();
-        if tokens.values().all(|entry| entry.token_with_last_use() == entry.token) {
-            return Ok(());
-        }
-        self.commit(
-            tokens
-                .into_iter()
-                .map(|(id, entry)| (id, entry.with_token(entry.token_with_last_use())))
-                .collect(),
-        )
+    /// The IDs of the tokens that were used after the time in their row.
+    #[must_use]
+    pub fn ids_with_unsaved_use(&self) -> Vec<String> {
+        let tokens = self.read();
+        let used = tokens.by_id.iter().filter(|(_, entry)| entry.token_with_last_use() != entry.token);
+        used.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Plans to save the last-use times of those of the tokens `ids` that still exist.
+    pub fn plan_save_last_use(&self, ids: &[String]) -> Plan<()> {
+        let tokens = self.read();
+        let entries = ids.iter().filter_map(|id| tokens.by_id.get(id));
+        let changes = entries.map(|entry| row::put(&entry.token_with_last_use(), entry.hash.as_ref()));
+        Plan { changes: changes.collect(), result: () }
     }
 
     /// Aborts the streams of expired tokens. Must be called periodically.
@@ -275,59 +268,34 @@ impl TokenTable {
     fn read(&self) -> RwLockReadGuard<'_, TokenLookup> {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn snapshot(&self) -> TokensById {
-        self.read().by_id.clone()
-    }
-
-    fn begin_change(&self) -> (MutexGuard<'_, ()>, TokensById) {
-        (self.change_lock.lock().unwrap_or_else(PoisonError::into_inner), self.snapshot())
-    }
-
-    fn add(&self, mut tokens: TokensById, token: &Token, secret: Option<&Secret>) -> Result<(), CreateError> {
-        let hash = secret.map(|secret| SecretHash::of(&secret.0));
-        tokens.insert(token.id.clone(), Arc::new(TokenEntry::new(token.clone(), hash)));
-        self.commit(tokens).map_err(|error| CreateError::Write { path: self.path.clone(), error })
-    }
-
-    fn commit(&self, tokens: TokensById) -> io::Result<()> {
-        if let Some(Replicate(replicate)) = self.replicate.get() {
-            replicate(&file::serialize(&tokens)?)?;
-        }
-        file::write(&self.path, &tokens)?;
-        self.set_lookup(tokens);
-        Ok(())
-    }
-
-    fn set_lookup(&self, tokens: TokensById) {
-        let tokens = TokenLookup::new(tokens);
-        *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
-    }
 }
 
-/// Validates and builds a token without inserting it. Evicts expired tokens if the table is full.
+/// Validates and builds a token. The plan does not write it yet, but evicts the expired tokens if the table
+/// is full.
 fn new_token(
-    tokens: &mut TokensById,
+    tokens: &TokensById,
     name: &str,
     grants: Vec<Grant>,
     time_to_live: Option<Duration>,
     now: SystemTime,
-) -> Result<(Token, Secret), CreateError> {
+) -> Result<Plan<(Token, Secret)>, CreateError> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(CreateError::Name { length: name.len() });
     }
     if grants.is_empty() || grants.len() > GRANTS_MAX {
         return Err(CreateError::Grants { count: grants.len() });
     }
-    let created_at = file::truncate_to_milliseconds(now);
+    let created_at = row::truncate_to_milliseconds(now);
     let expiry_after = |time_to_live| {
-        file::expiry_time(created_at, time_to_live).ok_or(CreateError::TimeToLive { time_to_live })
+        row::expiry_time(created_at, time_to_live).ok_or(CreateError::TimeToLive { time_to_live })
     };
     let expires_at = time_to_live.map(expiry_after).transpose()?;
+    let mut changes = Vec::new();
     if tokens.len() >= TOKENS_MAX {
-        tokens.extract_if(.., |_, entry| !entry.is_valid(now)).for_each(|(_, entry)| entry.identity.expire());
+        changes
+            .extend(tokens.iter().filter(|(_, entry)| !entry.is_valid(now)).map(|(id, _)| row::delete(id)));
     }
-    if tokens.len() >= TOKENS_MAX {
+    if tokens.len() - changes.len() >= TOKENS_MAX {
         return Err(CreateError::TooMany);
     }
     let (id, secret) = entry::generate(|id| tokens.contains_key(id));
@@ -342,7 +310,7 @@ fn new_token(
         last_used_at: None,
         replaced_by: None,
     };
-    Ok((token, Secret(secret)))
+    Ok(Plan { changes, result: (token, Secret(secret)) })
 }
 
 /// Whether removing `entry` would leave no admin token, now or once the others expire.
@@ -352,21 +320,6 @@ fn is_last_admin(tokens: &TokensById, entry: &TokenEntry, now: SystemTime) -> bo
     // If `entry` never expires, another admin token counts only if it never expires either.
     entry.is_usable_admin(now)
         && !others.any(|other| entry.token.expires_at.is_some() || other.token.expires_at.is_none())
-}
-
-/// An error reading the token file.
-#[derive(Debug, thiserror::Error)]
-pub enum TokenFileError {
-    #[error("cannot read tokens from {}: {error}", path.display())]
-    Read { path: PathBuf, error: io::Error },
-    #[error("{} is corrupt: {reason}; {}", path.display(), Self::ADVICE)]
-    Corrupt { path: PathBuf, reason: String },
-}
-
-impl TokenFileError {
-    /// Tells the operator how to recover.
-    pub const ADVICE: &str = "change this file only with `bbq token`: restore it from a backup, or \
-        move it and client.toml away, which invalidates all tokens; the next start creates an admin token";
 }
 
 /// An error creating a token.
@@ -381,8 +334,6 @@ pub enum CreateError {
     TimeToLive { time_to_live: Duration },
     #[error("the limit of {TOKENS_MAX} tokens is reached; revoke some with `bbq token revoke`")]
     TooMany,
-    #[error("cannot write tokens to {}: {error}", path.display())]
-    Write { path: PathBuf, error: io::Error },
 }
 
 /// An error revoking a token.
@@ -393,8 +344,6 @@ pub enum RevokeError {
     /// Without this token, nobody could create tokens any more.
     #[error("token {id} is the last ADMIN token that never expires; create another before revoking it")]
     LastAdmin { id: String },
-    #[error("cannot write tokens to {}: {error}", path.display())]
-    Write { path: PathBuf, error: io::Error },
 }
 
 /// An error rotating a token.
@@ -409,6 +358,18 @@ pub enum RotateError {
     /// The replacement cannot be created.
     #[error(transparent)]
     Create(#[from] CreateError),
+}
+
+#[cfg(test)]
+impl TokenTable {
+    /// Makes a plan take effect without a log.
+    pub(super) fn commit<T>(&self, plan: Plan<T>) -> T {
+        let mut rows = self.rows.lock().unwrap().clone();
+        plan.changes.into_iter().for_each(|change| rows.apply(change));
+        let (_sender, committed) = watch::channel(rows);
+        self.update(&committed);
+        plan.result
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,3 @@
-use std::fs;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::time::UNIX_EPOCH;
 
 use super::super::identity::Permission;
@@ -13,24 +11,54 @@ fn grant(permission: Permission, queues: &str) -> Vec<Grant> {
     vec![Grant { permission, queues: queues.parse().unwrap() }]
 }
 
+/// A table whose plans are committed at once.
 struct Fixture {
-    directory: tempfile::TempDir,
     table: TokenTable,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let table = TokenTable::open(&directory.path().join("tokens.json")).unwrap();
-        Self { directory, table }
+        Self { table: TokenTable::default() }
     }
 
-    fn path(&self) -> PathBuf {
-        self.directory.path().join("tokens.json")
+    fn create(
+        &self,
+        name: &str,
+        grants: Vec<Grant>,
+        time_to_live: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<(Token, Secret), CreateError> {
+        self.table.plan_create(name, grants, time_to_live, now).map(|plan| self.table.commit(plan))
     }
 
+    fn rotate(
+        &self,
+        id: &str,
+        overlap: Duration,
+        ttl_max: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<(Token, Secret), RotateError> {
+        self.table.plan_rotate(id, overlap, ttl_max, now).map(|plan| self.table.commit(plan))
+    }
+
+    fn revoke(&self, id: &str, now: SystemTime) -> Result<(), RevokeError> {
+        self.table.plan_revoke(id, now).map(|plan| self.table.commit(plan))
+    }
+
+    fn rows(&self) -> TokenRows {
+        self.table.rows.lock().unwrap().clone()
+    }
+
+    fn set_rows(&self, rows: TokenRows) {
+        let (_sender, committed) = watch::channel(rows);
+        self.table.update(&committed);
+    }
+
+    /// Builds a new table from the rows, as after a restart.
     fn reopen(&mut self) {
-        self.table = TokenTable::open(&self.path()).unwrap();
+        let rows = self.rows();
+        self.table = TokenTable::default();
+        self.set_rows(rows);
     }
 }
 
@@ -38,7 +66,7 @@ impl Fixture {
 fn a_token_authenticates_before_and_after_a_restart() {
     let mut fixture = Fixture::new();
     let grants = grant(Permission::Publish, "orders*");
-    let (token, secret) = fixture.table.create("shop", grants.clone(), None, at(5)).unwrap();
+    let (token, secret) = fixture.create("shop", grants.clone(), None, at(5)).unwrap();
     for _ in 0..2 {
         let identity = fixture.table.authenticate(secret.expose(), at(6)).expect("the token is valid");
         assert_eq!((identity.name.as_str(), &identity.grants), ("shop", &grants));
@@ -50,7 +78,7 @@ fn a_token_authenticates_before_and_after_a_restart() {
 #[test]
 fn only_the_exact_secret_is_accepted() {
     let fixture = Fixture::new();
-    let (token, secret) = fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
+    let (token, secret) = fixture.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
     let secret = secret.expose();
     assert_eq!(secret.len(), 4 + 12 + 1 + 43);
     let last = if secret.ends_with('A') { "B" } else { "A" };
@@ -76,8 +104,7 @@ fn only_the_exact_secret_is_accepted() {
 fn a_token_expires_after_its_time_to_live() {
     let fixture = Fixture::new();
     let hour = Duration::from_secs(3600);
-    let (token, secret) =
-        fixture.table.create("a", grant(Permission::Publish, ""), Some(hour), at(5)).unwrap();
+    let (token, secret) = fixture.create("a", grant(Permission::Publish, ""), Some(hour), at(5)).unwrap();
     assert_eq!(token.expires_at, Some(at(3605)));
     assert!(fixture.table.authenticate(secret.expose(), at(3604)).is_some());
     assert!(fixture.table.authenticate(secret.expose(), at(3605)).is_none());
@@ -86,12 +113,12 @@ fn a_token_expires_after_its_time_to_live() {
 #[test]
 fn a_revoked_token_is_rejected_before_and_after_a_restart() {
     let mut fixture = Fixture::new();
-    let (token, secret) = fixture.table.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
-    fixture.table.revoke(&token.id, at(6)).unwrap();
+    let (token, secret) = fixture.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
+    fixture.revoke(&token.id, at(6)).unwrap();
     assert_eq!(fixture.table.authenticate(secret.expose(), at(6)), None);
     fixture.reopen();
     assert_eq!(fixture.table.authenticate(secret.expose(), at(6)), None);
-    assert!(matches!(fixture.table.revoke(&token.id, at(7)), Err(RevokeError::NotFound { .. })));
+    assert!(matches!(fixture.revoke(&token.id, at(7)), Err(RevokeError::NotFound { .. })));
 }
 
 /// Recovering from a lockout would require access to the server's disk.
@@ -99,148 +126,32 @@ fn a_revoked_token_is_rejected_before_and_after_a_restart() {
 fn the_last_admin_token_cannot_be_revoked() {
     let fixture = Fixture::new();
     let admin = || grant(Permission::Admin, "");
-    let (first, _) = fixture.table.create("a", admin(), None, at(5)).unwrap();
-    fixture.table.create("m", grant(Permission::Manage, ""), None, at(5)).unwrap();
-    fixture.table.create("short", admin(), Some(Duration::from_secs(1)), at(5)).unwrap();
-    assert!(matches!(fixture.table.revoke(&first.id, at(7)), Err(RevokeError::LastAdmin { .. })));
+    let (first, _) = fixture.create("a", admin(), None, at(5)).unwrap();
+    fixture.create("m", grant(Permission::Manage, ""), None, at(5)).unwrap();
+    fixture.create("short", admin(), Some(Duration::from_secs(1)), at(5)).unwrap();
+    assert!(matches!(fixture.revoke(&first.id, at(7)), Err(RevokeError::LastAdmin { .. })));
     assert!(fixture.table.has_admin(at(7)));
-    fixture.table.create("ends", admin(), Some(Duration::from_secs(100)), at(7)).unwrap();
-    let revoked = fixture.table.revoke(&first.id, at(7));
+    fixture.create("ends", admin(), Some(Duration::from_secs(100)), at(7)).unwrap();
+    let revoked = fixture.revoke(&first.id, at(7));
     assert!(matches!(revoked, Err(RevokeError::LastAdmin { .. })), "an expiring admin does not count");
-    let (second, _) = fixture.table.create("b", admin(), None, at(8)).unwrap();
-    fixture.table.revoke(&first.id, at(8)).unwrap();
-    assert!(matches!(fixture.table.revoke(&second.id, at(8)), Err(RevokeError::LastAdmin { .. })));
-}
-
-#[test]
-fn the_file_is_private_and_holds_no_secret() {
-    let fixture = Fixture::new();
-    let (_, secret) = fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
-    let mode = fs::metadata(fixture.path()).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
-    let text = fs::read_to_string(fixture.path()).unwrap();
-    assert!(!text.contains(&secret.expose()[17..]), "the secret is in the file");
-    assert_eq!(format!("{secret:?}"), "Secret(..)");
-}
-
-#[test]
-fn a_file_of_version_1_is_read() {
-    let fixture = Fixture::new();
-    fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
-    let text = fs::read_to_string(fixture.path()).unwrap();
-    let version_1 = text.replace("\"version\": 2", "\"version\": 1");
-    assert_ne!(version_1, text);
-    fs::write(fixture.path(), version_1).unwrap();
-    TokenTable::open(&fixture.path()).unwrap();
-}
-
-#[test]
-fn a_corrupt_file_is_named_in_the_error() {
-    let fixture = Fixture::new();
-    fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
-    let good = fs::read_to_string(fixture.path()).unwrap();
-    for bad in [
-        String::new(),
-        good[..good.len() / 2].to_owned(),
-        good.replace("\"version\": 2", "\"version\": 0"),
-        good.replace("\"version\": 2", "\"version\": 3"),
-        good.replace("\"sha256\": \"", "\"sha256\": \"x"),
-        good.replace("admin", "root"),
-        good.replace("\"name\"", "\"nom\""),
-    ] {
-        assert_ne!(bad, good);
-        fs::write(fixture.path(), &bad).unwrap();
-        let error = TokenTable::open(&fixture.path()).expect_err(&bad).to_string();
-        assert!(error.contains("tokens.json"), "{error}");
-    }
-}
-
-/// Every single-bit flip is either detected or leaves the tokens unchanged.
-#[test]
-fn a_flipped_bit_never_changes_a_token() {
-    let fixture = Fixture::new();
-    let hour = Duration::from_secs(3600);
-    let (_, secret) =
-        fixture.table.create("shop", grant(Permission::Publish, "orders*"), None, at(5)).unwrap();
-    fixture.table.create("ops \u{1f525}\n", grant(Permission::Admin, ""), Some(hour), at(6)).unwrap();
-    let good = fs::read(fixture.path()).unwrap();
-    let file = fs::File::options().write(true).open(fixture.path()).unwrap();
-    let (mut rejected, mut same) = (0, 0);
-    for bit in 0..good.len() * 8 {
-        let (offset, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
-        file.write_all_at(&[byte ^ 1 << (bit % 8)], offset).unwrap();
-        match TokenTable::open(&fixture.path()) {
-            Ok(table) => {
-                same += 1;
-                assert_eq!(table.list(), fixture.table.list(), "bit {bit}");
-                assert!(table.authenticate(secret.expose(), at(6)).is_some(), "bit {bit}: another hash");
-            }
-            Err(error) => {
-                rejected += 1;
-                let error = error.to_string();
-                assert!(
-                    error.contains("tokens.json") && error.contains("move it and client.toml"),
-                    "{error}"
-                );
-            }
-        }
-        file.write_all_at(&[byte], offset).unwrap();
-    }
-    TokenTable::open(&fixture.path()).expect("every flip was reverted");
-    assert!(rejected > 40 * same, "{rejected} refused, {same} the same");
-}
-
-/// Removing or reordering entries by hand breaks the checksum, and the checksum is required.
-#[test]
-fn an_edited_file_is_rejected_but_formatting_is_ignored() {
-    let fixture = Fixture::new();
-    for name in ["a", "b"] {
-        fixture.table.create(name, grant(Permission::Admin, ""), None, at(5)).unwrap();
-    }
-    let good: serde_json::Value = serde_json::from_slice(&fs::read(fixture.path()).unwrap()).unwrap();
-    let refuses = |bad: &serde_json::Value| {
-        fs::write(fixture.path(), bad.to_string()).unwrap();
-        assert!(matches!(TokenTable::open(&fixture.path()), Err(TokenFileError::Corrupt { .. })), "{bad}");
-    };
-    let mut bad = good.clone();
-    bad["tokens"].as_array_mut().unwrap().remove(0);
-    refuses(&bad);
-    bad["tokens"] = serde_json::json!([]);
-    refuses(&bad);
-    let mut bad = good.clone();
-    bad["tokens"].as_array_mut().unwrap().swap(0, 1);
-    refuses(&bad);
-    let mut bad = good.clone();
-    bad.as_object_mut().unwrap().remove("xxh3");
-    refuses(&bad);
-    fs::write(fixture.path(), good.to_string()).unwrap();
-    let reformatted = TokenTable::open(&fixture.path()).unwrap();
-    assert_eq!(reformatted.list(), fixture.table.list());
-}
-
-#[test]
-fn a_failed_write_changes_nothing() {
-    let fixture = Fixture::new();
-    let (token, secret) = fixture.table.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
-    let Fixture { directory, table } = fixture;
-    directory.close().unwrap();
-    assert!(matches!(table.revoke(&token.id, at(6)), Err(RevokeError::Write { .. })));
-    assert!(table.authenticate(secret.expose(), at(6)).is_some());
+    let (second, _) = fixture.create("b", admin(), None, at(8)).unwrap();
+    fixture.revoke(&first.id, at(8)).unwrap();
+    assert!(matches!(fixture.revoke(&second.id, at(8)), Err(RevokeError::LastAdmin { .. })));
 }
 
 #[test]
 fn a_token_needs_a_name_grants_and_a_valid_lifetime() {
-    let Fixture { table, directory: _directory } = &Fixture::new();
+    let fixture = Fixture::new();
     let grants = || grant(Permission::Publish, "");
     let name = "x".repeat(129);
-    assert!(matches!(table.create("", grants(), None, at(5)), Err(CreateError::Name { length: 0 })));
-    assert!(matches!(table.create(&name, grants(), None, at(5)), Err(CreateError::Name { length: 129 })));
-    assert!(matches!(table.create("a", vec![], None, at(5)), Err(CreateError::Grants { count: 0 })));
+    assert!(matches!(fixture.create("", grants(), None, at(5)), Err(CreateError::Name { length: 0 })));
+    assert!(matches!(fixture.create(&name, grants(), None, at(5)), Err(CreateError::Name { length: 129 })));
+    assert!(matches!(fixture.create("a", vec![], None, at(5)), Err(CreateError::Grants { count: 0 })));
     for length in [Duration::ZERO, Duration::MAX] {
-        let created = table.create("a", grants(), Some(length), at(5));
+        let created = fixture.create("a", grants(), Some(length), at(5));
         assert!(matches!(created, Err(CreateError::TimeToLive { .. })), "{length:?}");
     }
-    assert_eq!(table.list(), []);
+    assert_eq!(fixture.table.list(), []);
 }
 
 #[test]
@@ -252,9 +163,9 @@ fn a_certificate_matches_the_most_specific_pattern() {
         ("new", "spiffe://a/mail/*", minute, 2),
         ("all", "spiffe://a/*", None, 3),
     ] {
-        fixture
+        let plan = fixture
             .table
-            .create_for_certificate(
+            .plan_create_for_certificate(
                 pattern.parse().unwrap(),
                 name,
                 grant(Permission::Admin, ""),
@@ -262,6 +173,7 @@ fn a_certificate_matches_the_most_specific_pattern() {
                 at(made),
             )
             .unwrap();
+        fixture.table.commit(plan);
     }
     fixture.reopen();
     let name = |id, now| {
@@ -283,44 +195,144 @@ fn a_certificate_matches_the_most_specific_pattern() {
 fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
     let (leader, follower) = (Fixture::new(), Fixture::new());
     let seconds = Duration::from_secs;
-    let (first, old) =
-        leader.table.create("a", grant(Permission::Publish, ""), Some(seconds(100)), at(0)).unwrap();
-    follower.table.apply_replicated(&leader.table.serialize().unwrap()).unwrap();
+    let (first, old) = leader.create("a", grant(Permission::Publish, ""), Some(seconds(100)), at(0)).unwrap();
+    follower.set_rows(leader.rows());
     let stream = follower.table.authenticate(old.expose(), at(1)).unwrap();
-    let (second, new) = leader.table.rotate(&first.id, seconds(10), None, at(50)).unwrap();
+    let (second, new) = leader.rotate(&first.id, seconds(10), None, at(50)).unwrap();
     assert_eq!(
         (&second.name, &second.grants, second.expires_at),
         (&first.name, &first.grants, Some(at(150)))
     );
-    follower.table.apply_replicated(&leader.table.serialize().unwrap()).unwrap();
-    for Fixture { table, .. } in [&leader, &follower] {
+    follower.set_rows(leader.rows());
+    for Fixture { table } in [&leader, &follower] {
         let valid = |now| [&old, &new].map(|secret| table.authenticate(secret.expose(), at(now)).is_some());
         assert_eq!((valid(59), valid(60)), ([true, true], [false, true]));
     }
     follower.table.abort_expired(at(60));
     assert!(stream.has_expired());
-    assert!(matches!(
-        leader.table.rotate(&first.id, seconds(10), None, at(51)),
-        Err(RotateError::Replaced(_))
-    ));
+    assert!(matches!(leader.rotate(&first.id, seconds(10), None, at(51)), Err(RotateError::Replaced(_))));
 }
 
 #[test]
 fn rotation_caps_the_lifetime_except_for_the_last_admin() {
     let fixture = Fixture::new();
-    let make = || fixture.table.create("a", grant(Permission::Admin, ""), None, at(0)).unwrap().0.id;
-    let rotate = |id: String| fixture.table.rotate(&id, Duration::ZERO, Some(Duration::from_secs(9)), at(1));
+    let make = || fixture.create("a", grant(Permission::Admin, ""), None, at(0)).unwrap().0.id;
+    let rotate = |id: String| fixture.rotate(&id, Duration::ZERO, Some(Duration::from_secs(9)), at(1));
     assert_eq!([make(), make()].map(|id| rotate(id).unwrap().0.expires_at), [Some(at(10)), None]);
 }
 
 #[test]
-fn the_last_use_reaches_the_disk_only_when_it_is_saved() {
+fn the_last_use_reaches_the_rows_only_when_it_is_saved() {
     let mut fixture = Fixture::new();
-    let (_, secret) = fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
-    let before = fs::read(fixture.path()).unwrap();
-    fixture.table.authenticate(secret.expose(), at(7)).unwrap();
-    assert_eq!(fs::read(fixture.path()).unwrap(), before);
-    fixture.table.save_last_use().unwrap();
+    let create = || fixture.create("a", grant(Permission::Publish, ""), None, at(5)).unwrap();
+    let ((kept, kept_secret), (revoked, revoked_secret)) = (create(), create());
+    let before = fixture.rows();
+    for secret in [kept_secret, revoked_secret] {
+        fixture.table.authenticate(secret.expose(), at(7)).unwrap();
+    }
+    assert_eq!(fixture.rows(), before);
+    let used = fixture.table.ids_with_unsaved_use();
+    assert_eq!(used.len(), 2);
+    fixture.revoke(&revoked.id, at(8)).unwrap();
+    fixture.table.commit(fixture.table.plan_save_last_use(&used));
+    assert!(fixture.table.ids_with_unsaved_use().is_empty());
     fixture.reopen();
-    assert_eq!(fixture.table.list()[0].last_used_at, Some(at(7)));
+    assert_eq!(fixture.table.list(), [Token { last_used_at: Some(at(7)), ..kept }]);
+}
+
+#[test]
+fn a_plan_has_no_effect_before_it_is_committed() {
+    let fixture = Fixture::new();
+    let plan = fixture.table.plan_create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
+    assert_eq!(fixture.table.authenticate(plan.result.1.expose(), at(6)), None);
+    let (token, secret) = fixture.table.commit(plan);
+    let plan = fixture.table.plan_revoke(&token.id, at(6)).unwrap();
+    let stream = fixture.table.authenticate(secret.expose(), at(6)).unwrap().abort_signal.token();
+    fixture.create("other", grant(Permission::Manage, ""), None, at(6)).unwrap();
+    assert!(!stream.is_cancelled());
+    fixture.table.commit(plan);
+    assert!(stream.is_cancelled());
+}
+
+/// After a repair, calls that began on the stopped node may still hold its channel.
+#[test]
+fn the_rows_of_a_stopped_node_do_not_bring_back_a_revoked_token() {
+    let fixture = Fixture::new();
+    let (token, secret) = fixture.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
+    let (sender, stopped_node) = watch::channel(fixture.rows());
+    drop(sender);
+    fixture.revoke(&token.id, at(6)).unwrap();
+    fixture.table.update(&stopped_node);
+    assert_eq!(fixture.table.authenticate(secret.expose(), at(6)), None);
+}
+
+#[test]
+fn a_row_matches_golden_bytes_and_holds_no_secret() {
+    let token = Token {
+        id: "0123456789ab".into(),
+        name: "shop".into(),
+        grants: grant(Permission::Publish, "orders*"),
+        created_at: at(5),
+        expires_at: Some(at(9)),
+        certificate: None,
+        last_used_at: Some(at(6)),
+        replaced_by: Some("ba9876543210".into()),
+    };
+    let hash = SecretHash::of("abc");
+    let row = row::put(&token, Some(&hash)).row.unwrap();
+    let golden = concat!(
+        r#"{"name":"shop","sha256":"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad","#,
+        r#""created_at_ms":5000,"expires_at_ms":9000,"#,
+        r#""grants":[{"permission":"publish","queues":"orders*"}],"#,
+        r#""last_used_at_ms":6000,"replaced_by":"ba9876543210"}"#
+    );
+    assert_eq!(row, golden);
+    assert_eq!(row::decode(&token.id, &row), Some((token, Some(hash))));
+    assert_eq!(format!("{:?}", Secret("abc".into())), "Secret(..)");
+}
+
+#[test]
+fn the_largest_row_is_below_the_sled_value_limit() {
+    let grants = vec![grant(Permission::Publish, &format!("{}*", "q".repeat(257))).remove(0); GRANTS_MAX];
+    let (name, pattern) = ("\u{1}".repeat(NAME_BYTES_MAX), format!("*.{}", "x".repeat(512)));
+    let hour = Some(Duration::from_secs(3600));
+    let table = TokenTable::default();
+    let plan = table.plan_create_for_certificate(pattern.parse().unwrap(), &name, grants, hour, at(1 << 37));
+    let token = Token { last_used_at: Some(at(1 << 37)), ..plan.unwrap().result };
+    assert!(row::put(&token, None).row.unwrap().len() <= 32 << 10);
+}
+
+#[test]
+fn a_malformed_row_refuses_only_its_own_token() {
+    let fixture = Fixture::new();
+    let create = || fixture.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
+    let ((token, secret), (_, other_secret)) = (create(), create());
+    let good = fixture.rows();
+    let text = String::from_utf8(good.get(&token.id).unwrap().to_vec()).unwrap();
+    for bad in [String::new(), text.replace("manage", "root"), text.replacen('{', "{\"only_from\":1,", 1)] {
+        fixture.set_rows(good.clone());
+        assert!(fixture.table.authenticate(secret.expose(), at(6)).is_some());
+        let mut rows = good.clone();
+        rows.apply(TokenChange { id: token.id.clone(), row: Some(bad.into()) });
+        fixture.set_rows(rows);
+        assert_eq!(fixture.table.authenticate(secret.expose(), at(6)), None);
+        assert!(fixture.table.authenticate(other_secret.expose(), at(6)).is_some());
+    }
+}
+
+#[test]
+fn a_full_table_evicts_expired_tokens_and_no_others() {
+    let fixture = Fixture::new();
+    let (grants, minute) = (|| grant(Permission::Publish, ""), Some(Duration::from_secs(60)));
+    let (lasting, _) = fixture.create("lasting", grants(), None, at(0)).unwrap();
+    let (brief, _) = fixture.create("brief", grants(), minute, at(0)).unwrap();
+    let mut rows = fixture.rows();
+    for number in 2..TOKENS_MAX {
+        let row = rows.get(&lasting.id).cloned();
+        rows.apply(TokenChange { id: format!("{number:012x}"), row });
+    }
+    fixture.set_rows(rows);
+    assert!(matches!(fixture.create("new", grants(), None, at(59)), Err(CreateError::TooMany)));
+    fixture.rotate(&brief.id, Duration::ZERO, None, at(60)).unwrap();
+    assert_eq!((fixture.rows().iter().count(), fixture.rows().get(&brief.id)), (TOKENS_MAX, None));
 }

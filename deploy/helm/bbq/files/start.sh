@@ -9,7 +9,7 @@
 #   BBQ_PROFILE  a profile with an admin token; missing until the operator creates it
 set -eu
 
-if [ -e bbq-data/node.json ] || [ -e bbq-data/tokens.json ]; then
+if [ -e bbq-data/node.json ] || [ -e bbq-data/client.toml ]; then
     exec bbq serve
 fi
 if [ "${NODE##*-}" = 0 ] && [ ! -e "$BBQ_PROFILE" ]; then

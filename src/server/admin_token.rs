@@ -1,0 +1,150 @@
+//! Creates an admin token and the profile that holds its secret: at the first start, and when an operator who
+//! has lost every admin token asks for one with `bbq token recover`.
+//!
+//! That command proves access to the data directory by creating a file there, which the server takes as the
+//! request. The change then goes through the log like any other, so it also works in a running cluster.
+//!
+//! Invariants:
+//! - The profile is written before the token, so a crash cannot leave an admin token whose secret is lost.
+//! - A member of a cluster creates an admin token only on request.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use bbq_client::{Pem, Profile};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_addresses};
+use super::tokens::{TokenWriter, now};
+use crate::cluster::{Cluster, Route};
+use crate::config::Config;
+use crate::middleware::identity::{Grant, Permission, QueuePattern};
+use crate::middleware::tokens::TokenTable;
+
+/// The empty file that asks the server for a new admin token.
+const REQUEST_FILE: &str = "admin-token.request";
+/// How often a running server looks for [`REQUEST_FILE`].
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Asks the server of `directory`, running or stopped, for a new admin token. Returns the path of the profile
+/// that the server will write. Blocking.
+///
+/// # Errors
+/// If `directory` is not a data directory, or cannot be written.
+pub fn request_admin_token(directory: &Path) -> anyhow::Result<PathBuf> {
+    let shown = directory.display();
+    ensure!(
+        directory.join("FORMAT").is_file(),
+        "{shown} is not a data directory, or this user cannot read it; pass the server's --data-dir"
+    );
+    let created = File::create(directory.join(REQUEST_FILE)).and_then(|_| File::open(directory)?.sync_all());
+    created.with_context(|| format!("cannot write to {shown}; run the command as the server's user"))?;
+    Ok(directory.join(PROFILE_FILE))
+}
+
+/// Issues admin tokens together with their profile.
+pub(super) struct AdminTokenIssuer {
+    pub(super) config: Config,
+    /// The address that the server listens on.
+    pub(super) address: SocketAddr,
+    /// The CA that clients must trust, unless the operator has configured a certificate.
+    pub(super) ca: Option<Pem>,
+    pub(super) table: Arc<TokenTable>,
+    pub(super) cluster: Arc<Cluster>,
+}
+
+impl AdminTokenIssuer {
+    /// Creates a standalone server's admin token if it has none, or if one was requested. Otherwise updates
+    /// the address in the profile. The broker must be running.
+    ///
+    /// A missing profile is not recreated while an admin token exists, because each recreation would leave
+    /// another valid admin token behind.
+    pub(super) async fn start_standalone(&self) -> anyhow::Result<()> {
+        let path = self.profile_path();
+        if self.take_request()? || !self.table.has_admin(now()) {
+            self.issue().await?;
+        } else if path.exists() {
+            save_profile(&Profile { url: https_url(self.address), ..Profile::load(&path)? }, &path)?;
+        } else {
+            tracing::warn!(
+                profile = %path.display(),
+                "the admin profile is missing, and is not recreated while an admin token exists: restore a \
+                 copy, or write a profile with a token from `bbq token create`. If every admin token is \
+                 lost, run `bbq token recover {}`",
+                self.config.data_dir.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Answers requests for as long as the server runs.
+    pub(super) async fn serve_requests(self) {
+        loop {
+            sleep(REQUEST_INTERVAL).await;
+            let path = self.config.data_dir.join(REQUEST_FILE);
+            if spawn_blocking(move || path.exists()).await.unwrap_or(false)
+                && let Err(error) = self.answer_request().await
+            {
+                tracing::warn!("`bbq token recover` failed: {error:#}");
+            }
+        }
+    }
+
+    /// Leaves the request in place while there is no leader. A follower drops it, so that it does not take
+    /// effect unexpectedly after some later election.
+    async fn answer_request(&self) -> anyhow::Result<()> {
+        let is_follower = matches!(*self.cluster.route().borrow(), Route::Forward(_));
+        if (is_follower || self.cluster.broker_handle().is_some()) && self.take_request()? {
+            ensure!(
+                !is_follower,
+                "this node is not the leader; run the command on the node whose bbq_cluster_is_leader is 1"
+            );
+            self.issue().await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the request, and returns whether there was one. Removing it before it is answered means that
+    /// one request never creates two tokens.
+    fn take_request(&self) -> anyhow::Result<bool> {
+        let path = self.config.data_dir.join(REQUEST_FILE);
+        let exists = path.exists();
+        if exists {
+            fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+        Ok(exists)
+    }
+
+    async fn issue(&self) -> anyhow::Result<()> {
+        let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
+        let path = self.profile_path();
+        let plan = |table: &TokenTable| {
+            let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
+            let plan = table.plan_create("admin", vec![grant], None, now())?;
+            let token = Some(plan.result.1.expose().to_owned());
+            let profile = Profile { ca: self.ca.clone(), token, ..Profile::new(https_url(self.address)) };
+            save_profile(&profile, &path)?;
+            anyhow::Ok(plan)
+        };
+        let (token, _) = TokenWriter::new(Arc::clone(&self.table), broker).commit(plan).await?;
+        let addresses: Vec<_> = self.cluster.config().nodes.into_iter().map(|node| node.address).collect();
+        if !addresses.is_empty() {
+            update_profile_addresses(&self.config, &addresses);
+        }
+        tracing::info!(
+            id = token.id,
+            profile = %path.display(),
+            "created an admin token and a profile that contains it"
+        );
+        Ok(())
+    }
+
+    fn profile_path(&self) -> PathBuf {
+        self.config.data_dir.join(PROFILE_FILE)
+    }
+}
