@@ -44,6 +44,8 @@ ROUNDS ?= 500
 MINUTES ?= 30
 # The first seed of `make sim` (1), and that of `make powerloss` (random).
 SEED ?=
+# `make cluster-test` damages each file in every way (full), or in one (short).
+WALK ?= full
 # Flags of `make bench-peers`; PEERS=--help lists them.
 PEERS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
@@ -83,7 +85,7 @@ packages: ## Build each client's package in target/packages
 acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-deploy, a short cluster-test
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages an_application browser::
 	@$(MAKE) test-deploy
-	@$(MAKE) cluster-test ROUNDS=25 BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
+	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 
 test-deploy: $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
@@ -114,8 +116,9 @@ powerloss: ## ROUNDS=500 power cuts below the release build, on a FUSE disk that
 		$(LONG_TEST) powerloss::
 
 cluster-test: ROUNDS = 200
-cluster-test: tools ## Three nodes, and ROUNDS=200 faults of nodes, networks and disks; needs root
-	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(LONG_TEST) powerloss::cluster
+cluster-test: tools ## Three and five nodes: ROUNDS=200 faults of nodes, networks and disks, then damage to every file; needs root
+	@$(NOTED) BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(LONG_TEST) powerloss::cluster
+	BBQ_CLUSTER_WALK=$(WALK) $(LONG_TEST) cluster::every_file
 
 sim: ## Simulate seeds of broker, engine and store: the first is SEED=1, and ROUNDS=500 of them
 	BBQ_SIM_SEED=$(or $(SEED),1) BBQ_SIM_ROUNDS=$(ROUNDS) \

@@ -14,7 +14,8 @@ const LOST: &str = "bbq_cluster_lost_data_directories";
 
 /// Three nodes that have confirmed messages, acks and tokens. Node 0 leads.
 async fn cluster_with_data() -> (Cluster, Ledger) {
-    let cluster = Cluster::start_with(3, &["store.reserve_bytes=1048576", "store.segment_bytes=1048576"]).await;
+    let cluster =
+        Cluster::start_with(3, &["store.reserve_bytes=1048576", "store.segment_bytes=1048576"]).await;
     let mut ledger = Ledger::new(&cluster).await;
     let client = cluster.client();
     ledger.replace_token(&client).await;
@@ -29,8 +30,7 @@ async fn cluster_with_data() -> (Cluster, Ledger) {
 /// Flips a bit in the newest body in a node's blob files, and returns that file's name.
 fn flip_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
     let bodies = cluster.data(index).join("bodies");
-    let (path, offset) = files::find(&bodies, ledger.newest_body()).expect("a checkpoint has the body");
-    files::flip(&path, offset);
+    let path = files::flip_content(&bodies, ledger.newest_body()).expect("a checkpoint has the body");
     path.file_name().unwrap().into()
 }
 

@@ -35,7 +35,6 @@ async fn a_joined_node_of_five_heals_any_damaged_file() {
 
 struct Walk {
     cluster: Cluster,
-    /// The number of members. The cluster also has a former member.
     size: usize,
     victim: usize,
     ledger: Ledger,
@@ -55,10 +54,8 @@ impl Walk {
         walk.cluster.stop(victim).await;
         walk.keep_copy_and_restart().await;
 
-        let former = walk.cluster.join().await;
-        walk.cluster.remove(former).await;
-        walk.cluster.until_exited(former).await;
-        walk.cluster.profile.url = walk.cluster.profile.url.rsplit_once(',').unwrap().0.to_owned();
+        walk.cluster.join().await;
+        walk.cluster.remove_last().await;
         walk.work().await;
         walk.cluster.stop(victim).await;
         walk.keep_copy_and_restart().await;

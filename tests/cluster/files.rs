@@ -121,7 +121,8 @@ pub fn remove(path: &Path) {
 fn are_equal(one: &Path, other: &Path) -> bool {
     if one.is_dir() {
         let names = list(one);
-        return names == list(other) && names.iter().all(|name| are_equal(&one.join(name), &other.join(name)));
+        return names == list(other)
+            && names.iter().all(|name| are_equal(&one.join(name), &other.join(name)));
     }
     fs::read(one).unwrap() == fs::read(other).unwrap()
 }
@@ -143,6 +144,15 @@ pub fn find(directory: &Path, content: &[u8]) -> Option<(PathBuf, usize)> {
         let offset = memchr::memmem::find(&fs::read(&path).ok()?, content)?;
         Some((path, offset))
     })
+}
+
+/// Flips a bit in `content`, if a file below `directory` has it. Returns that file.
+pub fn flip_content(directory: &Path, content: &[u8]) -> Option<PathBuf> {
+    let (path, offset) = find(directory, content)?;
+    // A running node may have removed the file meanwhile.
+    let file = fs::File::options().write(true).open(&path).ok()?;
+    file.write_all_at(&[content[0] ^ 1], offset as u64).unwrap();
+    Some(path)
 }
 
 /// The last journal segment in `data` that has records, and their byte ranges.

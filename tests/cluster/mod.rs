@@ -5,6 +5,12 @@
 
 #![allow(dead_code, reason = "each test uses a part")]
 
+mod damage;
+mod every_file;
+pub mod files;
+pub mod ledger;
+mod membership;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -87,6 +93,10 @@ impl Cluster {
     /// A node's latest process: its log, signals, `metric` and `get("/readyz")`.
     pub fn node(&self, index: usize) -> &Server {
         &self.nodes[index].server
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = &Server> {
+        self.nodes.iter().map(|node| &node.server)
     }
 
     pub fn node_mut(&mut self, index: usize) -> &mut Server {
@@ -238,6 +248,15 @@ impl Cluster {
         .await;
     }
 
+    /// Removes the node that joined last, waits for its exit, and frees its index.
+    pub async fn remove_last(&mut self) {
+        let index = self.nodes.len() - 1;
+        self.remove(index).await;
+        self.until_exited(index).await;
+        self.profile.url = self.profile.url.replace(&format!(",https://{}", self.address(index)), "");
+        self.nodes.pop();
+    }
+
     /// Replaces a node that was removed and has exited with an empty one at the same address.
     pub async fn replace(&mut self, index: usize) {
         std::fs::remove_dir_all(self.data(index)).expect("the directory is unused");
@@ -260,7 +279,7 @@ impl Cluster {
 
     /// A node's row in `status`.
     pub fn find(&self, status: &GetClusterResponse, index: usize) -> Option<ClusterNode> {
-        let address = self.address(index).to_string();
+        let address = self.node(index).advertised();
         status.nodes.iter().find(|node| node.address == address).cloned()
     }
 

@@ -358,6 +358,21 @@ impl Disk {
         Ok(())
     }
 
+    /// Renames into another directory. That must be atomic, so it makes both directories durable at once.
+    pub fn move_between(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<(), Errno> {
+        let inode = self.lookup(from.0, from.1)?;
+        let target = self.begin_directory_change(Call::Rename, to.0, to.1)?;
+        target.change(DirChange::Add(to.1.to_owned(), inode));
+        target.sync();
+        let source = self.directory_mut(from.0)?;
+        source.change(DirChange::Remove(from.1.to_owned()));
+        source.sync();
+        if let Some(node) = self.nodes.get_mut(&inode) {
+            node.name = to.1.to_owned();
+        }
+        Ok(())
+    }
+
     pub fn chmod(&mut self, inode: u64, mode: u16) -> Result<(), Errno> {
         self.nodes.get_mut(&inode).ok_or(Errno::ENOENT)?.mode = mode;
         Ok(())

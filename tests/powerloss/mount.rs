@@ -6,7 +6,7 @@
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
@@ -39,6 +39,8 @@ struct Shared {
     waiting: Mutex<Option<Vec<Fail>>>,
     off: watch::Sender<bool>,
     slow: Mutex<Duration>,
+    is_frozen: Mutex<bool>,
+    thawed: Condvar,
 }
 
 type Fail = Box<dyn FnOnce() + Send>;
@@ -53,6 +55,8 @@ impl Mounted {
             waiting: Mutex::new(Some(Vec::new())),
             off: watch::Sender::new(false),
             slow: Mutex::default(),
+            is_frozen: Mutex::default(),
+            thawed: Condvar::new(),
         });
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("bbq-powerloss".to_owned())];
@@ -69,6 +73,16 @@ impl Mounted {
         *self.shared.slow.lock().unwrap() = by;
     }
 
+    /// Makes every call hang until [`Self::thaw`], except for reads that the kernel has cached.
+    pub fn freeze(&self) {
+        *self.shared.is_frozen.lock().unwrap() = true;
+    }
+
+    pub fn thaw(&self) {
+        *self.shared.is_frozen.lock().unwrap() = false;
+        self.shared.thawed.notify_all();
+    }
+
     /// Cuts the power.
     pub fn cut(&self) {
         self.disk().cut();
@@ -82,6 +96,7 @@ impl Mounted {
 
     /// Fails the blocked calls. Their process must have been killed first.
     pub fn release_blocked(&self) {
+        self.thaw();
         let waiting = self.shared.waiting.lock().unwrap().take();
         waiting.into_iter().flatten().for_each(|fail| fail());
     }
@@ -150,6 +165,7 @@ impl Shared {
         work: impl FnOnce(&mut Disk) -> Result<T, Errno>,
         respond: impl FnOnce(R, T),
     ) {
+        drop(self.thawed.wait_while(self.is_frozen.lock().unwrap(), |is_frozen| *is_frozen).unwrap());
         let mut disk = self.disk.lock().unwrap();
         let done = if disk.is_off() { Err(Errno::EIO) } else { work(&mut disk) };
         let off = disk.is_off();
@@ -312,13 +328,14 @@ impl Filesystem for FuseDriver {
         reply: ReplyEmpty,
     ) {
         let work = |disk: &mut Disk| {
-            if parent != new_parent {
-                return Err(Errno::EXDEV);
-            }
             if !flags.is_empty() {
                 return Err(Errno::EINVAL);
             }
-            disk.rename(parent.0, name, new_name)
+            if parent == new_parent {
+                disk.rename(parent.0, name, new_name)
+            } else {
+                disk.move_between((parent.0, name), (new_parent.0, new_name))
+            }
         };
         self.0.with(reply, work, |reply, ()| reply.ok());
     }

@@ -346,21 +346,17 @@ async fn without_a_session_every_end_requeues_and_counts() {
 /// old connection when it continues.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_stopped_on_three_nodes_keeps_its_job() {
-    let first = Setup::new().start().await;
-    let mut others = Vec::new();
-    for _ in 0..2 {
-        others.push(Setup::new().args(&["--join", &first.join_token().await]).start().await);
-    }
+    let cluster = crate::cluster::Cluster::start(3).await;
+    let (first, other) = (cluster.node(0), cluster.node(1));
     let (client, directory) = (first.client_over(Transport::Http2).await, tempfile::tempdir().unwrap());
-    let runs =
-        [("h3-first", &first), ("h3-other", &others[0]), ("h2-first", &first), ("h2-other", &others[0])];
+    let runs = [("h3-first", first), ("h3-other", other), ("h2-first", first), ("h2-other", other)];
     join_all(runs.map(async |(queue, node)| {
         create_queue(&client, queue).await;
         let (profile, done) = (directory.path().join(format!("{queue}.toml")), directory.path().join(queue));
         let text = format!(
             "url = \"https://{},https://{}\"\ntoken = {:?}\nca = {:?}\ntransport = \"{}\"\n",
             node.address,
-            others[1].address,
+            cluster.address(2),
             first.profile().token.unwrap(),
             first.data().join("ca.pem"),
             if queue.starts_with("h3") { "http3" } else { "http2" },

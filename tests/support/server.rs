@@ -26,6 +26,7 @@ pub struct Setup {
     directory: Directory,
     listen: String,
     operations_listen: String,
+    advertise: Option<String>,
     args: Vec<String>,
     environment: Vec<(String, String)>,
     wrapper: Vec<String>,
@@ -64,6 +65,7 @@ impl Setup {
             directory: Directory::Temporary(Arc::new(directory)),
             listen: non_ephemeral_address().to_string(),
             operations_listen: "127.0.0.1:0".to_owned(),
+            advertise: None,
             args: Vec::new(),
             // The default web port could be one that another test's server needs for its restart.
             environment: vec![("BBQ_WEB__LISTEN".to_owned(), "off".to_owned())],
@@ -93,6 +95,12 @@ impl Setup {
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = address.to_string();
         self
+    }
+
+    /// Sets the `host:port` at which other nodes reach the server.
+    #[must_use]
+    pub fn advertise(self, address: &str) -> Self {
+        Self { advertise: Some(address.to_owned()), ..self }.args(&["--set", &format!("advertise={address}")])
     }
 
     /// Sets the address for health and metrics.
@@ -204,6 +212,11 @@ impl Server {
 
     pub fn data(&self) -> PathBuf {
         self.setup.data()
+    }
+
+    /// The server's address in the status of its cluster.
+    pub fn advertised(&self) -> String {
+        self.setup.advertise.clone().unwrap_or_else(|| self.address.to_string())
     }
 
     /// The path of the admin's profile.

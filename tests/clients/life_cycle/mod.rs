@@ -17,8 +17,9 @@ use rustix::process::Signal;
 use self::scenarios::{SCENARIOS, Scenario};
 use self::worker::{Event, Worker};
 use super::Language;
+use crate::cluster::Cluster;
 use crate::support::process::Process;
-use crate::support::{Server, Setup, eventually};
+use crate::support::{Server, eventually};
 
 static RUBY: Language = Language::new("examples/ruby", &["h2"]);
 
@@ -28,7 +29,7 @@ const CONCURRENCY: usize = 8;
 /// One server or a cluster.
 struct Deployment {
     /// Workers connect to the last node, which in a cluster starts as a follower.
-    nodes: Vec<Server>,
+    cluster: Cluster,
     admin: Client,
 }
 
@@ -113,11 +114,11 @@ async fn cut_off_workers_cancel_their_jobs(deployment: &Deployment, runs: &[Run]
         worker
     };
     let mut workers = join_all(runs.iter().map(start)).await;
-    join_all(deployment.nodes.iter().map(Server::pause)).await;
+    join_all(deployment.cluster.nodes().map(Server::pause)).await;
     for worker in &mut workers {
         assert_eq!(worker.next().await, Event::Cancelled { sequence: 1 });
     }
-    deployment.nodes.iter().for_each(|node| node.signal(Signal::CONT));
+    deployment.cluster.nodes().for_each(|node| node.signal(Signal::CONT));
     let finish = async |(run, worker): (&Run, &mut Worker)| {
         // The cancelled handler has returned normally, which must not have acked its job.
         assert!(matches!(worker.next().await, Event::Start { sequence: 1, .. }), "{}", run.queue);
@@ -129,29 +130,22 @@ async fn cut_off_workers_cancel_their_jobs(deployment: &Deployment, runs: &[Run]
 
 impl Deployment {
     async fn start(count: usize) -> Self {
-        let mut nodes = vec![Server::start().await];
-        while nodes.len() < count {
-            let join_token = nodes[0].join_token().await;
-            nodes.push(Setup::new().args(&["--join", &join_token]).start().await);
-        }
-        if count > 1 {
-            nodes[0].run(&["cluster", "status", "--wait"]).await.ok();
-        }
-        let deployment = Self { admin: nodes[0].client().await, nodes };
+        let cluster = Cluster::start(count).await;
+        let deployment = Self { admin: cluster.node(0).client().await, cluster };
         deployment.profile().save(deployment.profile_path()).unwrap();
         deployment
     }
 
     fn entry_node(&self) -> &Server {
-        self.nodes.last().unwrap()
+        self.cluster.nodes().last().unwrap()
     }
 
     fn profile(&self) -> Profile {
-        Profile { url: format!("https://{}", self.entry_node().address), ..self.nodes[0].profile() }
+        Profile { url: format!("https://{}", self.entry_node().address), ..self.cluster.node(0).profile() }
     }
 
     fn profile_path(&self) -> PathBuf {
-        self.nodes[0].data().join("worker.toml")
+        self.cluster.node(0).data().join("worker.toml")
     }
 }
 
@@ -162,7 +156,7 @@ impl Run {
 
     /// Creates the queue with these flags of `bbq queue create`.
     async fn create(&self, flags: &[&str]) {
-        self.deployment.nodes[0].run(&[&["queue", "create", &self.queue], flags].concat()).await.ok();
+        self.deployment.cluster.node(0).run(&[&["queue", "create", &self.queue], flags].concat()).await.ok();
     }
 
     async fn publish(&self, count: usize) {

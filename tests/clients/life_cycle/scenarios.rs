@@ -94,7 +94,7 @@ async fn a_job_survives_closed_connections(run: &Run) {
     let mut worker = run.worker_with(&proxy.profile_path(), 1);
     worker.starts(1, 1).await;
     // In a cluster, the worker may move to another node, which the proxy is not in front of.
-    for _ in 0..if run.deployment.nodes.len() == 1 { 3 } else { 1 } {
+    for _ in 0..if run.deployment.cluster.indexes().len() == 1 { 3 } else { 1 } {
         let before = eventually("the lease", async || run.lease().await).await;
         proxy.close_connections();
         let resumed = async || run.lease().await.filter(|lease| lease.peer != before.peer);
@@ -153,7 +153,10 @@ async fn only_the_job_that_kills_its_worker_is_dead_lettered(run: &Run) {
         worker.process.kill().await;
         crashes += 1;
         // A crash during an election is not held against the message.
-        assert!(crashes <= if run.deployment.nodes.len() == 1 { 3 } else { 6 }, "{crashes} crashes");
+        assert!(
+            crashes <= if run.deployment.cluster.indexes().len() == 1 { 3 } else { 6 },
+            "{crashes} crashes"
+        );
     }
     assert_eq!(run.dead_letters().await, [KILLER]);
 }

@@ -1,94 +1,50 @@
-//! Fault injection on a three-node cluster under load. Everything confirmed must stay true, and calls must
-//! succeed whenever a quorum is up.
+//! Fault injection on clusters of three and five nodes under load. Everything confirmed must stay true, calls
+//! must succeed whenever a quorum is up, and after each fault all nodes must become voters again, unaided.
 //!
 //! - `BBQ_CLUSTER_ROUNDS`: the number of faults. If set, each node gets its own network namespace and FUSE
 //!   disk, which needs root.
-//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows.
+//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. An even seed has three nodes, an odd one five.
+//! - `BBQ_CLUSTER_FAULTS`: only these faults, such as `HungDisk,LostTail`.
 //! - `BBQ_CLUSTER_OTHER`: a binary of another version for the third node.
 
-mod members;
+mod faults;
+mod machines;
 mod namespaces;
-mod nodes;
+mod probe;
 mod register;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_client::Client;
 use bbq_client::proto::QueueSettings;
-use fuser::Errno;
-use nodes::{Cluster, Isolation};
+use faults::{ClusterFault, Round};
+use machines::{Isolation, Machines};
+use probe::Probe;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use register::Register;
-use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::files;
+use crate::cluster::ledger::Ledger;
 use crate::history::Event;
-use crate::powerloss::fault::{Call, Fault, FileKind};
 use crate::rig;
 use crate::support::env_number;
-use crate::support::waiting::eventually;
 use crate::workload::{self, Remote, Workload};
 
 /// The default number of faults.
-const ROUNDS: u64 = 6;
+const ROUNDS: u64 = 4;
 /// Faults between two history checks. Bounded because the history is kept in memory.
 const ROUNDS_PER_RUN: u64 = 25;
-
-/// A fault that is injected into the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ClusterFault {
-    Killed,
-    /// SIGSTOP, possibly for longer than a lease or an election timeout.
-    Paused,
-    TwoKilled,
-    AllKilled,
-    LeaderTransfer,
-    /// The node's clock is set an hour or a day off, and it becomes the leader.
-    ClockJumped,
-    /// The node is cut off from the others in both directions. Clients can still reach it.
-    Isolated,
-    /// Messages to the node are dropped.
-    InboundDropped,
-    /// Messages from the node are dropped.
-    OutboundDropped,
-    /// The node is isolated, and another is killed as soon as the partition heals.
-    IsolatedThenKilled,
-    /// The node is isolated, removed from the cluster, and replaced by a new one.
-    Replaced,
-    SlowDisk,
-    FailingSync,
-    FullDisk,
-    PowerCut,
-}
-
-const PROCESS: [ClusterFault; 6] = [
-    ClusterFault::Killed,
-    ClusterFault::Paused,
-    ClusterFault::TwoKilled,
-    ClusterFault::AllKilled,
-    ClusterFault::LeaderTransfer,
-    ClusterFault::ClockJumped,
-];
-const NETWORK: [ClusterFault; 5] = [
-    ClusterFault::Isolated,
-    ClusterFault::InboundDropped,
-    ClusterFault::OutboundDropped,
-    ClusterFault::IsolatedThenKilled,
-    ClusterFault::Replaced,
-];
-const DISK: [ClusterFault; 4] =
-    [ClusterFault::SlowDisk, ClusterFault::FailingSync, ClusterFault::FullDisk, ClusterFault::PowerCut];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
     let requested = env_number("BBQ_CLUSTER_ROUNDS");
     let isolation = if requested.is_some() { Isolation::PerNode } else { Isolation::None };
     let mut rounds = requested.unwrap_or(ROUNDS);
-    let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let mut all = Stats::default();
+    let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| 2 * u64::from(rand::random::<u32>()));
+    let (mut all, started) = (Stats::default(), Instant::now());
     while rounds > 0 {
         let count = rounds.min(ROUNDS_PER_RUN);
         eprintln!("BBQ_CLUSTER_SEED={seed} BBQ_CLUSTER_ROUNDS={count}");
@@ -96,160 +52,144 @@ async fn confirmed_results_hold_under_cluster_faults() {
         rounds -= count;
         seed += 1;
     }
-    eprintln!("{}; {} reads, none stale", all.done, all.reads);
+    eprintln!("{} faults in {} s; {}", all.pauses.len(), started.elapsed().as_secs(), all.done);
+    eprintln!("{} reads, none stale\n\n{}", all.reads, all.table());
     assert!(all.done.count("confirmed") > 100, "there was no load");
-    for (fault, (times, longest)) in all.pauses {
-        eprintln!("{fault:?}: {times} times, publishing resumed within {} ms", longest.as_millis());
-    }
 }
 
 #[derive(Default)]
 struct Stats {
     done: workload::Tally,
     reads: usize,
-    pauses: BTreeMap<ClusterFault, (u32, Duration)>,
+    pauses: Vec<Pause>,
+}
+
+/// The longest time without a confirm during one fault and the recovery from it.
+struct Pause {
+    fault: ClusterFault,
+    nodes: usize,
+    length: Duration,
+}
+
+impl Stats {
+    /// The table of docs/reliability.md.
+    fn table(&self) -> String {
+        let mut table = "| what failed | times | 3 nodes: median | longest | 5 nodes: median | longest |\n\
+                         |---|---:|---:|---:|---:|---:|\n"
+            .to_owned();
+        let mut faults: Vec<_> = self.pauses.iter().map(|pause| pause.fault).collect();
+        faults.sort();
+        let mut rows: Vec<_> = faults.into_iter().map(ClusterFault::row).collect();
+        rows.dedup();
+        for row in rows {
+            let pauses = self.pauses.iter().filter(|pause| pause.fault.row() == row);
+            let cells = [3, 5].map(|nodes| {
+                let of_size = pauses.clone().filter(|pause| pause.nodes == nodes);
+                let mut seconds: Vec<_> = of_size.map(|pause| pause.length.as_secs_f64()).collect();
+                seconds.sort_by(f64::total_cmp);
+                let cells = |longest| format!("{:.1} s | {longest:.1} s", seconds[seconds.len() / 2]);
+                seconds.last().copied().map_or("|".to_owned(), cells)
+            });
+            table.push_str(&format!("| {row} | {} | {} |\n", pauses.count(), cells.join(" | ")));
+        }
+        table
+    }
+}
+
+/// Checkpoints are frequent, so that a fault often hits one. Half of the runs retain no journal, so that even
+/// a short absence needs a snapshot.
+fn settings(seed: u64) -> Vec<&'static str> {
+    let journal = if (seed / 2).is_multiple_of(2) {
+        ["store.segment_bytes=65536", "store.journal_keep_bytes=0"]
+    } else {
+        ["store.segment_bytes=8388608", "store.journal_keep_bytes=134217728"]
+    };
+    [&["store.checkpoint_interval_ms=200", "store.reserve_bytes=1048576"], &journal[..]].concat()
 }
 
 async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
-    let mut rng = StdRng::seed_from_u64(seed);
+    let (mut rng, nodes) = (StdRng::seed_from_u64(seed), if seed.is_multiple_of(2) { 3 } else { 5 });
     // Kept for inspection if the test fails.
     let mut directory =
         tempfile::Builder::new().prefix("bbq-cluster-").disable_cleanup(true).tempdir().unwrap();
-    eprintln!("in {}", directory.path().display());
-    let mut cluster = Cluster::start(directory.path(), isolation).await;
-    let client = cluster.client().await;
-    client.create_queue("probe", QueueSettings::default()).await.unwrap();
+    eprintln!("{nodes} nodes in {}", directory.path().display());
+    let mut machines = Machines::start(directory.path(), nodes, isolation, &settings(seed)).await;
+    let profile = machines.profile.clone();
+    let mut ledger = Ledger::new(&machines).await;
+    for _ in 0..2 {
+        ledger.replace_token(&machines.client()).await;
+    }
     let load = Arc::new(Workload::of_process(directory.path(), 0).on_a_cluster());
-    let actor = |cluster: &Cluster| load.over(Remote::new(&cluster.profile, cluster.profile.transport, seed));
-    workload::create_queues(&actor(&cluster)).await.unwrap();
-    let mut tasks = rig::start_all(&load, &cluster.profile, &mut rng);
-    let nodes = (0..3).map(|index| bbq_client::Profile {
-        url: format!("https://{}", cluster.server(index).address),
-        ..cluster.profile.clone()
-    });
-    let register = Register::start(&client, nodes.collect(), &mut tasks).await;
-    let mut faults = PROCESS.to_vec();
-    faults.extend(cluster.namespaces.iter().flat_map(|_| NETWORK));
-    faults.extend(cluster.disk(0).iter().flat_map(|_| DISK));
-    for _ in 0..rounds {
-        sleep(Duration::from_millis(rng.random_range(300..2500))).await;
-        let fault = faults[rng.random_range(0..faults.len())];
-        let leader = cluster.leader().await;
-        let node = if rng.random_bool(0.6) { leader } else { rng.random_range(0..3) };
+    let actor = || load.over(Remote::new(&profile, profile.transport, seed));
+    workload::create_queues(&actor()).await.unwrap();
+    let mut tasks = rig::start_all(&load, &profile, &mut rng);
+    let readers = machines.indexes().map(|index| machines.profile_of(index)).collect();
+    let register = Register::start(&machines.client(), readers, &mut tasks).await;
+    let probe = Probe::start(machines.client(), &mut tasks).await;
+
+    // A full run has each fault at least once.
+    let mut faults = ClusterFault::possible_on(&machines);
+    if let Ok(only) = std::env::var("BBQ_CLUSTER_FAULTS") {
+        faults.retain(|fault| only.split(',').any(|name| name == format!("{fault:?}")));
+    }
+    faults.shuffle(&mut rng);
+    for (_, &fault) in (0..rounds).zip(faults.iter().cycle()) {
+        sleep(Duration::from_millis(rng.random_range(100..800))).await;
+        let leader = machines.leader().await;
+        let node = if rng.random_bool(0.6) { leader } else { rng.random_range(0..nodes) };
+        eprintln!(
+            "{fault:?}: node index {node}, {}",
+            if node == leader { "the leader" } else { "a follower" }
+        );
         load.history.record(Event::LeaderChanged);
         let started = Instant::now();
-        inject(&mut cluster, fault, node, &client, &mut rng).await;
-        let took = probe(&client, started).await;
-        let target = if node == leader { "the leader" } else { "a follower" };
-        eprintln!("{fault:?} {target}: {} ms", took.as_millis());
-        let (times, longest) = all.pauses.entry(fault).or_default();
-        (*times, *longest) = (*times + 1, took.max(*longest));
-        repair(&mut cluster, fault, node, &mut rng).await;
-        probe(&client, Instant::now()).await;
+        probe.take();
+        Round { machines: &mut machines, probe: &probe, ledger: &mut ledger, rng: &mut rng, node }
+            .run(fault)
+            .await;
+        probe.until_confirmed().await;
+        machines.until_settled().await;
+        let observed = probe.take();
+        eprintln!("    {observed:?}; all were voters after {:.1?}", started.elapsed());
+        assert!(!fault.is_planned() || observed.errors.is_empty(), "a planned change failed a call");
+        for index in 0..nodes {
+            assert!(machines.is_running(index), "node index {index} has exited");
+            assert!(
+                files::matching(&machines.data(index), "lost-*").is_empty(),
+                "node index {index} saw a loss"
+            );
+        }
+        all.pauses.push(Pause { fault, nodes, length: observed.longest_pause });
     }
     rig::end(tasks).await;
     load.history.record(Event::Down);
-    workload::drain(&actor(&cluster)).await.unwrap();
+    workload::drain(&actor()).await.unwrap();
     load.history.assert_holds_with_retries();
+    ledger.assert_holds(&machines).await;
     all.reads += register.assert_holds();
     all.done.add_events(&load.history.events());
-    drop(cluster);
+    drop(machines);
     directory.disable_cleanup(false);
 }
 
-/// Injects a fault. If it takes the quorum down, the quorum is restarted before this returns.
-async fn inject(cluster: &mut Cluster, fault: ClusterFault, node: usize, client: &Client, rng: &mut StdRng) {
-    let (next, last) = ((node + 1) % 3, (node + 2) % 3);
-    let pause = Duration::from_millis(rng.random_range(100..4000));
-    match fault {
-        ClusterFault::Killed => cluster.kill(node).await,
-        ClusterFault::Paused => cluster.server(node).signal(Signal::STOP),
-        ClusterFault::TwoKilled => {
-            cluster.kill(node).await;
-            cluster.kill(next).await;
-            sleep(pause).await;
-            cluster.restart(next).await;
-        }
-        ClusterFault::AllKilled => {
-            for index in 0..3 {
-                cluster.kill(index).await;
-            }
-            for index in 0..3 {
-                cluster.restart(index).await;
-            }
-        }
-        ClusterFault::LeaderTransfer => _ = client.transfer_leader(0).await,
-        ClusterFault::ClockJumped => {
-            cluster.set_clock_offset(node, [-86_400, -3600, 3600, 86_400][rng.random_range(0..4)]);
-            _ = client.transfer_leader(cluster.node_id(node).await).await;
-        }
-        ClusterFault::Isolated
-        | ClusterFault::InboundDropped
-        | ClusterFault::OutboundDropped
-        | ClusterFault::IsolatedThenKilled
-        | ClusterFault::Replaced => {
-            let namespaces = cluster.namespaces.as_ref().unwrap();
-            for other in [next, last] {
-                if fault != ClusterFault::OutboundDropped {
-                    namespaces.partition(other, node);
-                }
-                if fault != ClusterFault::InboundDropped {
-                    namespaces.partition(node, other);
-                }
-            }
-        }
-        ClusterFault::SlowDisk => cluster.slow(node, Duration::from_millis(rng.random_range(5..400))),
-        ClusterFault::FailingSync | ClusterFault::FullDisk => {
-            let (calls, error): (&[Call], _) = match fault {
-                ClusterFault::FullDisk => (&[Call::Write, Call::Resize, Call::Create], Errno::ENOSPC),
-                _ => (&[Call::Sync], Errno::EIO),
-            };
-            let file_kind = if rng.random_bool(0.7) { FileKind::Journal } else { FileKind::State };
-            cluster.disk(node).unwrap().disk().faults.push(Fault { calls, file_kind, after: 0, error });
-        }
-        ClusterFault::PowerCut => cluster.cut_power(rng).await,
+/// A new leader continues from the previous leader's clock, however wrong its own wall clock is.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_wrong_clock_expires_no_lease_or_message() {
+    let directory = tempfile::tempdir().unwrap();
+    let machines = Machines::start(directory.path(), 3, Isolation::None, &[]).await;
+    let client = machines.client();
+    client.create_queue("q", QueueSettings::default()).await.unwrap();
+    let hour = Duration::from_secs(3600);
+    client.publish("q", bbq_client::Message::new("a").time_to_live(hour)).await.unwrap();
+    client.publish("q", bbq_client::Message::new("b").time_to_live(hour)).await.unwrap();
+    let leased = client.receive("q", 1, Duration::from_secs(1), Some(hour / 60)).await.unwrap().remove(0);
+    for seconds in [86_400, -86_400] {
+        let next = (machines.leader().await + 1) % 3;
+        machines.set_clock_offset(next, seconds);
+        machines.make_leader(next).await;
+        let stats = client.get_queue("q").await.unwrap().stats.unwrap();
+        assert_eq!((stats.leased, stats.ready), (1, 1), "{seconds} s off");
+        machines.set_clock_offset(next, 0);
     }
-}
-
-/// Undoes the fault.
-async fn repair(cluster: &mut Cluster, fault: ClusterFault, node: usize, rng: &mut StdRng) {
-    sleep(Duration::from_millis(rng.random_range(0..4000))).await;
-    match fault {
-        ClusterFault::Killed | ClusterFault::TwoKilled => cluster.restart(node).await,
-        ClusterFault::Paused => cluster.server(node).signal(Signal::CONT),
-        ClusterFault::Isolated | ClusterFault::InboundDropped | ClusterFault::OutboundDropped => {
-            cluster.namespaces.as_ref().unwrap().heal();
-        }
-        ClusterFault::IsolatedThenKilled => {
-            cluster.namespaces.as_ref().unwrap().heal();
-            let other = (node + 1) % 3;
-            cluster.kill(other).await;
-            cluster.restart(other).await;
-        }
-        ClusterFault::Replaced => {
-            cluster.remove(node).await;
-            cluster.namespaces.as_ref().unwrap().heal();
-            cluster.until_exited(node).await;
-            cluster.replace(node).await;
-        }
-        ClusterFault::ClockJumped => cluster.set_clock_offset(node, 0),
-        ClusterFault::SlowDisk => cluster.slow(node, Duration::ZERO),
-        ClusterFault::FailingSync | ClusterFault::FullDisk => {
-            // The node exits as soon as it touches the failing file.
-            cluster.until_exited(node).await;
-            cluster.disk(node).unwrap().disk().faults.clear();
-            cluster.restart(node).await;
-        }
-        ClusterFault::AllKilled | ClusterFault::LeaderTransfer | ClusterFault::PowerCut => {}
-    }
-}
-
-/// Publishes until a publish succeeds, and returns the time elapsed since `since`.
-async fn probe(client: &Client, since: Instant) -> Duration {
-    probe_queue(client, "probe", since).await
-}
-
-async fn probe_queue(client: &Client, queue: &str, since: Instant) -> Duration {
-    eventually("a publish is confirmed", async || client.publish(queue, "probe").await.ok()).await;
-    since.elapsed()
+    leased.ack().await.unwrap();
 }

@@ -8,9 +8,10 @@ use std::process::Command;
 /// A MAC address that no interface has.
 const BLACKHOLE_MAC: &str = "02:00:00:00:00:ff";
 
-/// Three network namespaces, deleted on drop.
+/// Network namespaces, deleted on drop.
 pub struct Namespaces {
     id: u8,
+    count: usize,
 }
 
 fn ip(args: &str) -> Result<(), String> {
@@ -20,13 +21,13 @@ fn ip(args: &str) -> Result<(), String> {
 }
 
 impl Namespaces {
-    pub fn new() -> Result<Self, String> {
-        let namespaces = Self { id: rand::random() };
+    pub fn new(count: usize) -> Result<Self, String> {
+        let namespaces = Self { id: rand::random(), count };
         let bridge = namespaces.bridge();
         ip(&format!("link add {bridge} type bridge"))?;
         ip(&format!("addr add 10.77.{}.254/24 dev {bridge}", namespaces.id))?;
         ip(&format!("link set {bridge} up"))?;
-        for index in 0..3 {
+        for index in 0..count {
             let (namespace, outside) = (namespaces.name(index), namespaces.outside(index));
             ip(&format!("netns add {namespace}"))?;
             ip(&format!("link add {outside} type veth peer name inside netns {namespace}"))?;
@@ -56,6 +57,11 @@ impl Namespaces {
         format!("10.77.{}.{}:6789", self.id, index + 1).parse().expect("an address")
     }
 
+    /// A host name for a node that needs no name server: `getaddrinfo` reads it as a number in hexadecimal.
+    pub fn host(&self, index: usize) -> String {
+        format!("0x0a4d{:02x}{:02x}", self.id, index + 1)
+    }
+
     /// Drops all packets from node `from` to node `to`.
     pub fn partition(&self, from: usize, to: usize) {
         let (namespace, to) = (self.name(from), self.address(to).ip());
@@ -65,19 +71,16 @@ impl Namespaces {
 
     /// Removes all partitions.
     pub fn heal(&self) {
-        for from in 0..3 {
-            for to in (0..3).filter(|&to| to != from) {
-                let to = self.address(to).ip();
-                // Fails if this pair was not partitioned.
-                _ = ip(&format!("-n {} neigh del {to} dev inside", self.name(from)));
-            }
+        for index in 0..self.count {
+            ip(&format!("-n {} neigh flush dev inside nud permanent", self.name(index)))
+                .expect("the neighbour entries can be removed");
         }
     }
 }
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        for index in 0..3 {
+        for index in 0..self.count {
             _ = ip(&format!("netns del {}", self.name(index)));
         }
         _ = ip(&format!("link del {}", self.bridge()));

@@ -1,0 +1,178 @@
+//! A [`Cluster`] whose nodes run on machines that can fail.
+//!
+//! Each node has an adjustable wall clock. With [`Isolation::PerNode`], it also has its own network, disk and
+//! name look-ups.
+
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rand::rngs::StdRng;
+use rustix::process::Signal;
+
+use super::namespaces::Namespaces;
+use crate::cluster::{Cluster, files};
+use crate::powerloss::disk::Disk;
+use crate::powerloss::mount::Mounted;
+use crate::support::Setup;
+use crate::support::notices::report_skipped;
+
+/// How many nodes may join besides the initial ones.
+const SPARES: usize = 2;
+
+/// The fields are dropped in order. All servers must stop before any disk is unmounted, because
+/// `ip netns exec` gives each server a copy of every mount.
+pub struct Machines {
+    cluster: Cluster,
+    /// Empty without isolation.
+    pub disks: Vec<Mounted>,
+    site: Site,
+}
+
+/// What the machines have in common.
+struct Site {
+    directory: PathBuf,
+    /// The `LD_PRELOAD` library for clocks and name look-ups.
+    library: PathBuf,
+    namespaces: Option<Namespaces>,
+}
+
+/// Whether each node has its own network namespace and FUSE disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    None,
+    PerNode,
+}
+
+/// How a machine's name look-ups behave.
+#[derive(Clone, Copy, Debug)]
+pub enum Lookups {
+    Working,
+    Slow,
+    Failing,
+}
+
+impl Site {
+    fn new(directory: &Path, namespaces: Option<Namespaces>) -> Self {
+        let library = directory.join("preload.so");
+        let support = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support");
+        let sources = ["wall_clock.c", "name_lookups.c"].map(|name| support.join(name));
+        let mut cc = Command::new("cc");
+        let built =
+            cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).args(sources).arg("-ldl").status();
+        assert!(built.is_ok_and(|status| status.success()), "cc must be able to build {}", library.display());
+        Self { directory: directory.to_owned(), library, namespaces }
+    }
+
+    /// A machine's mount point. Its control files lie beside it.
+    fn root(&self, index: usize) -> PathBuf {
+        self.directory.join(index.to_string())
+    }
+
+    fn setup(&self, index: usize) -> Setup {
+        let root = self.root(index);
+        std::fs::create_dir_all(&root).expect("a new directory");
+        let other = std::env::var_os("BBQ_CLUSTER_OTHER").filter(|_| index == 2).map(PathBuf::from);
+        let setup = Setup::at(&root.join("data"))
+            .binary(other)
+            .operations_listen(crate::support::ports::non_ephemeral_address())
+            .env("LD_PRELOAD", self.library.to_str().expect("a path in UTF-8"))
+            .env("WALL_CLOCK_OFFSET", root.with_extension("offset").to_str().expect("a path in UTF-8"))
+            .env("NAME_LOOKUPS", root.with_extension("lookups").to_str().expect("a path in UTF-8"));
+        let Some(namespaces) = &self.namespaces else { return setup };
+        let (address, host) = (namespaces.address(index), namespaces.host(index));
+        setup
+            .wrapper(&["ip", "netns", "exec", &namespaces.name(index)])
+            .listen(address)
+            .operations_listen((address.ip(), address.port() + 1).into())
+            .advertise(&format!("{host}:{}", address.port()))
+            .args(&["--set", &format!("tls.names=[\"{}\", \"{host}\"]", address.ip())])
+    }
+
+    /// Renames the file into place, so that the server never reads a part of it.
+    fn write_control_file(&self, index: usize, extension: &str, content: &str) {
+        let new = self.root(index).with_extension("new");
+        std::fs::write(&new, content).expect("a small file");
+        std::fs::rename(&new, new.with_extension(extension)).expect("the same directory");
+    }
+}
+
+impl Machines {
+    /// Starts `count` nodes and waits until all are voters.
+    pub async fn start(directory: &Path, count: usize, isolation: Isolation, settings: &[&str]) -> Self {
+        let is_isolated = isolation == Isolation::PerNode;
+        let namespaces = is_isolated.then(|| Namespaces::new(count + SPARES)).and_then(|namespaces| {
+            let warn = |message| {
+                report_skipped(&format!(
+                    "partitions: cannot create network namespaces ({message}); run as root"
+                ));
+            };
+            namespaces.map_err(warn).ok()
+        });
+        let site = Site::new(directory, namespaces);
+        let setups: Vec<_> = (0..count).map(|index| site.setup(index)).collect();
+        let mount = |index| Mounted::new(Disk::default(), &site.root(index)).expect("root may mount");
+        let disks = (0..count).filter(|_| is_isolated).map(mount).collect();
+        Self { cluster: Cluster::start_from(setups, settings).await, disks, site }
+    }
+
+    pub fn namespaces(&self) -> Option<&Namespaces> {
+        self.site.namespaces.as_ref()
+    }
+
+    /// Adds a node on an ordinary disk and returns its index.
+    pub async fn join_spare(&mut self) -> usize {
+        let setup = self.site.setup(self.indexes().end);
+        files::remove(&setup.data());
+        let join_token = self.invite().await;
+        self.join_with(setup, &join_token).await
+    }
+
+    pub fn set_clock_offset(&self, index: usize, seconds: i64) {
+        self.site.write_control_file(index, "offset", &seconds.to_string());
+    }
+
+    pub fn set_lookups(&self, index: usize, lookups: Lookups) {
+        match lookups {
+            Lookups::Working => files::remove(&self.site.root(index).with_extension("lookups")),
+            Lookups::Slow => self.site.write_control_file(index, "lookups", "slow"),
+            Lookups::Failing => self.site.write_control_file(index, "lookups", "failing"),
+        }
+    }
+
+    /// Cuts the power on all nodes. They are stopped afterwards.
+    pub async fn cut_power(&mut self, rng: &mut StdRng) {
+        // Do each step on all nodes before the next: unmounting one disk can block on the others.
+        self.disks.iter().for_each(Mounted::cut);
+        self.nodes().for_each(|node| node.signal(Signal::KILL));
+        self.disks.iter().for_each(Mounted::release_blocked);
+        for index in self.indexes() {
+            self.until_exited(index).await;
+        }
+        let remount = |(index, disk): (usize, Mounted)| {
+            Mounted::new(disk.after_power_cut(rng), &self.site.root(index)).expect("it was mounted before")
+        };
+        self.disks = std::mem::take(&mut self.disks).into_iter().enumerate().map(remount).collect();
+    }
+}
+
+impl Deref for Machines {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl DerefMut for Machines {
+    fn deref_mut(&mut self) -> &mut Cluster {
+        &mut self.cluster
+    }
+}
+
+/// A process that waits for a frozen disk cannot be killed.
+impl Drop for Machines {
+    fn drop(&mut self) {
+        self.disks.iter().for_each(Mounted::thaw);
+    }
+}
