@@ -122,6 +122,9 @@ impl Replica {
     /// Applies an entry that is already in the journal.
     fn replay(&mut self, entry: ReplayEntry) -> io::Result<()> {
         let id = entry.id;
+        if entry.is_config {
+            self.store.record_config_entry(id.index);
+        }
         self.apply(entry);
         self.last_entry_time = self.engine.record().now;
         self.record_hash(id)
@@ -148,6 +151,9 @@ impl Replica {
     /// # Errors
     /// If the state hash file cannot be written.
     pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> io::Result<()> {
+        if entry.is_config() {
+            self.store.record_config_entry(id.index);
+        }
         let bytes = self.journal.append(id, entry, notify_on);
         self.store.record_append(bytes);
         self.last_entry_time = self.engine.record().now;

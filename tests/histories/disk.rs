@@ -119,6 +119,7 @@ impl Disk {
             bbq_store::open(&self.path(), &options()).expect("it opens");
         let Snapshot {
             applied,
+            config_index: _,
             engine,
             queues,
             tracked,

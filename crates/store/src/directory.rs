@@ -64,6 +64,7 @@ impl Directory {
         };
         let directory = Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: Some(lock) };
         finish_interrupted_swaps(&*directory.disk, root)?;
+        ensure_no_gap(root)?;
         create(&*directory.disk, &directory.journal())?;
         create(&*directory.disk, &directory.state())?;
         create(&*directory.disk, &directory.blobs())?;
@@ -160,37 +161,60 @@ pub(crate) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenEr
 /// Validates the `FORMAT` file and returns sled's segment size from it, or `None` if the file is absent.
 fn read_format(root: &Path) -> Result<Option<u64>, OpenError> {
     let path = root.join("FORMAT");
-    let corrupt = || OpenError::Corrupt {
-        file: path.clone(),
-        offset: 0,
-        reason: "it must be the line `bbq format <number> sled-segment-bytes <number>`".to_owned(),
-    };
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
+    let corrupt = |reason: &str| OpenError::Corrupt { file: path.clone(), offset: 0, reason: reason.into() };
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) if error.kind() == ErrorKind::InvalidData => return Err(corrupt()),
         Err(error) => return Err(error).context("read", &path),
     };
-    let mut words = text.split_whitespace();
-    if words.next() != Some("bbq") || words.next() != Some("format") {
-        return Err(corrupt());
+    let text = String::from_utf8_lossy(&bytes);
+    // Verify a checksum before the version is believed. Other versions need not have one.
+    let checked = text.split_once(CHECKSUM_LABEL).map(|(fields, _)| fields);
+    if checked.is_some_and(|fields| format_line(fields) != text) {
+        return Err(corrupt("checksum mismatch"));
     }
-    let found: u32 = words.next().and_then(|word| word.parse().ok()).ok_or_else(corrupt)?;
+    let malformed =
+        || corrupt("it must be the line `bbq format <number> sled-segment-bytes <number> crc32 <checksum>`");
+    let words: Vec<_> = checked.unwrap_or(&text).split_whitespace().collect();
+    let ["bbq", "format", found, rest @ ..] = &words[..] else { return Err(malformed()) };
+    let found: u32 = found.parse().map_err(|_| malformed())?;
     if found != FORMAT {
         return Err(OpenError::UnsupportedFormat { directory: root.to_owned(), found });
     }
-    if words.next() != Some("sled-segment-bytes") {
-        return Err(corrupt());
-    }
-    let bytes = words.next().and_then(|word| word.parse().ok()).filter(|bytes: &u64| bytes.is_power_of_two());
-    if words.next().is_some() {
-        return Err(corrupt());
-    }
-    bytes.map(Some).ok_or_else(corrupt)
+    let (Some(_), ["sled-segment-bytes", bytes]) = (checked, rest) else { return Err(malformed()) };
+    bytes.parse().ok().filter(|bytes: &u64| bytes.is_power_of_two()).map(Some).ok_or_else(malformed)
+}
+
+const CHECKSUM_LABEL: &str = " crc32 ";
+
+/// The contents of `FORMAT`: the fields, and their CRC-32 in hexadecimal.
+fn format_line(fields: &str) -> String {
+    format!("{fields}{CHECKSUM_LABEL}{:08x}\n", crc32fast::hash(fields.as_bytes()))
+}
+
+fn missing(file: PathBuf) -> OpenError {
+    OpenError::Corrupt { file, offset: 0, reason: "it is missing".to_owned() }
+}
+
+/// Whether a directory without `FORMAT` is nevertheless a data directory. One matching name could be chance.
+pub(crate) fn has_lost_format(root: &Path) -> bool {
+    let has_file = |name: &&&str| root.join(name).exists();
+    !root.join("FORMAT").exists()
+        && ["LOCK", "journal", "state", "bodies"].iter().filter(has_file).count() > 1
+}
+
+/// Fails if a subdirectory is missing although one that is created after it exists.
+fn ensure_no_gap(root: &Path) -> Result<(), OpenError> {
+    let paths = STAGED_DIRECTORIES.map(|name| root.join(name));
+    let gap = paths.windows(2).find(|pair| !pair[0].is_dir() && pair[1].is_dir());
+    gap.map_or(Ok(()), |pair| Err(missing(pair[0].clone())))
 }
 
 /// Fails if the directory contains anything except the leftovers of an interrupted first start.
 fn ensure_empty(root: &Path) -> Result<(), OpenError> {
+    if has_lost_format(root) {
+        return Err(missing(root.join("FORMAT")));
+    }
     for entry in fs::read_dir(root).context("list", root)? {
         let found = entry.context("list", root)?.file_name().to_string_lossy().into_owned();
         if !FIRST_START_FILES.contains(&found.as_str()) {
@@ -200,12 +224,12 @@ fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Atomically writes `FORMAT`, a single line: `bbq format 4 sled-segment-bytes <size>`.
+/// Atomically writes `FORMAT`, a single line: `bbq format 5 sled-segment-bytes <size> crc32 <checksum>`.
 fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
     let temporary = root.join("FORMAT.new");
     let mut file = File::create(&temporary).context("create", &temporary)?;
-    writeln!(file, "bbq format {FORMAT} sled-segment-bytes {sled_segment_bytes}")
-        .context("write", &temporary)?;
+    let line = format_line(&format!("bbq format {FORMAT} sled-segment-bytes {sled_segment_bytes}"));
+    file.write_all(line.as_bytes()).context("write", &temporary)?;
     file.sync_all().context("fsync", &temporary)?;
     fs::rename(&temporary, root.join("FORMAT")).context("rename", &temporary)?;
     sync(disk, root)

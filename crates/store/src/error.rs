@@ -72,6 +72,44 @@ pub enum OpenError {
     Options { field: &'static str, value: u64, bound: String },
 }
 
+impl OpenError {
+    /// Whether files of a data directory that was being opened are corrupt, missing, unreadable or disagree
+    /// with each other. False for a failed write or fsync, a full disk, a lock, a permission, and a format of
+    /// another version.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Corrupt { .. } => true,
+            Self::State { reason, .. } => !is_failed_operation(reason),
+            Self::Io { action, error, .. } => {
+                use io::ErrorKind::{NotFound, UnexpectedEof};
+                matches!(*action, "read" | "list" | "open")
+                    && (is_media_error(error) || matches!(error.kind(), NotFound | UnexpectedEof))
+            }
+            Self::Locked { .. }
+            | Self::ForeignDirectory { .. }
+            | Self::NotADataDirectory { .. }
+            | Self::UnsupportedFormat { .. }
+            | Self::Options { .. } => false,
+        }
+    }
+}
+
+/// Whether an error of the state database says that an operation failed, and nothing about the data. It has
+/// to match text, because sled reports some errors of the OS only in the messages of its panics.
+fn is_failed_operation(reason: &str) -> bool {
+    use rustix::io::Errno;
+    let is_code = |errno: Errno| {
+        let code = errno.raw_os_error();
+        reason.contains(&format!("os error {code})")) || reason.contains(&format!("code: {code},"))
+    };
+    let is_os_error = reason.contains("os error ") || reason.contains("Os {");
+    let failures = ["write failed", "fsync failed", "closing failed", "could not write", "acquire lock"];
+    failures.iter().any(|failure| reason.contains(failure))
+        || disk_full_advice(reason).is_some()
+        || is_os_error && ![Errno::NOENT, Errno::IO, Errno::BADMSG].into_iter().any(is_code)
+}
+
 /// Why stored messages can't be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
@@ -213,6 +251,27 @@ mod tests {
             assert_eq!(state(&with_advice(reason)).to_string(), message);
         }
         assert!(state("db is damaged at byte 7").to_string().contains("Restore a backup"));
+    }
+
+    #[test]
+    fn only_bad_data_counts_as_damage() {
+        use rustix::io::Errno;
+        let state = |reason: String| OpenError::State { directory: "state".into(), reason };
+        let io = |action, errno: Errno| OpenError::Io { action, path: "file".into(), error: errno.into() };
+        for (errno, is_damage) in [
+            (Errno::IO, true),
+            (Errno::NOENT, true),
+            (Errno::NOSPC, false),
+            (Errno::ACCESS, false),
+            (Errno::MFILE, false),
+        ] {
+            let error = io::Error::from(errno);
+            assert_eq!(io("read", errno).is_damage(), is_damage, "{error}");
+            assert_eq!(state(error.to_string()).is_damage(), is_damage, "{error}");
+            assert_eq!(state(format!("panic: {error:?}")).is_damage(), is_damage, "{error}");
+            assert!(!io("fsync", errno).is_damage() && !state(format!("write failed: {error}")).is_damage());
+        }
+        assert!(state("db is damaged at byte 7".to_owned()).is_damage());
     }
 
     #[test]

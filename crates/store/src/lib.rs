@@ -25,6 +25,7 @@ pub mod fuzzing;
 pub mod inspect;
 mod journal;
 mod memtable;
+mod mirrored;
 mod options;
 mod space;
 mod state;
@@ -43,6 +44,7 @@ pub use journal::{
     VoteFile,
 };
 pub use memtable::drop_in_background;
+pub use mirrored::{BadCopy, MirroredFile, MirroredValue};
 pub use options::StoreOptions;
 pub use space::DiskSpace;
 pub use state::reader::Reader;
@@ -54,7 +56,7 @@ pub use store::{
 };
 
 /// The only data directory format that this build reads and writes.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 
 #[cfg(test)]
 mod tests;

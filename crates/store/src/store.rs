@@ -49,6 +49,8 @@ pub struct Store {
     /// A backup to start after the next checkpoint.
     backup_request: Option<BackupRequest>,
     growth: JournalGrowth,
+    /// The index of the last configuration entry that the active memtable covers, if there is one.
+    config_index: Option<u64>,
 }
 
 /// The result of [`Store::lookup`].
@@ -77,6 +79,11 @@ impl Store {
     pub fn record_append(&mut self, bytes: u64) {
         self.growth.record_append(bytes);
         self.space.record_write(bytes);
+    }
+
+    /// Records that the entry at `index` changes the cluster configuration; see [`Snapshot::config_index`].
+    pub fn record_config_entry(&mut self, index: u64) {
+        self.config_index = Some(index);
     }
 
     /// Records the changes that applying an entry made to messages.
@@ -170,6 +177,7 @@ impl Store {
         drop_in_background(std::mem::take(&mut self.active));
         drop_in_background(self.frozen.take());
         (self.growth, self.backup_request) = (JournalGrowth::default(), None);
+        self.config_index = None;
         self.pending_rollbacks += 1;
         self.checkpointer.roll_back();
     }
@@ -209,7 +217,9 @@ impl Store {
         self.frozen = Some((memtable.clone(), Instant::now()));
         self.growth.freeze();
         let (truncations, backup) = (self.progress.truncations_requested(), self.backup_request.take());
-        self.checkpointer.begin(CheckpointJob { applied, truncations, engine, memtable, dirty, backup });
+        let config_index = self.config_index.take();
+        let job = CheckpointJob { applied, truncations, engine, config_index, memtable, dirty, backup };
+        self.checkpointer.begin(job);
     }
 
     /// Processes an event from a background thread.
@@ -470,6 +480,11 @@ fn open_state(
     let recovered =
         error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
     let (Recovered { snapshot, cold_ends }, sweeps) = recovered;
+    // A standalone server has no other copy, so it goes on serving the messages that are intact.
+    if journal::raft_state::has_cluster_config(&*disk, &journal).context("list", &journal)? {
+        error::catch_panic(|| state.blobs.verify_lengths(&state.meta))
+            .map_err(|error| state.open_error(&error))?;
+    }
     let (sender, events) = unbounded_channel();
     let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)).reporting_to(DamageReporter::new(&sender)));
     let env = (&disk, &shared.threads);
@@ -501,6 +516,7 @@ fn open_state(
         cold_ends,
         backup_request: None,
         growth: JournalGrowth::new(bytes),
+        config_index: None,
     };
     Ok(Opened { journal: journal_handle, store, snapshot, replay, events })
 }

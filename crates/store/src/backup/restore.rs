@@ -177,7 +177,8 @@ pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Resul
 }
 
 /// Replaces the journal and state of a closed store with the snapshot staged by [`stage_snapshot`], and saves
-/// `cluster_config`. The node's vote is preserved, so that it cannot vote twice in a term. Blocking.
+/// `cluster_config`. The node's vote is preserved if it can be read, so that it cannot vote twice in a term.
+/// Its term is at least the snapshot's. Blocking.
 ///
 /// # Errors
 /// See [`OpenError`]. The next open either completes or discards an interrupted installation.
@@ -185,8 +186,7 @@ pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenEr
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let _lock = directory::lock(&*disk, root)?;
     let [journal, ..] = directory::staging_paths(root);
-    journal::init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)
-        .context("write", &journal)?;
+    journal::init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)?;
     directory::install_staged(&*disk, root)
 }
 
@@ -282,6 +282,10 @@ fn load_backup(
     })?;
     writer.flush().map_err(write_error)?;
     adjust_checksums(state, &left_out).map_err(write_error)?;
+    if purpose != Purpose::Snapshot {
+        // The restored server belongs to no cluster.
+        state.meta.remove(rows::CONFIG_INDEX_KEY).map_err(|error| write_error(error.into()))?;
+    }
     let epoch_increment = if purpose == Purpose::Snapshot { 0 } else { EPOCH_SKIP };
     let applied = advance_epoch(state, epoch_increment).map_err(write_error)?;
     if applied != info.applied {

@@ -27,7 +27,7 @@ use crate::error::is_media_error;
 /// The `meta` key that holds the number of the newest blob file.
 pub(crate) const LAST_FILE_KEY: &[u8] = b"bodies";
 
-/// The `meta` key that marks a blob file as in use.
+/// The `meta` key that marks a blob file as in use. Its value is the length of the file, as a u64.
 pub(crate) fn file_key(file: u64) -> Vec<u8> {
     [LAST_FILE_KEY, &file.to_be_bytes()].concat()
 }
@@ -148,6 +148,22 @@ impl BlobFiles {
         }
         let error = Malformed("the file is missing, or state/ is older than bodies/");
         missing.first().map_or(Ok(()), |&file| Err(self.damage_error(file, 0, error)))
+    }
+
+    /// Fails if a file is shorter than its row in `meta` says.
+    pub(crate) fn verify_lengths(&self, meta: &Tree) -> Result<(), ReadError> {
+        for row in meta.range(file_key(0)..=file_key(u64::MAX)) {
+            let (key, value) = row?;
+            let [file, expected] =
+                [key, value].map(|bytes| bytes.last_chunk().copied().map_or(0, u64::from_be_bytes));
+            let path = self.path(file);
+            let length = self.disk.open(&path).and_then(|file| file.length());
+            let length = length.map_err(|error| io_error("open", &path, &error))?;
+            if length < expected {
+                return Err(self.damage_error(file, length, Malformed("the file is truncated")));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {

@@ -15,14 +15,16 @@ use bbq_types::LogId;
 use crate::directory::{self, Directory};
 use crate::env::OsEnv;
 use crate::error::{Context, catch_panic};
+use crate::journal::raft_state::{RaftState, is_raft_state_file};
 use crate::journal::{self, JournalScan};
 use crate::state::StateDb;
-use crate::{OpenError, ReadError, StoreOptions};
+use crate::{BadCopy, OpenError, ReadError, StoreOptions};
 
 /// Maximum number of findings that `Findings` stores. Further ones are only counted.
 const FINDINGS_MAX: usize = 1000;
 
 const ADVICE_RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
+const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
 const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
 
 /// One problem found by [`check`].
@@ -84,6 +86,9 @@ impl Report {
             OpenError::State { directory, reason } => {
                 self.add_damage(&directory, "the state database".to_owned(), reason);
             }
+            OpenError::Io { ref path, error: ref cause, .. } if error.is_damage() => {
+                self.add_damage(path, "the file".to_owned(), cause.to_string());
+            }
             OpenError::Locked { .. }
             | OpenError::ForeignDirectory { .. }
             | OpenError::NotADataDirectory { .. }
@@ -97,6 +102,12 @@ impl Report {
     /// Adds damage found outside the store, for example in a certificate.
     pub fn add(&mut self, finding: Finding) {
         self.damage.add(finding);
+    }
+
+    /// Adds a bad copy of a [`MirroredFile`](crate::MirroredFile). Nothing is lost, and a power loss can
+    /// cause it, so it is not damage.
+    pub fn add_bad_copy(&mut self, copy: &BadCopy) {
+        self.add_leftover(&copy.file, "the file".to_owned(), copy.problem, ADVICE_MEND);
     }
 
     fn add_damage(&mut self, file: &Path, location: String, problem: impl Into<String>) {
@@ -137,7 +148,7 @@ impl CheckProgress<'_> {
 /// The reason why `path` is not a data directory, if there is one.
 fn data_directory_problem(path: &Path) -> Option<&'static str> {
     // FORMAT is written before any data.
-    if path.join("FORMAT").is_file() {
+    if path.join("FORMAT").is_file() || directory::has_lost_format(path) {
         None
     } else if path.is_dir() {
         Some("is not a data directory (it has no FORMAT file)")
@@ -221,7 +232,11 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
         }
     }
     // If there is damage already, the chunk check has reported any missing files.
-    if report.damage.count == 0 { state.blobs.verify_complete(&state.meta) } else { Ok(()) }
+    if report.damage.count == 0 {
+        state.blobs.verify_complete(&state.meta)?;
+        state.blobs.verify_lengths(&state.meta)?;
+    }
+    Ok(())
 }
 
 /// Checks only the rows of an open state database.
@@ -244,6 +259,7 @@ fn directory_size(directory: &Path) -> Result<u64, OpenError> {
 
 const ADVICE_TORN: &str =
     "harmless after a power loss or crash, because the write was never confirmed; otherwise check a backup";
+const ADVICE_DOUBT: &str = "start the node; it votes again once it has caught up with the cluster";
 const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 
 /// Verifies that the journal's segments are contiguous, that every record decodes, and that it covers the
@@ -255,11 +271,11 @@ fn check_journal(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
     check_other_files(directory, report)?;
-    let scan = match journal::verify(directory, applied.map(|applied| applied.index)) {
+    let scan = match journal::verify(directory, applied) {
         Ok(scan) => scan,
         Err(error) => return report.record_error(error),
     };
-    let JournalScan { last, torn, obsolete, replay } = scan;
+    let JournalScan { last, torn, obsolete, raft_state, replay } = scan;
     report.last = last;
     if let Some((file, from, until)) = torn {
         let problem = format!("torn write: {} bytes after the last complete entry", until - from);
@@ -273,12 +289,8 @@ fn check_journal(
             ADVICE_AUTOMATIC,
         );
     }
-    if let Some(applied) = applied.filter(|applied| applied.index > last.index) {
-        let problem = format!(
-            "the journal ends at entry {}, before the checkpoint at entry {}",
-            last.index, applied.index
-        );
-        report.add_damage(directory, format!("entry {}", last.index + 1), problem);
+    if let Some(state) = raft_state {
+        check_raft_state(directory, &state, report);
     }
     for entry in replay {
         if let Err(error) = entry {
@@ -288,6 +300,25 @@ fn check_journal(
     }
     progress.add(crate::check::directory_size(directory)?);
     Ok(())
+}
+
+/// Reports what a cluster node mends or gets back by itself: bad copies and a doubtful tail.
+fn check_raft_state(directory: &Path, state: &RaftState, report: &mut Report) {
+    for copy in &state.bad_copies {
+        report.add_bad_copy(copy);
+    }
+    if let Some(file) = state.bad_mark(directory) {
+        report.add_leftover(&file, "the file".to_owned(), "it is missing or invalid", ADVICE_AUTOMATIC);
+    }
+    let Some(lost) = state.doubt else { return };
+    let (file, location) = (directory.to_owned(), "the tail".to_owned());
+    if lost > report.last {
+        let problem = format!("the journal ends at entry {}, but entry {lost} had been durable", report.last);
+        report.damage.add(Finding { file, location, problem, advice: ADVICE_DOUBT });
+    } else {
+        let problem = format!("entries after {} may have been lost", report.last);
+        report.leftovers.add(Finding { file, location, problem, advice: ADVICE_DOUBT });
+    }
 }
 
 /// Reports saved torn tails and unknown files in the journal directory.
@@ -304,7 +335,7 @@ fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenEr
             );
         } else if path.extension().is_none_or(|extension| extension != "seg")
             && !journal::is_free_segment(&path)
-            && !journal::RAFT_STATE_FILES.contains(&name.as_str())
+            && !is_raft_state_file(&path)
         {
             report.add_leftover(&path, "the file".to_owned(), "not a journal file", ADVICE_REMOVE);
         }
@@ -319,7 +350,7 @@ mod tests {
     #[test]
     fn vote_and_cluster_config_files_are_not_reported_as_leftovers() {
         let directory = tempfile::tempdir().unwrap();
-        for name in ["vote", "charter-0", "charter-1", "0000000000000001.seg", "1.free", "notes.txt"] {
+        for name in ["vote-0", "config-1", "mark", "0000000000000001.seg", "1.free", "notes.txt"] {
             fs::write(directory.path().join(name), "").unwrap();
         }
         let mut report = Report::default();

@@ -33,6 +33,8 @@ pub(crate) struct CheckpointJob {
     /// checkpoint.
     pub(crate) truncations: u64,
     pub(crate) engine: EngineRecord,
+    /// The index of the last configuration entry since the previous checkpoint, if there is one.
+    pub(crate) config_index: Option<u64>,
     pub(crate) memtable: Arc<Memtable>,
     /// A backup to start once this checkpoint is durable.
     pub(crate) backup: Option<BackupRequest>,

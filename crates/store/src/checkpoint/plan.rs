@@ -44,6 +44,8 @@ pub(super) struct Plan {
     pub(super) sweeps: Vec<Sweep>,
     /// Checksum deltas for rows that were written ahead of the transaction.
     pub(super) checksums: Checksums,
+    /// See `CheckpointJob::config_index`.
+    pub(super) config_index: Option<u64>,
 }
 
 impl Plan {
@@ -162,6 +164,9 @@ pub(super) fn commit(
             tokens,
         ] = trees;
         meta_tree.insert(rows::STATE_KEY, meta.clone())?;
+        if let Some(index) = plan.config_index {
+            meta_tree.insert(rows::CONFIG_INDEX_KEY, index.to_be_bytes().to_vec())?;
+        }
         let mut checksums = plan.checksums.clone();
         apply_row_writes(&queues, ("queues", &plan.queues), &mut checksums)?;
         apply_row_writes(&topics, ("topics", &plan.topics), &mut checksums)?;

@@ -292,8 +292,9 @@ impl CheckpointWorker {
         requests: &mut UnboundedReceiver<CheckpointRequest>,
     ) -> Result<(), CheckpointError> {
         let started = Instant::now();
-        let CheckpointJob { applied, truncations, engine, memtable, dirty, backup } = job;
+        let CheckpointJob { applied, truncations, engine, config_index, memtable, dirty, backup } = job;
         let mut plan = Plan::new(&self.state, &dirty)?;
+        plan.config_index = config_index;
         let dirty = dirty.queues;
         let mut packer = plan::ChunkPacker::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
         let changed_queues =

@@ -94,6 +94,9 @@ const MESSAGE_TTL_TAG: u8 = 255;
 /// The `meta` key of the row that identifies the checkpoint.
 pub(crate) const STATE_KEY: &[u8] = b"state";
 
+/// The `meta` key of the u64 index of the last configuration entry that the checkpoint covers, if any.
+pub(crate) const CONFIG_INDEX_KEY: &[u8] = b"config";
+
 /// Encodes the `state` row of `meta`.
 ///
 /// ```text

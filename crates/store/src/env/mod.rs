@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions};
 use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Bound;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -55,6 +55,10 @@ pub trait Disk: Debug + Send + Sync {
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()>;
     /// Creates or truncates a file and opens it for writing.
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
+    /// Like `create`, but a new file is readable only by its owner.
+    fn create_private(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        self.create(file)
+    }
     /// Opens an existing file for writing.
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Renames a file within its directory.
@@ -174,6 +178,10 @@ impl Disk for OsEnv {
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = OpenOptions::new().write(true).create(true).truncate(true).open(file)?;
         Ok(Box::new(file))
+    }
+
+    fn create_private(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(file)?))
     }
 
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bbq_types::LogId;
 
+use super::raft_state::{self, RaftState};
 use super::{Replay, scan, segment};
 use crate::OpenError;
 use crate::env::OsEnv;
@@ -45,22 +46,30 @@ pub(crate) struct JournalScan {
     pub(crate) torn: Option<(PathBuf, usize, usize)>,
     /// Files that the next startup deletes.
     pub(crate) obsolete: Vec<PathBuf>,
+    /// `None` for a standalone journal.
+    pub(crate) raft_state: Option<RaftState>,
     /// All entries of the scanned segments, including those that the checkpoint covers.
     pub(crate) replay: Replay,
 }
 
-/// Scans the journal. If the checkpoint index `applied` is unknown, scans from the first segment.
-pub(crate) fn verify(directory: &Path, applied: Option<u64>) -> Result<JournalScan, OpenError> {
-    let first =
-        segment::list(&OsEnv, directory).context("list", directory)?.first().map(|(name, _)| name.first);
-    let applied = applied.or(first.map(|first| first.saturating_sub(1))).unwrap_or_default();
-    let scan = scan::scan(&OsEnv, directory, (applied, 0))?;
+/// Scans the journal, including the segments that a cluster node retains for its peers. If the checkpoint
+/// `applied` is unknown, scans from the first segment.
+pub(crate) fn verify(directory: &Path, applied: Option<LogId>) -> Result<JournalScan, OpenError> {
+    let segments = segment::list(&OsEnv, directory).context("list", directory)?;
+    let before_first =
+        segments.iter().map(|(name, _)| name.first.saturating_sub(1)).min().unwrap_or_default();
+    let is_replicated = raft_state::has_cluster_config(&OsEnv, directory).context("list", directory)?;
+    let from = match applied {
+        Some(applied) if is_replicated => applied.index.min(before_first),
+        Some(applied) => applied.index,
+        None => before_first,
+    };
+    let scan = scan::scan(&OsEnv, directory, (from, 0))?;
+    scan.ensure_reaches(directory, applied.unwrap_or_default())?;
+    let raft_state = raft_state::verify(&OsEnv, directory, &scan, applied)?;
+    let last = scan.last_after(applied.unwrap_or_default());
     let torn = scan.torn.map(|torn| (torn.path, torn.from, torn.until));
     let obsolete = scan.obsolete.into_iter().chain(scan.headerless.map(|(_, path)| path)).collect();
-    Ok(JournalScan {
-        last: scan.last,
-        torn,
-        obsolete,
-        replay: Replay::new(Arc::new(OsEnv), scan.segments, 0),
-    })
+    let replay = Replay::new(Arc::new(OsEnv), scan.segments, 0);
+    Ok(JournalScan { last, torn, obsolete, raft_state, replay })
 }

@@ -10,6 +10,7 @@ mod free;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
 mod inspect;
+mod mark;
 pub(super) mod raft_state;
 mod recovery;
 mod replay;
@@ -27,8 +28,11 @@ use bytes::Bytes;
 pub(crate) use free::{FreeSegments, is_free_segment};
 pub use inspect::JournalSummary;
 pub(crate) use inspect::{JournalScan, summarize, verify};
+use mark::MarkUpdate;
+use raft_state::MarkSender;
+pub(crate) use raft_state::init_raft_state;
 pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
-pub(crate) use recovery::{OpenedJournal, create_after, init_raft_state, open};
+pub(crate) use recovery::{OpenedJournal, create_after, open};
 pub use replay::{Records, Replay, ReplayEntry};
 pub(crate) use segment::list_purgeable;
 use tokio::sync::mpsc::UnboundedSender;
@@ -38,10 +42,6 @@ pub(crate) use writer::{PanicGuard, Progress};
 use crate::encoding::to_u64;
 use crate::env::Disk;
 use crate::{EntryBuilder, NotifyOn, StoreEvent};
-
-/// The files in the journal directory that hold a node's Raft state.
-pub(crate) const RAFT_STATE_FILES: [&str; 3] =
-    [raft_state::VOTE_FILE, raft_state::CONFIG_FILES[0], raft_state::CONFIG_FILES[1]];
 
 /// The handle for appending entries and tracking their durability. Only `read` and `replay` block.
 ///
@@ -63,6 +63,11 @@ pub struct Journal {
     /// The number of pending truncations. While nonzero, progress events refer to removed entries.
     pending_truncations: u32,
     torn: Option<TornTail>,
+    doubtful_tail: Option<LogId>,
+    /// See `recorded_commit_index`.
+    recorded_commit: u64,
+    /// The commit index at the last `record_commit_index`.
+    commit_sent_to_mark: u64,
 }
 
 /// Read access to the journal directory that does not borrow the [`Journal`].
@@ -70,6 +75,7 @@ pub struct Journal {
 pub struct JournalReader {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
+    mark: MarkSender,
 }
 
 impl JournalReader {
@@ -97,20 +103,20 @@ impl JournalReader {
         Ok(LogId { term: header.prev_term, index: header.name.first - 1 })
     }
 
-    /// Opens the cluster configuration file and returns its contents, if any. Blocking.
+    /// Opens the cluster configuration file and returns its contents, if any. Mends a bad copy. Blocking.
     ///
     /// # Errors
     /// `InvalidData` if both copies are corrupt, or an I/O error.
     pub fn open_cluster_config(&self) -> io::Result<(ClusterConfigFile, Option<Bytes>)> {
-        ClusterConfigFile::open(&self.disk, &self.directory)
+        ClusterConfigFile::open(&self.disk, &self.directory, self.mark.clone())
     }
 
-    /// Opens or creates the vote file. Blocking.
+    /// Opens or creates the vote file. Mends a bad copy. Blocking.
     ///
     /// # Errors
     /// `InvalidData` if both copies are corrupt, or an I/O error.
     pub fn open_vote_file(&self) -> io::Result<VoteFile> {
-        VoteFile::open(&*self.disk, &self.directory)
+        VoteFile::open(&self.disk, &self.directory, self.mark.clone())
     }
 }
 
@@ -180,6 +186,40 @@ impl Journal {
         self.progress.commit(index);
     }
 
+    /// Has the mark record the index last passed to [`Journal::commit`], if it has moved. Every batch of
+    /// entries records it anyway, so this matters only when no entry follows. Call it periodically.
+    pub fn record_commit_index(&mut self) {
+        if let Some(committed) = self.committed.filter(|committed| *committed > self.commit_sent_to_mark) {
+            self.commit_sent_to_mark = committed;
+            self.send_command(WriterCommand::Mark(MarkUpdate::Committed));
+        }
+    }
+
+    /// The commit index in the mark when the journal was opened, but at most the last index at that time. It
+    /// may lag behind what the node knew. 0 on a standalone node.
+    #[must_use]
+    pub fn recorded_commit_index(&self) -> u64 {
+        self.recorded_commit
+    }
+
+    /// `Some` if this Raft log may have lost entries that it had reported as durable: a torn tail was cut
+    /// off, the journal ended before its mark, or the mark was missing or invalid. Holds the highest id that
+    /// was known, when the journal was opened, to have been durable.
+    ///
+    /// The doubt survives restarts until [`Journal::clear_doubt`]. Always `None` on a standalone node.
+    #[must_use]
+    pub fn doubtful_tail(&self) -> Option<LogId> {
+        self.doubtful_tail
+    }
+
+    /// Ends the doubt. Call it only once the entries that make up for a loss are durable, or to accept the
+    /// loss. It is made durable in the background; an earlier crash brings the doubt back.
+    pub fn clear_doubt(&mut self) {
+        if self.doubtful_tail.take().is_some() {
+            self.send_command(WriterCommand::Mark(MarkUpdate::DoubtCleared));
+        }
+    }
+
     /// Reads the encoded entries from `from` up to the durable index. Blocking.
     ///
     /// # Errors
@@ -217,6 +257,9 @@ impl Journal {
             }
             StoreEvent::Durable { index, .. } if self.pending_truncations == 0 => {
                 self.durable = self.durable.max(*index);
+            }
+            StoreEvent::Checkpointed { applied, .. } if self.committed.is_some() => {
+                self.send_command(WriterCommand::Mark(MarkUpdate::Checkpointed(applied.index)));
             }
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }

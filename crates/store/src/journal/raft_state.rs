@@ -1,20 +1,62 @@
-//! The persistent Raft state that is not in the log: the vote and the cluster configuration.
+//! The persistent Raft state that is not in the log: the vote and the cluster configuration, each in a
+//! [`MirroredFile`]. `verify` checks that they agree with the journal, the checkpoint and the durable mark.
 //!
-//! Each is stored twice and the copies are overwritten alternately, so a torn write loses only the update in
-//! progress. If both copies are corrupt the node must not run: it could vote twice in one term.
+//! Invariant: the mark and the vote are created before the configuration, whose presence makes the journal a
+//! Raft log. So in a Raft log, no crash can explain that one of them is missing.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bbq_types::LogId;
 use bytes::Bytes;
+use tokio::sync::mpsc::WeakUnboundedSender;
 
+use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
+use super::scan::Scan;
+use super::segment;
+use super::writer::WriterCommand;
 use crate::encoding::Input;
-use crate::env::{Disk, DiskFile};
+use crate::env::Disk;
+use crate::error::Context;
+use crate::{BadCopy, MirroredFile, OpenError};
 
-pub(super) const VOTE_FILE: &str = "vote";
-const SLOT_BYTES: usize = 4096;
-const VOTE_BYTES: usize = 28;
+const VOTE_FILE: &str = "vote";
+const CONFIG_FILE: &str = "config";
+
+/// Whether `path` is the mark, or a copy of the vote or of the cluster configuration.
+pub(crate) fn is_raft_state_file(path: &Path) -> bool {
+    path.ends_with(MARK_FILE) || is_copy_of(VOTE_FILE, path) || is_copy_of(CONFIG_FILE, path)
+}
+
+fn is_copy_of(name: &str, path: &Path) -> bool {
+    MirroredFile::copies(Path::new(name)).iter().any(|copy| path.ends_with(copy))
+}
+
+/// Whether a cluster configuration exists, which means that this node belongs to a cluster.
+pub(crate) fn has_cluster_config(disk: &dyn Disk, directory: &Path) -> io::Result<bool> {
+    Ok(disk.list(directory)?.iter().any(|file| is_copy_of(CONFIG_FILE, file)))
+}
+
+/// Sends updates of the mark to the journal thread, if there is one. Does not keep that thread running.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MarkSender(pub(super) Option<WeakUnboundedSender<WriterCommand>>);
+
+impl MarkSender {
+    fn send(&self, update: MarkUpdate) {
+        if let Some(commands) = self.0.as_ref().and_then(WeakUnboundedSender::upgrade) {
+            _ = commands.send(WriterCommand::Mark(update));
+        }
+    }
+}
+
+fn to_io_error(error: OpenError) -> io::Error {
+    let kind = match &error {
+        OpenError::Io { error, .. } => error.kind(),
+        _ => io::ErrorKind::InvalidData,
+    };
+    io::Error::new(kind, error)
+}
 
 /// Raft's `currentTerm` and `votedFor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,60 +66,42 @@ pub struct Vote {
     pub node: u64,
 }
 
-/// The file `journal/vote`. It has two slots, 4 KiB apart; the valid one with the higher counter wins.
-///
-/// ```text
-/// | write counter u64 | term u64 | node u64 | crc u32 |
-/// ```
+impl Vote {
+    /// ```text
+    /// | term u64 | node u64 |
+    /// ```
+    fn encode(self) -> Vec<u8> {
+        [self.term, self.node].map(u64::to_be_bytes).concat()
+    }
+
+    fn decode(bytes: &[u8], directory: &Path) -> Result<Self, OpenError> {
+        let mut input = Input::new(bytes);
+        match (input.u64(), input.u64()) {
+            (Ok(term), Ok(node)) if input.is_empty() => Ok(Self { term, node }),
+            _ => Err(damage(directory, VOTE_FILE, "it does not hold a vote".to_owned())),
+        }
+    }
+}
+
+/// The files `journal/vote-0` and `journal/vote-1`.
 #[derive(Debug)]
 pub struct VoteFile {
-    file: Box<dyn DiskFile>,
-    write_counter: u64,
+    file: MirroredFile,
     latest: Vote,
-}
-
-fn encode_vote(write_counter: u64, vote: Vote) -> [u8; VOTE_BYTES] {
-    let mut bytes = [0; VOTE_BYTES];
-    bytes[..24].copy_from_slice(&[write_counter, vote.term, vote.node].map(u64::to_be_bytes).concat());
-    let crc = crc32fast::hash(&bytes[..24]);
-    bytes[24..].copy_from_slice(&crc.to_be_bytes());
-    bytes
-}
-
-fn decode_vote(slot: &[u8]) -> Option<(u64, Vote)> {
-    let bytes: &[u8; VOTE_BYTES] = slot.first_chunk()?;
-    let mut input = Input::new(bytes);
-    let mut read_u64 = || input.u64().ok();
-    let (write_counter, vote) = (read_u64()?, Vote { term: read_u64()?, node: read_u64()? });
-    (encode_vote(write_counter, vote) == *bytes).then_some((write_counter, vote))
+    mark: MarkSender,
 }
 
 impl VoteFile {
-    pub(super) fn open(disk: &dyn Disk, directory: &Path) -> io::Result<Self> {
-        let path = directory.join(VOTE_FILE);
-        let file_size = 2 * SLOT_BYTES;
-        let bytes = match disk.read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(error),
+    pub(super) fn open(disk: &Arc<dyn Disk>, directory: &Path, mark: MarkSender) -> io::Result<Self> {
+        let opened = MirroredFile::open_on(Arc::clone(disk), &directory.join(VOTE_FILE));
+        let (mut file, stored) = opened.map_err(to_io_error)?;
+        let latest = match stored {
+            Some(bytes) => Vote::decode(&bytes, directory).map_err(to_io_error)?,
+            // Create the files now, so that saving a vote works on a full disk.
+            None => file.write(&Vote::default().encode()).map(|()| Vote::default())?,
         };
-        if bytes.len() < file_size {
-            // The file is new, or its creation was interrupted. Either way no vote was saved.
-            let file = disk.create(&path)?;
-            file.write_all_at(&vec![0; file_size], 0)?;
-            file.sync_all()?;
-            disk.sync_directory(directory)?;
-            return Ok(Self { file, write_counter: 0, latest: Vote::default() });
-        }
-        let slots = || bytes.chunks(SLOT_BYTES);
-        let latest = slots().filter_map(decode_vote).max_by_key(|(write_counter, _)| *write_counter);
-        if latest.is_none() && slots().all(|slot| slot.iter().any(|&byte| byte != 0)) {
-            let reason =
-                format!("{} is damaged; this node must not vote and must rejoin the cluster", path.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-        }
-        let (write_counter, latest) = latest.unwrap_or_default();
-        Ok(Self { file: disk.open(&path)?, write_counter, latest })
+        mark.send(MarkUpdate::VoteWritten(file.write_counter()));
+        Ok(Self { file, latest, mark })
     }
 
     /// The last saved vote, or zeros if there is none.
@@ -86,141 +110,169 @@ impl VoteFile {
         self.latest
     }
 
-    /// Saves a vote durably. No message that depends on it may be sent before this returns. Blocking.
+    /// Saves a vote durably. No message that depends on it may be sent before this returns, and no entry of
+    /// its term may be appended. Blocking.
     ///
     /// # Errors
     /// An I/O error is fatal: the node must stop.
     pub fn save(&mut self, vote: Vote) -> io::Result<()> {
-        if vote == self.latest {
-            return Ok(());
+        if vote != self.latest {
+            self.file.write(&vote.encode())?;
+            self.latest = vote;
+            self.mark.send(MarkUpdate::VoteWritten(self.file.write_counter()));
         }
-        self.write_counter += 1;
-        let slot_offset = if self.write_counter.is_multiple_of(2) {
-            0
-        } else {
-            crate::journal::segment::position(SLOT_BYTES)
-        };
-        self.file.write_all_at(&encode_vote(self.write_counter, vote), slot_offset)?;
-        self.file.sync_data()?;
-        self.latest = vote;
         Ok(())
     }
 }
 
-pub(super) const CONFIG_FILES: [&str; 2] = ["charter-0", "charter-1"];
-
-/// Stores the encoded cluster configuration, which is opaque to the store.
-///
-/// Writes alternate between the two `CONFIG_FILES`, so a torn write leaves the previous version intact. The
-/// valid file with the higher counter wins.
-///
-/// ```text
-/// | write counter u64 | configuration | crc u32 |
-/// ```
+/// The files `journal/config-0` and `journal/config-1`, which hold the encoded cluster configuration. It is
+/// opaque to the store.
 #[derive(Debug)]
 pub struct ClusterConfigFile {
+    file: MirroredFile,
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    write_counter: u64,
-}
-
-/// Whether a cluster configuration exists, which means that this node belongs to a cluster.
-pub(crate) fn has_cluster_config(disk: &dyn Disk, directory: &Path) -> io::Result<bool> {
-    let files = disk.list(directory)?;
-    Ok(files.iter().any(|file| CONFIG_FILES.iter().any(|name| file.ends_with(name))))
-}
-
-fn decode_config(bytes: Vec<u8>) -> Option<(u64, Bytes)> {
-    let (rest, crc) = bytes.split_last_chunk::<4>()?;
-    let write_counter =
-        rest.first_chunk::<8>().filter(|_| crc32fast::hash(rest) == u32::from_be_bytes(*crc))?;
-    let (write_counter, end) = (u64::from_be_bytes(*write_counter), rest.len());
-    Some((write_counter, Bytes::from(bytes).slice(8..end)))
+    mark: MarkSender,
 }
 
 impl ClusterConfigFile {
-    pub(super) fn open(disk: &Arc<dyn Disk>, directory: &Path) -> io::Result<(Self, Option<Bytes>)> {
-        let mut latest = None;
-        let mut damaged_files = 0;
-        for name in CONFIG_FILES {
-            match disk.read(&directory.join(name)) {
-                Ok(bytes) => match decode_config(bytes) {
-                    Some(decoded) => latest = latest.max(Some(decoded)),
-                    None => damaged_files += 1,
-                },
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
+    pub(super) fn open(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        mark: MarkSender,
+    ) -> io::Result<(Self, Option<Bytes>)> {
+        let opened = MirroredFile::open_on(Arc::clone(disk), &directory.join(CONFIG_FILE));
+        let (file, stored) = opened.map_err(to_io_error)?;
+        if stored.is_some() {
+            mark.send(MarkUpdate::ConfigWritten(file.write_counter()));
         }
-        if latest.is_none() && damaged_files == CONFIG_FILES.len() {
-            let reason = format!(
-                "{} is damaged; this node must rejoin the cluster",
-                directory.join(CONFIG_FILES[0]).display()
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-        }
-        let write_counter = latest.as_ref().map_or(0, |(write_counter, _)| *write_counter);
-        let file = Self { disk: Arc::clone(disk), directory: directory.to_owned(), write_counter };
-        Ok((file, latest.map(|(_, config)| config)))
+        Ok((Self { file, disk: Arc::clone(disk), directory: directory.to_owned(), mark }, stored))
     }
 
-    /// Durably replaces the configuration. Blocking.
+    /// Durably replaces the configuration. The first call turns a standalone journal into a Raft log, also
+    /// while it is open. Blocking.
     ///
     /// # Errors
     /// An I/O error is fatal: the node must stop.
     pub fn write(&mut self, config: &[u8]) -> io::Result<()> {
-        self.write_counter += 1;
-        let path = self.directory.join(CONFIG_FILES[usize::from(self.write_counter % 2 == 1)]);
-        let mut bytes = [&self.write_counter.to_be_bytes(), config].concat();
-        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        self.disk.write(&path, &bytes)?;
-        self.disk.open(&path)?.sync_all()?;
-        self.disk.sync_directory(&self.directory)
+        if self.file.write_counter() == 0 {
+            MarkFile::create(&*self.disk, &self.directory, Mark::default())?;
+            VoteFile::open(&self.disk, &self.directory, MarkSender::default())?;
+        }
+        self.file.write(config)?;
+        self.mark.send(MarkUpdate::ConfigWritten(self.file.write_counter()));
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::env::OsEnv;
+/// Completes a staged journal with the cluster configuration, a mark and a vote. The vote is the current
+/// journal's, unless that is damaged, missing or older than the snapshot.
+pub(crate) fn init_raft_state(
+    disk: &Arc<dyn Disk>,
+    (current_directory, staged_directory): (&Path, &Path),
+    cluster_config: &[u8],
+) -> Result<(), OpenError> {
+    let segments = segment::list(&**disk, staged_directory).context("list", staged_directory)?;
+    let header = segments.first().map_or(Ok(None), |(_, path)| segment::SegmentHeader::read(&**disk, path));
+    let header = header.and_then(|header| header.ok_or_else(|| io::Error::other("no snapshot is staged")));
+    let header = header.context("read", staged_directory)?;
+    let applied = LogId { term: header.prev_term, index: header.name.first - 1 };
+    let current = MirroredFile::inspect_on(&**disk, &current_directory.join(VOTE_FILE))
+        .and_then(|found| found.value.map(|bytes| Vote::decode(&bytes, current_directory)).transpose());
+    let current = current.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })?;
+    let vote = current.filter(|vote| vote.term >= applied.term);
+    let write = || {
+        ClusterConfigFile::open(disk, staged_directory, MarkSender::default())?.0.write(cluster_config)?;
+        let mut vote_file = VoteFile::open(disk, staged_directory, MarkSender::default())?;
+        vote_file.save(vote.unwrap_or(Vote { term: applied.term, node: 0 }))?;
+        let mark = Mark {
+            durable: applied,
+            commit_index: applied.index,
+            checkpoint_index: applied.index,
+            vote_writes: vote_file.file.write_counter(),
+            config_writes: 1,
+            ..Mark::default()
+        };
+        MarkFile::open(&**disk, staged_directory, mark).map(drop)
+    };
+    write().context("write", staged_directory)
+}
 
-    #[test]
-    fn torn_vote_write_leaves_the_previous_vote() {
-        let directory = tempfile::tempdir().unwrap();
-        let open = || VoteFile::open(&OsEnv, directory.path());
-        assert_eq!(open().unwrap().latest(), Vote::default());
-        let vote = |term| Vote { term, node: 7 };
-        for term in 1..6 {
-            let mut votes = open().unwrap();
-            votes.save(vote(term)).unwrap();
-            votes.save(vote(term)).unwrap();
-            assert_eq!(open().unwrap().latest(), vote(term));
-        }
-        let path = directory.path().join(VOTE_FILE);
-        let mut bytes = std::fs::read(&path).unwrap();
-        bytes[SLOT_BYTES + 9] ^= 1;
-        std::fs::write(&path, &bytes).unwrap();
-        assert_eq!(open().unwrap().latest(), vote(4), "the fifth was being written");
-        bytes[9] ^= 1;
-        std::fs::write(&path, &bytes).unwrap();
-        assert!(open().unwrap_err().to_string().contains("must rejoin"));
-    }
+/// What `verify` found in the directory of a Raft log.
+#[derive(Debug)]
+pub(crate) struct RaftState {
+    /// `None` if it is missing or invalid.
+    pub(super) mark: Option<Mark>,
+    /// See `Mark::doubt`. Includes any doubt that the current state of the files raises.
+    pub(crate) doubt: Option<LogId>,
+    pub(crate) bad_copies: Vec<BadCopy>,
+}
 
-    #[test]
-    fn torn_config_write_leaves_the_previous_config() {
-        let directory = tempfile::tempdir().unwrap();
-        let disk: Arc<dyn Disk> = Arc::new(OsEnv);
-        let open = || ClusterConfigFile::open(&disk, directory.path());
-        assert_eq!(open().unwrap().1, None);
-        for text in ["one", "two", "three"] {
-            open().unwrap().0.write(text.as_bytes()).unwrap();
-            assert_eq!(open().unwrap().1.unwrap(), text.as_bytes());
-        }
-        let newest = directory.path().join(CONFIG_FILES[1]);
-        let bytes = std::fs::read(&newest).unwrap();
-        std::fs::write(&newest, &bytes[..bytes.len() - 1]).unwrap();
-        assert_eq!(open().unwrap().1.unwrap(), &b"two"[..]);
-        std::fs::write(directory.path().join(CONFIG_FILES[0]), "").unwrap();
-        assert!(open().unwrap_err().to_string().contains("must rejoin"));
+impl RaftState {
+    /// The path of the mark, if it is missing or invalid.
+    pub(crate) fn bad_mark(&self, directory: &Path) -> Option<PathBuf> {
+        self.mark.is_none().then(|| directory.join(MARK_FILE))
     }
+}
+
+fn damage(directory: &Path, name: &str, reason: String) -> OpenError {
+    let [file, _] = MirroredFile::copies(&directory.join(name));
+    OpenError::Corrupt { file, offset: 0, reason }
+}
+
+/// Checks that the vote, the configuration, the mark, the scanned journal and the checkpoint at `applied`
+/// (`None` if unknown) agree. Returns `None` for a standalone journal. Changes nothing.
+pub(super) fn verify(
+    disk: &dyn Disk,
+    directory: &Path,
+    scan: &Scan,
+    applied: Option<LogId>,
+) -> Result<Option<RaftState>, OpenError> {
+    if !disk.list(directory).context("list", directory)?.iter().any(|file| is_raft_state_file(file)) {
+        return Ok(None);
+    }
+    let config = MirroredFile::inspect_on(disk, &directory.join(CONFIG_FILE))?;
+    let stored_vote = MirroredFile::inspect_on(disk, &directory.join(VOTE_FILE))?;
+    let vote = stored_vote.value.map(|bytes| Vote::decode(&bytes, directory)).transpose()?;
+    let mark = Mark::read(disk, directory)?;
+    let claimed = mark.unwrap_or_default();
+    let fail = |name, reason: &str| Err(damage(directory, name, reason.to_owned()));
+    if config.value.is_none() {
+        let had_config = claimed.config_writes > 0 || vote.is_some_and(|vote| vote.term > 0);
+        return if had_config { fail(CONFIG_FILE, "both copies are missing") } else { Ok(None) };
+    }
+    let Some(vote) = vote else { return fail(VOTE_FILE, "both copies are missing") };
+    for (name, found, claimed) in [
+        (CONFIG_FILE, config.write_counter, claimed.config_writes),
+        (VOTE_FILE, stored_vote.write_counter, claimed.vote_writes),
+    ] {
+        if found < claimed {
+            return fail(
+                name,
+                &format!("its newest valid copy is of write {found}, but {claimed} were made"),
+            );
+        }
+    }
+    let last = scan.last_after(applied.unwrap_or_default());
+    // A standalone server that has just become a cluster has entries, but has never voted.
+    if (1..last.term).contains(&vote.term) {
+        return fail(VOTE_FILE, &format!("its term {} is older than the journal's entry {last}", vote.term));
+    }
+    if let Some(applied) = applied.filter(|applied| applied.index < claimed.checkpoint_index) {
+        let reason = format!(
+            "the checkpoint ends at entry {}, but one at entry {} had been completed",
+            applied.index, claimed.checkpoint_index
+        );
+        return Err(OpenError::State { directory: directory.with_file_name("state"), reason });
+    }
+    // Without the segment that a truncation started, the entries that it removed would be back.
+    if scan.generation() < claimed.generation || applied.is_some_and(|applied| last.term < applied.term) {
+        let reason = "the newest segment is missing".to_owned();
+        return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
+    }
+    let is_short = last.index < claimed.durable.index || last < claimed.durable;
+    let is_suspect = scan.torn.is_some() || mark.is_none();
+    let doubt = claimed.doubt.max(is_short.then_some(claimed.durable)).max(is_suspect.then(LogId::default));
+    let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).collect();
+    Ok(Some(RaftState { mark, doubt, bad_copies }))
 }

@@ -2,7 +2,8 @@
 //!
 //! It acts on the result of `scan`. It saves and truncates a torn tail (an incomplete write after the last
 //! valid record), reopens or creates the last segment, and deletes obsolete files. Nothing is deleted before
-//! its replacement is durable, so a crash here is safe too.
+//! its replacement is durable, and no tail is erased before the doubt that it raises is durable in the mark,
+//! so a crash here is safe too.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,10 +12,12 @@ use std::sync::Arc;
 use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use super::mark::{MARK_FILE, Mark, MarkFile};
+use super::raft_state::RaftState;
 use super::segment::{self, SegmentKind, SegmentName};
 use super::{
-    ClusterConfigFile, FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, VoteFile,
-    is_free_segment, raft_state, scan, writer,
+    FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, is_free_segment, raft_state, scan,
+    writer,
 };
 use crate::env::{Disk, Threads};
 use crate::error::Context;
@@ -43,36 +46,43 @@ pub(crate) fn open(
     let is_replicated = raft_state::has_cluster_config(&**disk, directory).context("list", directory)?;
     let retained = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
     let scan = scan::scan(&**disk, directory, (applied.index, retained))?;
-    // Compare indexes only: the name of a segment without a header gives an index, but no term.
-    if scan.last.index < applied.index {
-        let reason = format!(
-            "the journal ends at entry {}, before the checkpoint at entry {}",
-            scan.last.index, applied.index
-        );
-        return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
-    }
+    scan.ensure_reaches(directory, applied)?;
+    let raft_state = raft_state::verify(&**disk, directory, &scan, Some(applied))?;
     // Delete free segments first, because saving a torn tail may need their disk space.
     let files = disk.list(directory).context("list", directory)?;
     remove_files(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
+    let mark_path = directory.join(MARK_FILE);
+    let mark = raft_state.as_ref().map(|state| open_mark(&**disk, directory, state));
+    let mut mark = mark.transpose().context("write", &mark_path)?;
     let saved_tail = scan.torn.as_ref().map(|torn| save_torn_tail(&**disk, directory, torn, scan.last.index));
     let torn = saved_tail.transpose()?;
-    let last = if scan.last.index == applied.index { scan.last.max(applied) } else { scan.last };
+    let last = scan.last_after(applied);
     let (file, header, (end, capacity)) = if let Some(segment) = scan.segments.last() {
         // The stale part of a reused file may hold records that reached the disk out of order.
         let is_clean = scan.torn.is_none() && segment.header.kind == SegmentKind::New;
         let bytes = segment_size(&**disk, directory, segment_bytes, segment.end);
         let file = segment::reopen(&**disk, &segment.path, (segment.end, is_clean), bytes);
-        let (file, capacity) = file.context("open", &segment.path)?;
+        let (file, capacity) = file.context("reopen", &segment.path)?;
         (file, segment.header, (segment.end, capacity.min(segment_bytes)))
     } else {
-        let generation = scan.headerless.as_ref().map_or(0, |(name, _)| name.generation);
-        let name = SegmentName { generation, first: last.index + 1 };
+        let name = SegmentName { generation: scan.generation(), first: last.index + 1 };
         let header = segment::SegmentHeader::new(name, last.term, disk.salt());
         let bytes = segment_size(&**disk, directory, segment_bytes, segment::HEADER_BYTES);
         let file = segment::create(&**disk, directory, header, bytes);
         (file.context("create", &name.path(directory))?, header, (segment::HEADER_BYTES, bytes))
     };
     disk.sync_directory(directory).context("fsync directory", directory)?;
+    let doubtful_tail = raft_state.as_ref().and_then(|state| state.doubt).map(|lost| lost.max(last));
+    let recorded_commit = raft_state.and_then(|state| state.mark).map_or(0, |mark| mark.commit_index);
+    let recorded_commit = recorded_commit.min(last.index);
+    if let Some(file) = &mut mark {
+        // Only now are the scanned entries known to be durable.
+        let updated = file.update(|mark| {
+            (mark.durable, mark.generation, mark.commit_index) =
+                (last, header.name.generation, recorded_commit);
+        });
+        updated.and_then(|()| file.sync()).context("write", &mark_path)?;
+    }
     let path = header.name.path(directory);
     let obsolete = scan.obsolete.iter().chain(scan.headerless.iter().map(|(_, path)| path));
     remove_files(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
@@ -91,6 +101,8 @@ pub(crate) fn open(
         written: last,
         durable: last.index,
         truncations_completed: 0,
+        mark,
+        has_mark_failed: false,
         progress: progress.clone(),
         events,
     };
@@ -98,10 +110,11 @@ pub(crate) fn open(
     let thread = threads
         .spawn("bbq-journal", Box::pin(writer.run(receiver)))
         .context("start the journal thread for", directory)?;
+    let mark_sender = raft_state::MarkSender(Some(commands.downgrade()));
     let journal = Journal {
         commands: Some(commands),
         thread,
-        reader: JournalReader { disk: Arc::clone(disk), directory: directory.to_owned() },
+        reader: JournalReader { disk: Arc::clone(disk), directory: directory.to_owned(), mark: mark_sender },
         first: scan.first,
         progress,
         free,
@@ -111,6 +124,9 @@ pub(crate) fn open(
         committed: None,
         pending_truncations: 0,
         torn,
+        doubtful_tail,
+        recorded_commit,
+        commit_sent_to_mark: 0,
     };
     let replay = Replay::new(Arc::clone(disk), scan.segments, applied.index);
     Ok(OpenedJournal { journal, replay, bytes: scan.bytes })
@@ -126,15 +142,14 @@ fn remove_files(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Res
     Ok(())
 }
 
-/// Copies the vote from the current journal directory to a staged one, and writes the cluster configuration.
-pub(crate) fn init_raft_state(
-    disk: &Arc<dyn Disk>,
-    (current_directory, staged_directory): (&Path, &Path),
-    cluster_config: &[u8],
-) -> io::Result<()> {
-    let vote = VoteFile::open(&**disk, current_directory)?.latest();
-    VoteFile::open(&**disk, staged_directory)?.save(vote)?;
-    ClusterConfigFile::open(disk, staged_directory)?.0.write(cluster_config)
+/// Makes a doubt about the journal's tail durable, before recovery erases the evidence for it.
+fn open_mark(disk: &dyn Disk, directory: &Path, state: &RaftState) -> io::Result<MarkFile> {
+    let mark = Mark { doubt: state.doubt, ..state.mark.unwrap_or_default() };
+    if state.mark.is_some() {
+        MarkFile::open(disk, directory, mark)
+    } else {
+        MarkFile::create(disk, directory, mark)
+    }
 }
 
 /// Creates an empty journal that continues after the checkpoint at `applied`.

@@ -25,6 +25,8 @@ pub struct ReplayEntry {
     /// The engine time at which the commands apply.
     pub now: Timestamp,
     pub commands: Vec<Command>,
+    /// Whether it changes the cluster's members or feature version instead.
+    pub is_config: bool,
 }
 
 impl ReplayEntry {
@@ -33,7 +35,8 @@ impl ReplayEntry {
     /// # Errors
     /// `InvalidData` if the entry is malformed or uses an unknown command.
     pub fn decode(id: LogId, payload: &Bytes) -> io::Result<Self> {
-        let decoded = entry::decode(payload).map(|(now, commands)| Self { id, now, commands });
+        let is_config = entry::is_config(payload);
+        let decoded = entry::decode(payload).map(|(now, commands)| Self { id, now, commands, is_config });
         decoded.map_err(|malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.to_string()))
     }
 }

@@ -54,6 +54,24 @@ pub(super) struct Scan {
 }
 
 impl Scan {
+    /// Fails if the journal ends before the checkpoint, which waits until its entries are durable.
+    pub(super) fn ensure_reaches(&self, directory: &Path, applied: LogId) -> Result<(), OpenError> {
+        let (last, applied) = (self.last.index, applied.index);
+        let reason = || format!("the journal ends at entry {last}, before the checkpoint at entry {applied}");
+        if last < applied { Err(corrupt(directory, 0, reason())) } else { Ok(()) }
+    }
+
+    /// The last entry, given the checkpoint. The name of a segment without a header gives no term.
+    pub(super) fn last_after(&self, applied: LogId) -> LogId {
+        if self.last.index == applied.index { self.last.max(applied) } else { self.last }
+    }
+
+    /// The generation of the segment that the next entry goes to.
+    pub(super) fn generation(&self) -> u32 {
+        let newest = self.segments.last().map(|segment| segment.header.name);
+        newest.or(self.headerless.as_ref().map(|(name, _)| *name)).map_or(0, |name| name.generation)
+    }
+
     /// Starts at the first segment, which follows the entry `prev`. Fails if that leaves a gap after the
     /// checkpoint.
     fn begin(&mut self, path: &Path, prev: LogId, applied: u64) -> Result<(), OpenError> {
@@ -69,7 +87,7 @@ impl Scan {
 }
 
 /// Scans the journal after the checkpoint at `applied`. Of the segments that the checkpoint covers, the last
-/// `retained` are kept for followers, so they are neither read nor reported as obsolete.
+/// `retained` are kept for followers, so they are not obsolete, and only their extent is verified.
 pub(super) fn scan(
     disk: &dyn Disk,
     directory: &Path,
@@ -90,17 +108,14 @@ pub(super) fn scan(
     let obsolete = segment::obsolete_count(&files, (applied, retained));
     scan.obsolete.extend(files.drain(..obsolete).map(|(_, path)| path));
     scan.first = files.first().map_or(applied + 1, |(name, _)| name.first);
-    files.drain(..segment::obsolete_count(&files, (applied, 0)));
+    let covered = segment::obsolete_count(&files, (applied, 0));
+    for pair in files.windows(2).take(covered) {
+        verify_extent(disk, &pair[0], &pair[1])?;
+    }
+    files.drain(..covered);
     let mut files = files.into_iter().peekable();
     while let Some((name, path)) = files.next() {
-        let Some(header) = segment::SegmentHeader::read(disk, &path).context("read", &path)? else {
-            return Err(corrupt(&path, 0, "the segment header is invalid, but records follow it".to_owned()));
-        };
-        if header.name != name {
-            let reason =
-                format!("the file name does not match the header's first entry, {}", header.name.first);
-            return Err(corrupt(&path, 12, reason));
-        }
+        let header = read_header(disk, name, &path)?;
         let expected = scan.last.index + 1;
         match scan.segments.last() {
             None => {
@@ -121,6 +136,44 @@ pub(super) fn scan(
         read_segment(disk, &mut scan, current, applied)?;
     }
     Ok(scan)
+}
+
+fn read_header(
+    disk: &dyn Disk,
+    name: segment::SegmentName,
+    path: &Path,
+) -> Result<segment::SegmentHeader, OpenError> {
+    let Some(header) = segment::SegmentHeader::read(disk, path).context("read", path)? else {
+        return Err(corrupt(path, 0, "the segment header is invalid, but records follow it".to_owned()));
+    };
+    if header.name != name {
+        let reason = format!("the file name does not match the header's first entry, {}", header.name.first);
+        return Err(corrupt(path, 12, reason));
+    }
+    Ok(header)
+}
+
+/// Fails unless a retained segment reaches up to the next one. Reads its records only if the next segment's
+/// header does not describe it, so that the amount of retained journal hardly affects startup time.
+fn verify_extent(
+    disk: &dyn Disk,
+    (name, path): &(segment::SegmentName, PathBuf),
+    (next_name, next_path): &(segment::SegmentName, PathBuf),
+) -> Result<(), OpenError> {
+    let header = read_header(disk, *name, path)?;
+    let is_complete = if let Some(expected) = read_header(disk, *next_name, next_path)?.predecessor {
+        let length = disk.open(path).and_then(|file| file.length()).context("open", path)?;
+        expected.first == name.first && length >= expected.end
+    } else {
+        let before = LogId { term: header.prev_term, index: name.first.saturating_sub(1) };
+        let mut scan = Scan { last: before, ..Scan::default() };
+        let current =
+            Segment { path: path.clone(), header, until: next_name.first, end: segment::HEADER_BYTES };
+        read_segment(disk, &mut scan, current, u64::MAX)?;
+        scan.last.index + 1 == next_name.first
+    };
+    let reason = || format!("entries between this segment and {} are missing", next_path.display());
+    if is_complete { Ok(()) } else { Err(corrupt(path, 0, reason())) }
 }
 
 /// Whether the file holds only zeros after the header area.

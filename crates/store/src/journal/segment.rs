@@ -20,7 +20,7 @@ use crate::encoding::{Input, to_usize};
 use crate::env::{Disk, DiskFile};
 
 /// Bytes before the first record.
-pub(super) const HEADER_BYTES: usize = 44;
+pub(super) const HEADER_BYTES: usize = 60;
 const MAGIC: &[u8; 8] = b"BBQJRNL\0";
 pub(super) const END_MARK_BYTES: usize = 16;
 /// The size of a page. Writes to a reused file are padded to whole pages, because the kernel would otherwise
@@ -38,7 +38,8 @@ pub(crate) struct SegmentName {
 /// The header at the start of a segment file.
 ///
 /// ```text
-/// | magic "BBQJRNL\0" | kind u32 | generation u32 | first index u64 | prev term u64 | salt u64 | crc u32 |
+/// | magic "BBQJRNL\0" | kind u32 | generation u32 | first index u64 | prev term u64 | salt u64 |
+/// | predecessor's first index u64 | predecessor's end u64 | crc u32 |
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
@@ -47,6 +48,18 @@ pub(super) struct SegmentHeader {
     pub(super) prev_term: u64,
     pub(super) salt: u64,
     pub(super) kind: SegmentKind,
+    /// Known if this segment was started because its predecessor was full. Otherwise stored as zeros.
+    pub(super) predecessor: Option<Predecessor>,
+}
+
+/// The extent of the previous segment, by which recovery notices without reading that segment that it is
+/// missing or was cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Predecessor {
+    /// The index of its first entry.
+    pub(super) first: u64,
+    /// The offset after its last record.
+    pub(super) end: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +84,7 @@ impl SegmentName {
 
 impl SegmentHeader {
     pub(super) fn new(name: SegmentName, prev_term: u64, salt: u64) -> Self {
-        Self { name, prev_term, salt, kind: SegmentKind::New }
+        Self { name, prev_term, salt, kind: SegmentKind::New, predecessor: None }
     }
 
     /// The marker that ends each write to a reused file and separates it from stale bytes: four zeros, `END.`
@@ -98,14 +111,16 @@ impl SegmentHeader {
     }
 
     pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
-        let Self { name: SegmentName { generation, first }, prev_term, salt, kind } = self;
+        let Self { name: SegmentName { generation, first }, prev_term, salt, kind, predecessor } = self;
+        let predecessor = predecessor.unwrap_or_default();
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&(kind as u32).to_be_bytes());
         bytes[12..16].copy_from_slice(&generation.to_be_bytes());
-        bytes[16..40].copy_from_slice(&[first, prev_term, salt].map(u64::to_be_bytes).concat());
-        let crc = crc32fast::hash(&bytes[..40]);
-        bytes[40..].copy_from_slice(&crc.to_be_bytes());
+        let fields = [first, prev_term, salt, predecessor.first, predecessor.end];
+        bytes[16..56].copy_from_slice(&fields.map(u64::to_be_bytes).concat());
+        let crc = crc32fast::hash(&bytes[..56]);
+        bytes[56..].copy_from_slice(&crc.to_be_bytes());
         bytes
     }
 
@@ -114,7 +129,9 @@ impl SegmentHeader {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         let mut input = Input::new(&bytes[12..]);
         let name = SegmentName { generation: input.u32().ok()?, first: input.u64().ok()? };
-        let new = Self::new(name, input.u64().ok()?, input.u64().ok()?);
+        let mut new = Self::new(name, input.u64().ok()?, input.u64().ok()?);
+        let predecessor = Predecessor { first: input.u64().ok()?, end: input.u64().ok()? };
+        new.predecessor = (predecessor.first > 0).then_some(predecessor);
         [new, Self { kind: SegmentKind::Reused, ..new }].into_iter().find(|header| header.encode() == *bytes)
     }
 
@@ -308,13 +325,15 @@ mod tests {
     #[test]
     fn header_matches_golden_bytes_and_round_trips() {
         let name = SegmentName { generation: 3, first: 0x0102 };
-        let header = SegmentHeader::new(name, 4, 0x1122_3344_5566_7788);
+        let predecessor = Some(Predecessor { first: 5, end: 0x0607 });
+        let header = SegmentHeader { predecessor, ..SegmentHeader::new(name, 4, 0x1122_3344_5566_7788) };
         let golden = [
             &b"BBQJRNL\0"[..],
             &[0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 4],
             &[0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88],
+            &[0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 6, 7],
         ];
-        assert_eq!(header.encode()[..40], golden.concat());
+        assert_eq!(header.encode()[..56], golden.concat());
         assert_eq!(SegmentHeader::decode(&header.encode()), Some(header));
         for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = header.encode();

@@ -8,6 +8,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::FreeSegments;
-use super::segment::{self, SegmentHeader, SegmentKind, SegmentName};
+use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
+use super::segment::{self, Predecessor, SegmentHeader, SegmentKind, SegmentName};
 use crate::encoding::to_u64;
 use crate::env::{Disk, DiskFile, Threads, yield_point};
 use crate::error::with_advice;
@@ -24,11 +26,14 @@ use crate::{NotifyOn, StoreEvent};
 
 /// The size at which a batch is closed and fsynced. This bounds the latency of the batch's first entry.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// How long the thread is idle before it fsyncs the mark.
+const MARK_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum WriterCommand {
     Append(Append),
     /// Remove all entries after this one.
     Truncate(LogId),
+    Mark(MarkUpdate),
 }
 
 pub(super) struct Append {
@@ -56,6 +61,10 @@ pub(super) struct Writer {
     /// The index of the last entry that was fsynced.
     pub(super) durable: u64,
     pub(super) truncations_completed: u64,
+    /// `None` while the journal is standalone.
+    pub(super) mark: Option<MarkFile>,
+    /// Whether the error that stops the thread concerns the mark rather than the segment.
+    pub(super) has_mark_failed: bool,
     pub(super) progress: Progress,
     pub(super) events: UnboundedSender<StoreEvent>,
 }
@@ -64,30 +73,86 @@ impl Writer {
     /// Runs until the channel is closed and drained, or until the first error.
     pub(super) async fn run(mut self, mut commands: UnboundedReceiver<WriterCommand>) {
         let _guard = PanicGuard { progress: self.progress.clone(), events: self.events.clone() };
-        let mut next = None;
-        while let Some(command) = match next.take() {
-            Some(command) => Some(command),
-            None => commands.recv().await,
-        } {
-            let result = match command {
-                WriterCommand::Append(first) => self.write_batch(first, &mut commands).await,
-                WriterCommand::Truncate(last) => self.truncate(last).await.map(|()| None),
+        if let Err(error) = self.work(&mut commands).await {
+            self.progress.fail();
+            let path = if self.has_mark_failed {
+                self.directory.join(MARK_FILE)
+            } else {
+                self.header.name.path(&self.directory)
             };
-            match result {
-                Ok(command) => next = command,
-                Err(error) => {
-                    self.progress.fail();
-                    let path = self.header.name.path(&self.directory);
-                    let error = with_advice(format!("journal: could not write {}: {error}", path.display()));
-                    _ = self.events.send(StoreEvent::Failed { error });
-                    return;
-                }
-            }
+            let error = with_advice(format!("journal: could not write {}: {error}", path.display()));
+            _ = self.events.send(StoreEvent::Failed { error });
         }
     }
 
-    /// Writes `first` and any appends queued behind it, then fsyncs once. Returns the truncation that ended
-    /// the batch, if any.
+    async fn work(&mut self, commands: &mut UnboundedReceiver<WriterCommand>) -> io::Result<()> {
+        let mut next = None;
+        while let Some(command) = match next.take() {
+            Some(command) => Some(command),
+            None => self.receive(commands).await?,
+        } {
+            match command {
+                WriterCommand::Append(first) => next = self.write_batch(first, commands).await?,
+                WriterCommand::Truncate(last) => self.truncate(last).await?,
+                WriterCommand::Mark(update) => self.update_mark(update)?,
+            }
+        }
+        self.with_mark(MarkFile::sync)
+    }
+
+    /// Waits for the next command, and fsyncs the mark if none comes for a while.
+    async fn receive(
+        &mut self,
+        commands: &mut UnboundedReceiver<WriterCommand>,
+    ) -> io::Result<Option<WriterCommand>> {
+        if self.mark.as_ref().is_some_and(|mark| !mark.is_synced()) {
+            if let Ok(command) = tokio::time::timeout(MARK_SYNC_DELAY, commands.recv()).await {
+                return Ok(command);
+            }
+            self.with_mark(MarkFile::sync)?;
+        }
+        Ok(commands.recv().await)
+    }
+
+    /// Runs `action` if the journal has a mark.
+    fn with_mark(&mut self, action: impl FnOnce(&mut MarkFile) -> io::Result<()>) -> io::Result<()> {
+        self.mark.as_mut().map_or(Ok(()), action).inspect_err(|_| self.has_mark_failed = true)
+    }
+
+    /// Writes the journal's progress to the mark. Everything that was written must be durable.
+    fn advance_mark(&mut self) -> io::Result<()> {
+        if self.mark.is_none() {
+            return Ok(());
+        }
+        let (durable, generation) = (self.written, self.header.name.generation);
+        let committed = self.progress.committed(self.truncations_completed).min(durable.index);
+        self.with_mark(|file| {
+            file.update(|mark| {
+                (mark.durable, mark.generation) = (durable, generation);
+                mark.commit_index = mark.commit_index.max(committed);
+            })
+        })
+    }
+
+    fn update_mark(&mut self, update: MarkUpdate) -> io::Result<()> {
+        if self.mark.is_none() && matches!(update, MarkUpdate::ConfigWritten(_)) {
+            let file = MarkFile::open(&*self.disk, &self.directory, Mark::default());
+            self.mark = Some(file.inspect_err(|_| self.has_mark_failed = true)?);
+        }
+        self.advance_mark()?;
+        self.with_mark(|file| match update {
+            MarkUpdate::Committed => Ok(()),
+            MarkUpdate::VoteWritten(writes) => file.update(|mark| mark.vote_writes = writes),
+            MarkUpdate::ConfigWritten(writes) => file.update(|mark| mark.config_writes = writes),
+            MarkUpdate::Checkpointed(index) => {
+                file.update(|mark| mark.checkpoint_index = index).and_then(|()| file.sync())
+            }
+            MarkUpdate::DoubtCleared => file.update(|mark| mark.doubt = None).and_then(|()| file.sync()),
+        })
+    }
+
+    /// Writes `first` and any appends queued behind it, then fsyncs once. Returns the other command that
+    /// ended the batch, if any.
     async fn write_batch(
         &mut self,
         first: Append,
@@ -119,6 +184,7 @@ impl Writer {
         self.file.sync_data()?;
         yield_point(&self.threads).await;
         self.durable = self.written.index;
+        self.advance_mark()?;
         self.progress.set_durable(self.durable, self.truncations_completed);
         Ok(())
     }
@@ -130,7 +196,8 @@ impl Writer {
         if !segment::fits(self.end, record.len(), self.capacity) {
             // Sync first: once the new segment exists, recovery assumes that all earlier entries are durable.
             self.sync().await?;
-            self.start_segment(self.header.name.generation, record.len()).await?;
+            let predecessor = Predecessor { first: self.header.name.first, end: segment::position(self.end) };
+            self.start_segment(self.header.name.generation, Some(predecessor), record.len()).await?;
         }
         segment::seal_record(&mut record, self.header.salt, id, self.durable);
         let end = self.end + record.len();
@@ -142,9 +209,15 @@ impl Writer {
     }
 
     /// Starts a new segment after the last written entry, large enough for a record of `record_bytes` bytes.
-    async fn start_segment(&mut self, generation: u32, record_bytes: usize) -> io::Result<()> {
+    async fn start_segment(
+        &mut self,
+        generation: u32,
+        predecessor: Option<Predecessor>,
+        record_bytes: usize,
+    ) -> io::Result<()> {
         let name = SegmentName { generation, first: self.written.index + 1 };
-        self.header = SegmentHeader::new(name, self.written.term, self.disk.salt());
+        self.header =
+            SegmentHeader { predecessor, ..SegmentHeader::new(name, self.written.term, self.disk.salt()) };
         let min_bytes = record_bytes + segment::HEADER_BYTES;
         let fits_regular_segment = to_u64(min_bytes + segment::END_MARK_BYTES) <= self.segment_bytes;
         self.file = if fits_regular_segment && let Some(free_path) = self.free.take() {
@@ -177,8 +250,15 @@ impl Writer {
         if self.durable < last.index {
             self.sync().await?;
         }
+        // Lower the mark first, or a crash could make the truncation look like lost entries.
+        self.with_mark(|file| {
+            file.update(|mark| {
+                (mark.durable, mark.commit_index) = (last, mark.commit_index.min(last.index))
+            })?;
+            file.sync()
+        })?;
         self.written = last;
-        self.start_segment(self.header.name.generation + 1, 0).await?;
+        self.start_segment(self.header.name.generation + 1, None, 0).await?;
         yield_point(&self.threads).await;
         let mut segments = segment::list(&*self.disk, &self.directory)?;
         for path in segment::take_superseded(&mut segments) {
@@ -187,6 +267,7 @@ impl Writer {
         }
         self.durable = last.index;
         self.truncations_completed += 1;
+        self.advance_mark()?;
         self.progress.set_durable(self.durable, self.truncations_completed);
         _ = self.events.send(StoreEvent::Truncated { last });
         Ok(())
@@ -260,6 +341,12 @@ impl Progress {
 
     pub(super) fn commit(&self, committed: u64) {
         self.0.send_modify(|state| state.committed = state.committed.max(Some(committed)));
+    }
+
+    /// The commit index. Zero while it may refer to entries that replace those of a pending truncation.
+    fn committed(&self, truncations_completed: u64) -> u64 {
+        let state = self.0.borrow();
+        state.committed.filter(|_| truncations_completed == state.truncations_requested).unwrap_or(0)
     }
 
     /// Whether a commit index has ever been set, which means that the journal is a Raft log.

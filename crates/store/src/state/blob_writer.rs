@@ -8,6 +8,7 @@ use super::{BYTES_PER_FLUSH, StateDb, chunk_key};
 use crate::ReadError;
 use crate::blobs::{self, Pointer};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
+use crate::encoding::to_u64;
 
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
 /// would save little.
@@ -95,7 +96,8 @@ impl<'a> BlobWriter<'a> {
         let index = blobs::encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
         self.state.blobs.write(file, &index, &self.values)?;
         self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
-        self.state.meta.insert(blobs::file_key(file), &[])?;
+        let length = to_u64(index.len() + self.values.len());
+        self.state.meta.insert(blobs::file_key(file), &length.to_be_bytes())?;
         Ok((file, index.len()))
     }
 }

@@ -146,7 +146,10 @@ impl Database {
         if self.failed.swap(true, Ordering::SeqCst) {
             return Err(ReadError::State("an earlier write or fsync failed".to_owned()));
         }
-        let written = write()?;
+        let written = write().map_err(|error| match error {
+            ReadError::State(reason) => ReadError::State(format!("write failed: {reason}")),
+            damage => damage,
+        })?;
         self.failed.store(false, Ordering::SeqCst);
         Ok(written)
     }

@@ -310,7 +310,12 @@ impl StateDb {
 
     /// The highest blob file number in use, or 0 if none was ever written.
     pub(crate) fn last_blob_file(&self) -> Result<u64, ReadError> {
-        let number = self.meta.get(blobs::LAST_FILE_KEY)?.map_or(Ok(0), |row| Input::new(&row).u64());
+        self.meta_number(blobs::LAST_FILE_KEY)
+    }
+
+    /// The u64 in a row of `meta`, or 0 if there is no such row.
+    fn meta_number(&self, key: &[u8]) -> Result<u64, ReadError> {
+        let number = self.meta.get(key)?.map_or(Ok(0), |row| Input::new(&row).u64());
         number.map_err(|error| ReadError::Damaged(format!("meta: {error}")))
     }
 

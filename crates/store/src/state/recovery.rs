@@ -29,6 +29,9 @@ pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
 pub struct Snapshot {
     /// The last entry that it covers, or zero before the first checkpoint.
     pub applied: LogId,
+    /// The index of the last entry up to `applied` that changed the cluster's members or feature version, or
+    /// 0. A stored configuration that is older than this has lost a change.
+    pub config_index: u64,
     pub engine: EngineRecord,
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
@@ -94,6 +97,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let tokens = decode_rows(&state.tokens, "tokens", token::decode)?.into_iter().collect();
     Ok(Snapshot {
         applied,
+        config_index: state.meta_number(rows::CONFIG_INDEX_KEY)?,
         engine,
         queues,
         tracked,

@@ -63,6 +63,12 @@ impl EntryBuilder {
         self.buffer.get(RECORD_HEADER_BYTES..).unwrap_or_default()
     }
 
+    /// Whether the entry changes the cluster's members or feature version.
+    #[must_use]
+    pub fn is_config(&self) -> bool {
+        is_config(self.payload())
+    }
+
     fn start_buffer(&mut self, bytes: usize) {
         self.buffer.reserve_exact(SMALL_ENTRY_BYTES + bytes);
         self.buffer.resize(RECORD_HEADER_BYTES, 0);
@@ -113,6 +119,11 @@ impl EntryBuilder {
         }
         self.buffer
     }
+}
+
+/// Whether an encoded entry changes the cluster's members or feature version.
+pub(crate) fn is_config(payload: &[u8]) -> bool {
+    matches!(payload.first(), Some(2 | 4))
 }
 
 /// Decodes an entry. Message contents are zero-copy slices of `payload`.

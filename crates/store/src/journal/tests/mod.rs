@@ -546,6 +546,8 @@ fn a_failed_write_is_final() {
         written: LogId::default(),
         durable: 0,
         truncations_completed: 0,
+        mark: None,
+        has_mark_failed: false,
         progress: progress.clone(),
         events,
     };
