@@ -36,26 +36,16 @@ async fn a_token_change_holds_on_every_node_and_after_a_repair() {
     let (revoked_id, revoked) = create_token(&admin).await;
     let mut streams = Vec::new();
     for index in cluster.indexes() {
-        admin.publish("jobs", "x").await.unwrap();
         let worker = client_with(&cluster, index, &revoked);
-        let mut stream = within("a subscription", worker.subscribe("jobs").start()).await.unwrap();
-        if index == 0 {
-            within("a message", stream.next()).await.unwrap().unwrap().ack().await.unwrap();
-        }
+        let stream = within("a subscription", worker.subscribe("jobs").start()).await.unwrap();
         streams.push((worker, stream));
     }
     let consumers = async || admin.get_queue("jobs").await.ok()?.stats.filter(|stats| stats.consumers == 3);
     eventually("all streams are open", consumers).await;
     admin.revoke_token(&revoked_id).await.unwrap();
     for (_, stream) in &mut streams {
-        let error = within("the end of the stream", async {
-            loop {
-                if let Err(error) = stream.next().await.expect("the stream ends with an error") {
-                    break error;
-                }
-            }
-        });
-        assert!(matches!(error.await, Error::Unauthenticated(_)));
+        let error = within("the end of the stream", stream.next()).await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::Unauthenticated(_)), "{error:?}");
     }
 
     // A node misses both changes, and loses its data.

@@ -37,6 +37,7 @@ mod stalls;
 mod startup;
 mod stats;
 mod time_to_live;
+mod tokens;
 mod tools;
 mod topics;
 mod transactions;

@@ -156,7 +156,11 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         leased.take(1 + scheduler.below(5)).map(lease_ref).collect::<Vec<_>>()
     };
     match draw(100) {
-        0..45 => {
+        0..2 => {
+            let row = (draw(3) > 0).then(|| draw(1000).to_string().into());
+            Command::ChangeTokens(vec![bbq_types::TokenChange { id: draw(4).to_string(), row }])
+        }
+        2..45 => {
             let message = |_| {
                 let deduplication = (draw(3) == 0).then(|| DeduplicationId([0, draw(30)]));
                 content(id, size(queue_id), &Envelope { deduplication, ..Envelope::default() })

@@ -172,6 +172,41 @@ async fn confirmed_messages_survive_the_loss_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
+    let mut cluster = Cluster::new(3);
+    let (old, handle) = cluster.leader().await;
+    let change = |id: &str, row: Option<&'static str>| {
+        vec![bbq_types::TokenChange { id: id.to_owned(), row: row.map(Bytes::from) }]
+    };
+    handle.change_tokens(change("kept", Some("row"))).await.unwrap();
+    let mut tokens = handle.tokens().clone();
+    let others: Vec<u64> = (1..=3).filter(|&id| id != old).collect();
+    for &id in &others {
+        cluster.kill(id).await;
+    }
+    assert_eq!(handle.change_tokens(change("kept", None)).await, Err(BrokerError::LeaderChanged));
+    // The node answers this as a follower, after it has looked at its tokens.
+    cluster.status(old).await;
+    assert!(tokens.borrow().get("kept").is_some(), "an uncommitted revocation took effect");
+
+    let index = usize::try_from(old).unwrap() - 1;
+    let inbox = cluster.senders.lock().unwrap()[index].take();
+    for &id in &others {
+        cluster.start(id, Some(ClusterConfig::default()));
+    }
+    let (_, handle) = cluster.leader().await;
+    assert!(handle.tokens().borrow().get("kept").is_some(), "a new leader starts with all committed tokens");
+    handle.change_tokens(change("new", Some("row"))).await.unwrap();
+    cluster.senders.lock().unwrap()[index] = inbox;
+    let has_caught_up = |rows: &bbq_types::TokenRows| {
+        assert!(rows.get("kept").is_some(), "an overwritten revocation took effect");
+        rows.get("new").is_some()
+    };
+    tokens.wait_for(has_caught_up).await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     let mut cluster = Cluster::new(0);
     *cluster.senders.lock().unwrap() = vec![None];

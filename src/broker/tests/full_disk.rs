@@ -98,6 +98,11 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
 
     disk.set_free_bytes(0);
     rig.wait_for_disk(&queue, true).await;
+    for row in [Some(Bytes::from_static(b"row")), None] {
+        let change = bbq_types::TokenChange { id: "a".into(), row: row.clone() };
+        rig.handle.change_tokens(vec![change]).await.unwrap();
+        assert_eq!(rig.handle.tokens().borrow().get("a"), row.as_ref(), "an admin can replace a token");
+    }
     assert!(rig.handle.purge(queue.clone()).await.unwrap() >= 2);
     rig.handle.unbind("all".parse().unwrap(), binding).await.unwrap();
     rig.handle.delete(queue).await.unwrap();
