@@ -117,8 +117,14 @@ pub(crate) fn record_store_event(event: &StoreEvent) {
             metrics::histogram!("bbq_checkpoint_seconds").record(took.as_secs_f64());
         }
         StoreEvent::Compacted(compacted) => record_compaction(*compacted),
-        StoreEvent::Scrubbed { .. }
-        | StoreEvent::Damaged { .. }
+        StoreEvent::Scrubbed { bytes, is_pass_complete } => {
+            metrics::counter!("bbq_scrub_bytes_total").increment(*bytes);
+            if *is_pass_complete {
+                let now = super::wall_clock().0 as f64 / 1000.0;
+                metrics::gauge!("bbq_last_scrub_timestamp_seconds").set(now);
+            }
+        }
+        StoreEvent::Damaged { .. }
         | StoreEvent::Written { .. }
         | StoreEvent::Truncated { .. }
         | StoreEvent::RolledBack(_)

@@ -1,7 +1,7 @@
 //! Events that the store's background threads send to its owner, the task that holds the `Store`.
 //!
-//! The journal, checkpoint and disk monitor threads share one channel, `Opened::events`. Events from the same
-//! thread arrive in order.
+//! The journal, checkpoint, scrub and disk monitor threads share one channel, `Opened::events`. Events from
+//! the same thread arrive in order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub enum StoreEvent {
     Scrubbed {
         /// The bytes read since the previous such event.
         bytes: u64,
-        /// Whether that completed a pass over the directory.
+        /// Whether that completed a pass that read everything and found no damage.
         is_pass_complete: bool,
     },
     /// A checkpoint is durable, and the journal segments that it covers were purged.

@@ -27,6 +27,7 @@ mod journal;
 mod memtable;
 mod mirrored;
 mod options;
+mod scrub;
 mod space;
 mod state;
 mod store;

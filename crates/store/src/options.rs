@@ -48,6 +48,9 @@ pub struct StoreOptions {
     /// Rounded down to whole segments. 0 retains none, and a standalone server never retains any. Default
     /// 1 GiB.
     pub journal_keep_bytes: u64,
+    /// The rate at which the scrub rereads the data directory to find damage. After each pass it rests twenty
+    /// times as long as the pass took, from 30 seconds to 6 hours. 0 turns it off. Default 8 MiB.
+    pub scrub_bytes_per_second: u64,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]
     #[serde(skip)]
@@ -69,6 +72,7 @@ impl Default for StoreOptions {
             reserve_bytes: 64 << 20,
             sled_segment_bytes: 8 << 20,
             journal_keep_bytes: 1 << 30,
+            scrub_bytes_per_second: 8 << 20,
             #[cfg(test)]
             disable_blob_files: false,
         }

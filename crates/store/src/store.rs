@@ -20,6 +20,7 @@ use crate::env::{Disk, Env, OsEnv};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
 use crate::memtable::{Memtable, MemtableLookup, drop_in_background};
+use crate::scrub::{ScrubThread, Scrubber};
 use crate::state::recovery::{self, Recovered};
 use crate::state::{SharedStateDb, StateDb, compaction};
 use crate::{
@@ -34,6 +35,8 @@ use crate::{
 #[derive(Debug)]
 pub struct Store {
     progress: journal::Progress,
+    /// `None` if the scrub is turned off, and in a custom environment.
+    _scrub: Option<ScrubThread>,
     checkpointer: Checkpointer,
     space: space::SpaceTracker,
     pub(crate) shared: Arc<SharedStateDb>,
@@ -343,6 +346,12 @@ impl Store {
         self.compacted
     }
 
+    /// A scrub of this store, which is in `root`, for a test to drive.
+    #[cfg(test)]
+    pub(crate) fn scrubber(&self, root: &Path) -> Scrubber {
+        Scrubber::new(root, Arc::clone(&self.shared), self.progress.clone())
+    }
+
     #[must_use]
     pub fn options(&self) -> &StoreOptions {
         &self.options
@@ -499,12 +508,18 @@ fn open_state(
     let space =
         space::SpaceTracker::open((Arc::clone(&disk), &shared.threads), paths, options, sender.clone())
             .context("start the disk monitor thread for", &path)?;
+    let scrub = root.filter(|_| options.scrub_bytes_per_second > 0).map(|root| {
+        let scrubber = Scrubber::new(&root, Arc::clone(&shared), progress.clone());
+        ScrubThread::start(scrubber, options.scrub_bytes_per_second, sender.clone())
+    });
+    let scrub = scrub.transpose().context("start the scrub thread for", &path)?;
     let recycler = SegmentRecycler::new(disk, journal, &journal_handle);
     let checkpointer =
         Checkpointer::start(state, &shared, recycler, (sweeps, options), progress.clone(), sender)
             .context("start the checkpoint thread for", &path)?;
     let store = Store {
         progress,
+        _scrub: scrub,
         checkpointer,
         space,
         shared,

@@ -182,7 +182,7 @@ impl BlobFiles {
         std::mem::take(&mut self.new_garbage.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn path(&self, file: u64) -> PathBuf {
+    pub(crate) fn path(&self, file: u64) -> PathBuf {
         self.directory.join(format!("{file:020}.bodies"))
     }
 }

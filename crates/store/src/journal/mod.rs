@@ -15,6 +15,7 @@ pub(super) mod raft_state;
 mod recovery;
 mod replay;
 mod scan;
+mod scrub;
 mod segment;
 mod writer;
 
@@ -34,6 +35,7 @@ pub(crate) use raft_state::init_raft_state;
 pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
 pub(crate) use recovery::{OpenedJournal, create_after, open};
 pub use replay::{Records, Replay, ReplayEntry};
+pub(crate) use scrub::scrub;
 pub(crate) use segment::list_purgeable;
 use tokio::sync::mpsc::UnboundedSender;
 use writer::WriterCommand;

@@ -326,6 +326,10 @@ impl Progress {
         self.0.send_modify(|state| state.newest = newest);
     }
 
+    pub(super) fn durable_index(&self) -> u64 {
+        self.0.borrow().durable
+    }
+
     pub(crate) fn newest_segment(&self) -> SegmentName {
         self.0.borrow().newest
     }

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bbq_types::{EngineRecord, LogId, QueueId, QueueRecord, Sequence, SubQueueId};
 use database::Database;
+pub(crate) use database::verify_sled_files;
 use sled::IVec;
 
 use crate::blobs::{self, BlobFiles, Pointer};

@@ -9,3 +9,4 @@ mod faults;
 mod lifecycle;
 mod model;
 mod removal;
+mod scrub;

@@ -26,6 +26,7 @@ pub(super) fn options() -> StoreOptions {
         segment_bytes: 64 << 10,
         sled_segment_bytes: 4 << 20,
         reserve_bytes: 1 << 20,
+        scrub_bytes_per_second: 0,
         ..StoreOptions::default()
     }
 }

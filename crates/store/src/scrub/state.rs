@@ -1,0 +1,91 @@
+//! Scrubs the blob files and the rows of the state database.
+//!
+//! Each step takes the database anew and releases it before it pauses, so a compaction can swap it meanwhile.
+
+use std::ops::Bound;
+
+use sled::IVec;
+
+use super::{Pacer, STEP_BYTES, ScrubError, evict};
+use crate::ReadError;
+use crate::blobs::{self, Pointer};
+use crate::encoding::{chunk, to_u64};
+use crate::error::catch_panic;
+use crate::state::{SharedStateDb, StateDb, chunk_key, corrupt};
+
+/// What a row counts for the rate beyond its size, because small rows cost mostly processor time.
+const ROW_OVERHEAD_BYTES: u64 = 100;
+
+/// Verifies the index and the live values of each blob file that exists when the check begins.
+pub(super) fn verify_blob_files(shared: &SharedStateDb, pacer: &mut Pacer) -> Result<(), ScrubError> {
+    let last_file = catch_panic(|| shared.get()?.last_blob_file())?;
+    let mut from = 0;
+    while let Some((file, bytes)) = catch_panic(|| verify_next_file(&*shared.get()?, from, last_file))? {
+        pacer.record_read(bytes)?;
+        from = file + 1;
+    }
+    Ok(())
+}
+
+/// Verifies the first file in use from `from` to `last`. Returns its number and the bytes read.
+fn verify_next_file(state: &StateDb, from: u64, last: u64) -> Result<Option<(u64, u64)>, ReadError> {
+    let mut keys = state.meta.range(blobs::file_key(from)..=blobs::file_key(u64::MAX)).keys();
+    let file = keys.next().transpose()?.and_then(|key| key.last_chunk().copied()).map(u64::from_be_bytes);
+    let Some(file) = file.filter(|&file| file <= last) else { return Ok(None) };
+    let path = state.blobs.path(file);
+    evict(&path);
+    let verified = verify_file(state, file);
+    // Do not displace what the server has cached for itself.
+    evict(&path);
+    // Garbage collection removes a file's row before the file, and never reuses its number.
+    if verified.is_err() && !state.meta.contains_key(blobs::file_key(file))? {
+        return Ok(Some((file, 0)));
+    }
+    Ok(Some((file, verified?)))
+}
+
+fn verify_file(state: &StateDb, file: u64) -> Result<u64, ReadError> {
+    let (keys, values_bytes) = state.blobs.read_index(file)?;
+    for key in &keys {
+        let pointer = state.tree_for_key(key).get(key)?.and_then(|row| Pointer::decode(key, &row));
+        if let Some(pointer) = pointer.filter(|pointer| pointer.file == file) {
+            state.blobs.read(key, &pointer)?;
+        }
+    }
+    Ok(values_bytes + to_u64(keys.len()) * ROW_OVERHEAD_BYTES)
+}
+
+/// Reads every row, which makes sled verify each page that it has not cached. Also verifies the messages that
+/// are stored inline.
+pub(super) fn verify_rows(shared: &SharedStateDb, pacer: &mut Pacer) -> Result<(), ScrubError> {
+    let tree_names =
+        || Ok::<_, ReadError>(shared.get()?.trees()?.into_iter().map(|(name, _)| name).collect());
+    let names: Vec<String> = catch_panic(tree_names)?;
+    for name in names {
+        let mut from = Some(IVec::default());
+        while let Some(key) = from {
+            let (bytes, next) = catch_panic(|| verify_some_rows(&*shared.get()?, &name, key))?;
+            pacer.record_read(bytes)?;
+            from = next;
+        }
+    }
+    Ok(())
+}
+
+/// Verifies a step's worth of rows. Returns their size and the key to continue from, if any.
+fn verify_some_rows(state: &StateDb, name: &str, from: IVec) -> Result<(u64, Option<IVec>), ReadError> {
+    let message_tree = ["chunks", "parts"].into_iter().find(|tree| *tree == name);
+    let mut bytes = 0;
+    for row in state.tree(name)?.range::<IVec, _>((Bound::Included(from), Bound::Unbounded)) {
+        let (key, value) = row?;
+        if bytes >= STEP_BYTES {
+            return Ok((bytes, Some(key)));
+        }
+        bytes += to_u64(key.len() + value.len()) + ROW_OVERHEAD_BYTES;
+        if let Some(tree) = message_tree.filter(|_| Pointer::decode(&key, &value).is_none()) {
+            let key = chunk_key(&key)?;
+            chunk::verify_checksum(&value, key.first).map_err(|malformed| corrupt(tree, key, malformed))?;
+        }
+    }
+    Ok((bytes, None))
+}
