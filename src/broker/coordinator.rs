@@ -70,6 +70,11 @@ impl Coordinator {
         self.state.set_peer_disk_space(peer_disk_space);
     }
 
+    /// Sets the cluster id that backups record.
+    pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
+        self.backups.set_cluster_id(cluster_id);
+    }
+
     /// Starts a new epoch, which ends the streams of earlier epochs. Must be called before any request is
     /// handled.
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {

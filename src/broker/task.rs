@@ -169,6 +169,7 @@ impl Broker {
     }
 
     async fn serve(&mut self) -> Result<(), Stopped> {
+        self.coordinator.set_cluster_id(self.driver.cluster_id());
         let mut first_batch = Batch::new(self.clock.now());
         self.coordinator.sync_clock_offset(&mut first_batch, self.clock.view().offset());
         self.coordinator.start_epoch(&mut first_batch);
@@ -385,6 +386,7 @@ impl Broker {
                 if was_standalone && !self.driver.is_standalone() {
                     self.driver.advance(self.coordinator.replica_mut())?;
                     self.term = self.driver.term_if_leader();
+                    self.coordinator.set_cluster_id(self.driver.cluster_id());
                 }
                 self.is_stopping |= self.driver.is_stopping();
             }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
 use bbq_store::check::{Finding, Findings, Report, check};
-use bbq_store::{BackupInfo, StoreOptions, restore, restore_keeping_tokens, verify};
+use bbq_store::{BackupInfo, StoreOptions, backup_cluster_id, restore, restore_keeping_tokens, verify};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -24,10 +24,13 @@ use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar, print_stderr};
 use super::record::{count_with_noun, format_time};
-use crate::server;
+use crate::server::{self, DirectoryOwner};
 
 /// The file mode of a backup: only its owner may read or write it, like the files in the data directory.
 const OWNER_ONLY_MODE: u32 = 0o600;
+
+const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
+    again. While the old cluster lives, it must not use a node's address or the cluster's certificates";
 
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
@@ -45,6 +48,9 @@ pub(super) struct Restore {
     /// Keep the backup's tokens; those that were revoked after the backup become valid again
     #[arg(long)]
     keep_tokens: bool,
+    /// Restore a cluster's backup as a new, separate system; a damaged node needs no backup
+    #[arg(long)]
+    force_new_cluster: bool,
 }
 
 /// A temporary file that is removed on drop unless `should_keep` is set.
@@ -108,8 +114,32 @@ impl BackupArgs {
 }
 
 impl Restore {
+    /// Keeps an operator from replacing a node by a server that serves old data on its own. Returns whether
+    /// the backup is a cluster's.
+    fn check_for_cluster(&self) -> Result<bool> {
+        let owner = DirectoryOwner::of(&self.data_dir);
+        if matches!(owner, DirectoryOwner::Member | DirectoryOwner::UnknownMember) {
+            bail!(
+                "{} is the data directory of a cluster node, so nothing was restored; {}",
+                self.data_dir.display(),
+                owner.damage_advice()
+            );
+        }
+        let Some(cluster_id) = backup_cluster_id(&self.file)? else { return Ok(false) };
+        if !self.force_new_cluster {
+            bail!(
+                "{} is a backup of cluster {cluster_id:x}, and was not restored. A damaged node needs no \
+                 backup: start it, and it restores itself from its peers. If the whole cluster is lost, or \
+                 you want a copy, pass --force-new-cluster; {SEPARATE_SYSTEM}",
+                self.file.display()
+            );
+        }
+        Ok(true)
+    }
+
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let Self { file, data_dir, keep_tokens } = self;
+        let is_from_cluster = self.check_for_cluster()?;
+        let Self { file, data_dir, keep_tokens, .. } = self;
         let (from, to) = (file.clone(), data_dir.clone());
         let restored = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
@@ -126,6 +156,9 @@ impl Restore {
             restored
         });
         let restored = restored.await.context("the restore failed")??;
+        if is_from_cluster {
+            print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
+        }
         if keep_tokens {
             // The backup has no secrets, so the profile needs a new admin token.
             server::request_admin_token(&data_dir)?;
@@ -222,8 +255,7 @@ impl Check {
         let Findings { count, .. } = report.damage;
         if count > 0 {
             bail!(
-                "{directory} is damaged in {count} {places}; the lines above give a remedy for each. You can \
-                 also restore a backup into a new directory (`bbq restore`)",
+                "{directory} is damaged in {count} {places}; the lines above give a remedy for each",
                 places = if count == 1 { "place" } else { "places" }
             );
         }

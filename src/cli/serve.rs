@@ -61,7 +61,9 @@ impl Serve {
         let join_token = self.join_file.map(read_token_file).transpose()?.or(self.join);
         let join_token = join_token.as_deref().map(str::trim);
         // A closed standard output must not stop the server.
-        server::run(config, join_token, |addresses| _ = print(&banner(addresses, &data_dir))).await
+        let served =
+            server::run(config, join_token, |addresses| _ = print(&banner(addresses, &data_dir))).await;
+        served.map_err(|error| server::with_damage_advice(error, &data_dir))
     }
 
     /// The overrides from the flags. A dedicated flag such as `--listen` wins over `--set`.

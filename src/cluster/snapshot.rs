@@ -126,6 +126,7 @@ pub(super) async fn serve(
         data_pin: Arc::new(()),
         journal_pin: Some(Arc::clone(&journal_pin)),
         created_at: super::wall_clock(),
+        cluster_id: cluster.config().cluster_id,
         messages_bytes: 0,
         reply,
     }));

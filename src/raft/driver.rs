@@ -309,6 +309,11 @@ impl RaftDriver {
         self.node.is_none()
     }
 
+    /// 0 on a standalone server.
+    pub(crate) fn cluster_id(&self) -> u64 {
+        self.node.as_ref().map_or(0, |node| node.config().cluster_id)
+    }
+
     /// Whether another node votes, and so has the data that this node would need for a repair.
     pub(crate) fn has_other_voters(&self) -> bool {
         self.node.as_ref().is_some_and(|node| node.config().voters.iter().any(|&voter| voter != node.id()))

@@ -5,13 +5,19 @@ use std::path::{Path, PathBuf};
 use bbq_client::Profile;
 use bbq_store::check::{Finding, Report};
 
+use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
-const PROFILE_ADVICE: &str = "correct it, or restore it from a backup";
+const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";
 
-/// Adds any problems with these files to `report`. Read-only and blocking.
+/// Adds any problems with these files to `report`, and the remedy to the store's findings. Read-only and
+/// blocking.
 pub fn check(directory: &Path, report: &mut Report) {
+    let owner = DirectoryOwner::of(directory);
+    for finding in report.damage.items.iter_mut().filter(|finding| finding.advice.is_empty()) {
+        finding.advice = owner.damage_advice();
+    }
     if let Err(error) = verify_generated(directory) {
         let (file, problem) = match error {
             IdentityError::Damaged { path, reason } => (path, reason),

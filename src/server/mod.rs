@@ -4,6 +4,7 @@
 //! (readiness, streams, connections, broker, store), so that no component outlives one that it depends on.
 
 mod admin_token;
+mod advice;
 mod check;
 mod connections;
 mod first_start;
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use admin_token::AdminTokenIssuer;
 pub use admin_token::request_admin_token;
+pub use advice::{DirectoryOwner, is_damage, with_damage_advice};
 use anyhow::Context as _;
 pub use check::check;
 pub use first_start::WEB_URL_FILE;

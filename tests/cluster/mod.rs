@@ -10,6 +10,7 @@ mod every_file;
 pub mod files;
 pub mod ledger;
 mod membership;
+mod scrub;
 mod tokens;
 
 use std::net::SocketAddr;

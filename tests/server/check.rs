@@ -176,6 +176,7 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
     }
     assert_eq!(within("the exit", server.process.wait()).await.code(), Some(1));
     assert!(server.log().contains("1.bodies is damaged at byte"), "{}", server.log());
+    server.process.stderr.contains("restore a backup into a new directory").await;
     assert!(!server.log().contains("no confirmed data is lost"), "{}", server.log());
 }
 

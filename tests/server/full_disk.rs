@@ -185,7 +185,7 @@ async fn a_server_without_its_spare_file_reports_a_full_disk() {
     let output = small.setup().run().await;
     assert_eq!(output.code, Some(1), "{}", output.stderr);
     assert!(output.stderr.contains("The disk is full; nothing is damaged"), "{}", output.stderr);
-    assert!(!output.stderr.contains("Restore a backup"), "{}", output.stderr);
+    assert!(!output.stderr.contains("restore a backup"), "{}", output.stderr);
     small.free();
     let (_server, client) = start(small.setup()).await;
     within("consuming", consume(&client, 0, 100)).await;

@@ -1,7 +1,8 @@
 //! The store's error types, and the conversion of sled's panics into errors.
 //!
-//! Operators read these messages, so each names the affected file and a remedy. A full disk gets its own
-//! advice, because it must not be mistaken for corruption.
+//! Operators read these messages, so each names the affected file and, except for damage, a remedy. The
+//! server adds the remedy for damage, because it depends on whether other nodes have the data. A full disk
+//! must not be mistaken for damage.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -44,11 +45,7 @@ pub enum OpenError {
         .directory.display(), crate::FORMAT
     )]
     UnsupportedFormat { directory: PathBuf, found: u32 },
-    #[error(
-        "{} is damaged at byte {offset}: {reason}. The server refuses to start, because confirmed \
-            messages may be lost. Restore a backup, or a copy of the file from before the damage",
-        .file.display()
-    )]
+    #[error("{} is damaged at byte {offset}: {reason}", .file.display())]
     Corrupt { file: PathBuf, offset: u64, reason: String },
     #[error("state in {}: {reason}{}", .directory.display(), state_advice(.reason))]
     State {
@@ -165,7 +162,6 @@ pub fn is_media_error(error: &io::Error) -> bool {
 
 const DISK_FULL_ADVICE: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
     Free some disk space, or move the data directory to a larger disk, and restart";
-const RESTORE_ADVICE: &str = ". Restore a backup, or a copy of the directory from before the damage";
 
 /// Returns advice if the error text says that the disk is full. It has to match text, because sled reports a
 /// full disk only in the messages of its errors and panics.
@@ -177,7 +173,7 @@ fn disk_full_advice(message: &str) -> Option<&'static str> {
 }
 
 fn state_advice(reason: &str) -> &'static str {
-    if reason.contains(DISK_FULL_ADVICE) { "" } else { disk_full_advice(reason).unwrap_or(RESTORE_ADVICE) }
+    if reason.contains(DISK_FULL_ADVICE) { "" } else { disk_full_advice(reason).unwrap_or_default() }
 }
 
 /// Appends advice to an error text, if there is any for it.
@@ -244,13 +240,10 @@ mod tests {
         let full = io::Error::from(rustix::io::Errno::NOSPC);
         for reason in [full.to_string(), format!("called `Result::unwrap()` on an `Err` value: {full:?}")] {
             let message = state(&reason).to_string();
-            assert!(
-                message.contains("The disk is full") && !message.contains("Restore a backup"),
-                "{message}"
-            );
+            assert!(message.contains("The disk is full"), "{message}");
             assert_eq!(state(&with_advice(reason)).to_string(), message);
         }
-        assert!(state("db is damaged at byte 7").to_string().contains("Restore a backup"));
+        assert!(state("db is damaged at byte 7").to_string().ends_with("at byte 7"));
     }
 
     #[test]

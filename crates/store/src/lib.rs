@@ -33,7 +33,7 @@ mod state;
 mod store;
 
 pub use backup::{
-    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, install_snapshot, restore,
+    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, backup_cluster_id, install_snapshot, restore,
     restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
 pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};

@@ -93,9 +93,15 @@ fn needs_chunked_purge(queue: &Queue) -> bool {
 pub(crate) struct Backups {
     /// Detects a running backup: a backup holds a strong reference while it is pending or being read.
     running: Weak<()>,
+    /// 0 on a standalone server.
+    cluster_id: u64,
 }
 
 impl Backups {
+    pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
+        self.cluster_id = cluster_id;
+    }
+
     /// Requests a backup from the next checkpoint. The backup includes every command applied so far, even
     /// those in the current batch.
     pub(crate) fn start(
@@ -114,6 +120,7 @@ impl Backups {
             data_pin: pin,
             journal_pin: None,
             created_at,
+            cluster_id: self.cluster_id,
             messages_bytes,
             reply,
         });

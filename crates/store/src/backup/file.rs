@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | version u32 = 4 | created at u64 (ms) | term u64 | index u64 | crc u32 |
+//! header  | magic "BBQBACK\0" | version u32 = 4 | created at u64 (ms) | term u64 | index u64 |
+//!         | cluster id u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
 //! kind 2  | row count u64 | byte count u64 | hash u64 |      the trailer
@@ -24,7 +25,7 @@ const MAGIC: [u8; 8] = *b"BBQBACK\0";
 /// The only file version that this build reads and writes. The file holds rows as they are stored, so it must
 /// rise whenever their encoding changes.
 pub(super) const VERSION: u32 = 4;
-pub(super) const HEADER_BYTES: usize = 40;
+pub(super) const HEADER_BYTES: usize = 48;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
 /// The part of a block header that `length` includes: block number and kind.
@@ -38,9 +39,11 @@ const ROWS_KIND: u8 = 1;
 const TRAILER_KIND: u8 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct BackupHeader {
-    pub(super) created_at: WallTime,
-    pub(super) applied: LogId,
+pub(crate) struct BackupHeader {
+    pub(crate) created_at: WallTime,
+    pub(crate) applied: LogId,
+    /// 0 for a standalone server.
+    pub(crate) cluster_id: u64,
 }
 
 /// Encodes a backup file incrementally: the header, any number of blocks, then the trailer.
@@ -276,10 +279,10 @@ fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&VERSION.to_be_bytes());
-    let numbers = [header.created_at.0, header.applied.term, header.applied.index];
-    bytes[12..36].copy_from_slice(&numbers.map(u64::to_be_bytes).concat());
-    let crc = crc32fast::hash(&bytes[..36]);
-    bytes[36..].copy_from_slice(&crc.to_be_bytes());
+    let numbers = [header.created_at.0, header.applied.term, header.applied.index, header.cluster_id];
+    bytes[12..44].copy_from_slice(&numbers.map(u64::to_be_bytes).concat());
+    let crc = crc32fast::hash(&bytes[..44]);
+    bytes[44..].copy_from_slice(&crc.to_be_bytes());
     bytes
 }
 
@@ -289,22 +292,25 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError
     let version = input.u32().map_err(damaged)?;
     let mut read_u64 = || input.u64().map_err(damaged);
     let created_at = WallTime(read_u64()?);
-    let header = BackupHeader { created_at, applied: LogId { term: read_u64()?, index: read_u64()? } };
-    if bytes[36..] != crc32fast::hash(&bytes[..36]).to_be_bytes() {
-        return Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" });
+    let applied = LogId { term: read_u64()?, index: read_u64()? };
+    let header = BackupHeader { created_at, applied, cluster_id: read_u64()? };
+    // Another version may have another layout, unless the checksum shows that only the version is damaged.
+    match (version == VERSION, bytes[44..] == encode_header(header)[44..]) {
+        (true, true) => Ok(header),
+        (false, false) => Err(DecodeError::UnsupportedVersion(version)),
+        _ => Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" }),
     }
-    if version != VERSION {
-        return Err(DecodeError::UnsupportedVersion(version));
-    }
-    Ok(header)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HEADER: BackupHeader =
-        BackupHeader { created_at: WallTime(0x0102), applied: LogId { term: 1, index: 0x0304 } };
+    const HEADER: BackupHeader = BackupHeader {
+        created_at: WallTime(0x0102),
+        applied: LogId { term: 1, index: 0x0304 },
+        cluster_id: 0x0506,
+    };
 
     /// A small backup file, and the offsets of its header, blocks and trailer.
     fn sample() -> (Vec<u8>, Vec<usize>) {
@@ -338,12 +344,13 @@ mod tests {
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
+            vec![0, 0, 0, 0, 0, 0, 5, 6],
         ]
         .concat();
-        assert_eq!(file[..36], header);
-        assert_eq!(file[40..44], [0, 0, 0, 23], "the length of the first block");
-        assert_eq!(file[48..53], [0, 0, 0, 0, 1], "its number and kind");
-        assert_eq!(file[53..71], *b"\x06queues\x01k\x05value\x01l\0");
+        assert_eq!(file[..44], header);
+        assert_eq!(file[48..52], [0, 0, 0, 23], "the length of the first block");
+        assert_eq!(file[56..61], [0, 0, 0, 0, 1], "its number and kind");
+        assert_eq!(file[61..79], *b"\x06queues\x01k\x05value\x01l\0");
         assert_eq!(format!("{:08x}", crc32fast::hash(&file)), GOLDEN_CRC, "the file format changed");
         let rows = vec![(b"k".to_vec(), b"value".to_vec()), (b"l".to_vec(), Vec::new())];
         let expected =
@@ -363,7 +370,7 @@ mod tests {
                 DecodeError::NotABackup => assert!(cut < 8),
                 DecodeError::Damaged { offset, .. } => {
                     assert!(offset <= to_u64(cut));
-                    assert!(cut < 40 || boundaries.contains(&to_usize(offset)), "{cut}: {offset}");
+                    assert!(cut < HEADER_BYTES || boundaries.contains(&to_usize(offset)), "{cut}: {offset}");
                 }
                 other => panic!("cut at {cut}: {other:?}"),
             }
@@ -408,8 +415,8 @@ mod tests {
         for other in [VERSION - 1, VERSION + 1].map(|version| u8::try_from(version).unwrap()) {
             let mut file = encode_header(HEADER);
             file[11] = other;
-            let crc = crc32fast::hash(&file[..36]);
-            file[36..].copy_from_slice(&crc.to_be_bytes());
+            let crc = crc32fast::hash(&file[..44]);
+            file[44..].copy_from_slice(&crc.to_be_bytes());
             assert!(matches!(read(&file), Err(DecodeError::UnsupportedVersion(v)) if v == u32::from(other)));
         }
         assert!(matches!(

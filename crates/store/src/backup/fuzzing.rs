@@ -92,7 +92,8 @@ fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
 /// Re-encodes the rows of `bytes` as a backup file with valid checksums.
 pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
     let mut encoder = Encoder::default();
-    let mut file = encoder.header(BackupHeader { created_at: WallTime(0), applied: LogId::default() });
+    let mut file =
+        encoder.header(BackupHeader { created_at: WallTime(0), applied: LogId::default(), cluster_id: 0 });
     let mut rest = bytes.get(HEADER_BYTES..).unwrap_or_default();
     while let Some(length) = rest.first_chunk().map(|length| u32::from_be_bytes(*length)) {
         let end = usize::try_from(length).unwrap_or(usize::MAX).saturating_add(8);

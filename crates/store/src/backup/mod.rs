@@ -15,12 +15,13 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::{Arc, Weak};
 
-use bbq_types::{LogId, QueueId, Sequence, WallTime};
+use bbq_types::{QueueId, Sequence, WallTime};
 use bytes::Bytes;
-use file::{BackupHeader, BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
+pub(crate) use file::BackupHeader;
+use file::{BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
 pub use restore::{
-    BackupInfo, RestoreError, install_snapshot, restore, restore_keeping_tokens, restore_with_env,
-    stage_snapshot, verify,
+    BackupInfo, RestoreError, backup_cluster_id, install_snapshot, restore, restore_keeping_tokens,
+    restore_with_env, stage_snapshot, verify,
 };
 use tokio::sync::oneshot;
 
@@ -44,6 +45,8 @@ pub struct BackupRequest {
     pub journal_pin: Option<PinGuard>,
     /// The creation time to record in the file header.
     pub created_at: WallTime,
+    /// The cluster id to record in the file header; 0 on a standalone server.
+    pub cluster_id: u64,
     /// The total size of all messages. Only used to estimate `Backup::total_bytes`.
     pub messages_bytes: u64,
     pub reply: oneshot::Sender<Result<Backup, ReadError>>,
@@ -91,8 +94,7 @@ impl Backup {
     pub(crate) fn begin(
         state: &Arc<StateDb>,
         damage: DamageReporter,
-        applied: LogId,
-        created_at: WallTime,
+        header: BackupHeader,
         messages_bytes: u64,
         pin: PinGuard,
     ) -> Result<Self, ReadError> {
@@ -100,7 +102,7 @@ impl Backup {
             |error: io::Error| ReadError::State(format!("cannot write the backup's spool file: {error}"));
         let mut spool = state.spool().map_err(spool_error)?;
         let mut encoder = Encoder::default();
-        spool.write_all(&encoder.header(BackupHeader { created_at, applied })).map_err(spool_error)?;
+        spool.write_all(&encoder.header(header)).map_err(spool_error)?;
         for (name, tree) in state.trees()? {
             if name == "chunks" || name == "parts" {
                 continue;

@@ -195,6 +195,17 @@ pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupI
     read_blocks(file, &mut progress, |_| Ok(()))
 }
 
+/// The id of the cluster that a backup was taken from, or `None` for a standalone server. Reads only the
+/// header. Blocking.
+///
+/// # Errors
+/// If the header cannot be read, or is not that of a supported backup.
+pub fn backup_cluster_id(path: &Path) -> Result<Option<u64>, RestoreError> {
+    let file = File::open(path).context("open", path)?;
+    let decoder = Decoder::new(file).map_err(|error| restore_error(path, error))?;
+    Ok(Some(decoder.header.cluster_id).filter(|&id| id != 0))
+}
+
 /// Passes each block to `on_block`. The blocks are only known to be valid if this returns `Ok`.
 fn read_blocks(
     path: &Path,

@@ -23,7 +23,6 @@ use crate::{BadCopy, OpenError, ReadError, StoreOptions};
 /// Maximum number of findings that `Findings` stores. Further ones are only counted.
 const FINDINGS_MAX: usize = 1000;
 
-const ADVICE_RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
 const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
 const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
 
@@ -34,6 +33,7 @@ pub struct Finding {
     /// Where in the file, such as "byte 4096".
     pub location: String,
     pub problem: String,
+    /// The remedy. Empty for lost data, whose remedy depends on whether other nodes have it.
     pub advice: &'static str,
 }
 
@@ -111,12 +111,7 @@ impl Report {
     }
 
     fn add_damage(&mut self, file: &Path, location: String, problem: impl Into<String>) {
-        self.damage.add(Finding {
-            file: file.to_owned(),
-            location,
-            problem: problem.into(),
-            advice: ADVICE_RESTORE,
-        });
+        self.damage.add(Finding { file: file.to_owned(), location, problem: problem.into(), advice: "" });
     }
 
     fn add_leftover(
@@ -225,7 +220,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
     for number in state.blobs.list()?.into_iter().filter(|&number| number <= newest) {
         match state.blobs.read_index(number) {
             Err(ReadError::BlobFile { file, reason, .. }) => {
-                let advice = "its disk space cannot be reclaimed; back up and restore to free it";
+                let advice = "no message is lost, but its disk space cannot be reclaimed; check the disk";
                 report.add_leftover(&file, "the index".to_owned(), reason, advice);
             }
             result => _ = result?,
@@ -258,7 +253,7 @@ fn directory_size(directory: &Path) -> Result<u64, OpenError> {
 }
 
 const ADVICE_TORN: &str =
-    "harmless after a power loss or crash, because the write was never confirmed; otherwise check a backup";
+    "harmless after a power loss or crash, because the write was never confirmed; otherwise check the disk";
 const ADVICE_DOUBT: &str = "start the node; it votes again once it has caught up with the cluster";
 const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 

@@ -19,7 +19,7 @@ use super::blob_gc::BlobGc;
 use super::chunk_compactor::ChunkCompactor;
 use super::plan::{self, Plan};
 use super::{CheckpointError, CheckpointJob, CheckpointRequest};
-use crate::backup::{Backup, BackupRequest, PinGuard};
+use crate::backup::{Backup, BackupHeader, BackupRequest, PinGuard};
 use crate::encoding::{rows, to_u64, to_usize};
 use crate::env::{Disk, yield_point};
 use crate::error::{catch_panic, with_advice};
@@ -204,12 +204,11 @@ impl CheckpointWorker {
     /// Starts a backup of the last checkpoint. If that fails, the requester gets the error and the thread
     /// continues.
     fn start_backup(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
-        let BackupRequest { data_pin, journal_pin, created_at, messages_bytes, reply } = request;
+        let BackupRequest { data_pin, journal_pin, created_at, cluster_id, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
-        let damage = &self.shared.damage;
-        let begin =
-            || Backup::begin(&self.state, damage.clone(), applied, created_at, messages_bytes, data_pin);
+        let (damage, header) = (&self.shared.damage, BackupHeader { created_at, applied, cluster_id });
+        let begin = || Backup::begin(&self.state, damage.clone(), header, messages_bytes, data_pin);
         // If the requester is gone, the backup is dropped and releases its pin.
         let _ = reply.send(catch_panic(begin).inspect_err(|error| damage.report(error)));
         Ok(())

@@ -16,6 +16,7 @@ fn request(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupRequest {
         data_pin: Arc::new(()),
         journal_pin: None,
         created_at: WallTime(7),
+        cluster_id: 0,
         messages_bytes: 0,
         reply,
     }

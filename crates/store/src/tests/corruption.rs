@@ -155,8 +155,7 @@ fn try_flip(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'sta
                 "has format",
             ];
             expect(named.iter().any(|name| message.contains(name)), "the error names the location");
-            let remedies = ["estore a backup", "it must be the line", "use the version of bbq that wrote it"];
-            expect(remedies.iter().any(|remedy| message.contains(remedy)), "the error names a remedy");
+            expect(!message.contains("backup"), "the store leaves the remedy for damage to the server");
             expect(report.damage.count > 0 || message.contains("has format"), "the check finds damage");
             "refused"
         }

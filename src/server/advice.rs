@@ -1,0 +1,77 @@
+//! The remedy for a damaged data directory, which depends on whether other nodes have its data.
+//!
+//! The store's errors name only the file and the fault. `bbq serve` and `bbq check` add the remedy from here.
+//!
+//! Invariant: a member of a cluster is never told to restore a backup. It would serve old data on its own.
+
+use std::path::Path;
+
+use bbq_store::OpenError;
+
+use crate::broker::{NodeError, Stopped};
+use crate::cluster::Membership;
+
+/// Whose data directory it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DirectoryOwner {
+    /// A standalone server, or nobody yet.
+    Standalone,
+    /// The only node of a cluster.
+    OnlyMember,
+    /// A node that knows other members of its cluster.
+    Member,
+    /// A node of a cluster that has lost its identity, and so cannot ask its peers for anything.
+    UnknownMember,
+}
+
+impl DirectoryOwner {
+    /// Blocks.
+    #[must_use]
+    pub fn of(directory: &Path) -> Self {
+        if !directory.is_dir() {
+            return Self::Standalone;
+        }
+        match Membership::load(directory) {
+            Ok(Some(membership)) if membership.peers().next().is_some() => Self::Member,
+            Ok(Some(_)) => Self::OnlyMember,
+            Ok(None) if !bbq_store::has_cluster_config(directory) => Self::Standalone,
+            Ok(None) | Err(_) => Self::UnknownMember,
+        }
+    }
+
+    /// What to do about damage in the directory.
+    #[must_use]
+    pub fn damage_advice(self) -> &'static str {
+        match self {
+            Self::Standalone | Self::OnlyMember => {
+                "check the disk, and restore a backup into a new directory (`bbq restore`), or a copy of the \
+                 directory from before the damage"
+            }
+            Self::Member => {
+                "this node restores itself from its peers when it is started; don't put a backup or an old \
+                 copy in its place"
+            }
+            Self::UnknownMember => {
+                "remove this node (`bbq cluster remove`) and let it join again with an empty data directory; \
+                 don't put a backup or an old copy in its place"
+            }
+        }
+    }
+}
+
+/// Whether `error` says that stored data does not verify.
+#[must_use]
+pub fn is_damage(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(OpenError::is_damage)
+        || error.downcast_ref().is_some_and(NodeError::is_damage)
+        || matches!(error.downcast_ref(), Some(Stopped::Damaged(_)))
+}
+
+/// Appends the remedy to the error that ended the server in `directory`, if that is damage. Blocks.
+#[must_use]
+pub fn with_damage_advice(error: anyhow::Error, directory: &Path) -> anyhow::Error {
+    if !is_damage(&error) {
+        return error;
+    }
+    anyhow::anyhow!("{error:#}; {}", DirectoryOwner::of(directory).damage_advice())
+}
