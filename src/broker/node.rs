@@ -53,6 +53,8 @@ pub struct NodeHandle {
     pub config: watch::Receiver<ClusterConfig>,
     /// How far the node is behind the leader.
     pub sync_state: watch::Receiver<SyncState>,
+    /// Whether the node's disk has stopped completing writes.
+    pub is_disk_stalled: watch::Receiver<bool>,
     /// The committed access tokens.
     pub tokens: watch::Receiver<TokenRows>,
 }
@@ -73,13 +75,14 @@ impl NodeTask {
         let (commands, command_inbox) = mpsc::unbounded_channel();
         let publishers = StatePublishers::default();
         let (config, sync_state) = (publishers.config.subscribe(), publishers.sync_state.subscribe());
+        let is_disk_stalled = publishers.is_disk_stalled.subscribe();
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), publishers);
         if let Some(options) = options {
             driver.enable_raft(RaftNode::new(options, &mut replica, checkpoint_index)?);
         }
         let tokens = replica.committed_tokens().subscribe();
-        let handle = NodeHandle { commands, tokens, leadership: leadership_receiver, config, sync_state };
+        let handle = NodeHandle { commands, tokens, leadership: leadership_receiver, config, sync_state, is_disk_stalled };
         Ok((Self { replica, driver, settings, leadership }, handle))
     }
 
@@ -175,7 +178,8 @@ impl NodeTask {
                 gauges::set_disk_free(&self.replica.store);
             }
             DriverEvent::Message(message) => self.driver.on_message(message),
-            DriverEvent::Tick => self.driver.on_tick(&self.replica.store),
+            DriverEvent::Tick => self.driver.on_tick(&self.replica),
+            DriverEvent::Work => {}
             DriverEvent::Command(command) => self.driver.on_command(&mut self.replica, command),
         }
         Ok(())

@@ -372,8 +372,9 @@ impl Broker {
         match event {
             DriverEvent::Store(event) => return self.on_store_event(event.as_ref()),
             DriverEvent::Message(message) => self.driver.on_message(message),
+            DriverEvent::Work => {}
             DriverEvent::Tick => {
-                self.driver.on_tick(self.coordinator.state().store());
+                self.driver.on_tick(self.coordinator.state().replica());
                 self.coordinator.set_peer_disk_space(self.driver.peer_disk_space());
                 if !self.outbox.is_empty() {
                     // The previous ReadIndex request may have been lost.

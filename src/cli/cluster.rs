@@ -27,8 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEALTHY_DURATION_MIN: Duration = Duration::from_secs(1);
 /// How long a node must be unreachable before `--wait` suggests removing it.
 const REMOVAL_HINT_DELAY: Duration = Duration::from_secs(10);
-/// The maximum number of entries by which a healthy node may lag behind the commit index.
-const LAG_MAX: u64 = 1000;
 /// The deadline of a status call. It is short because there is no response without a leader, and the user
 /// should learn that quickly.
 const STATUS_DEADLINE: Duration = Duration::from_secs(5);
@@ -39,7 +37,7 @@ pub(super) enum ClusterCommand {
     Invite,
     /// Show the nodes, and how many failures the cluster tolerates
     Status {
-        /// Wait until all nodes are reachable and caught up, and the cluster tolerates a failure
+        /// Wait until all nodes are healthy and have what is committed now, and the cluster tolerates a failure
         #[arg(long)]
         wait: bool,
         /// Stop waiting after this time [default: never]
@@ -120,10 +118,13 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
     let rows =
         status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
-    let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
+    let columns = ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
     output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
     if !rows.is_empty() {
+        status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
         print_stderr(describe_tolerance(status));
+    } else if status.disk_stalled {
+        print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
     }
     Ok(())
 }
@@ -153,13 +154,15 @@ fn suggest_data_dir(node: u64) -> String {
     names.find(|name| !Path::new(name).exists()).unwrap_or(base_name)
 }
 
-/// Waits until all nodes are healthy and the cluster tolerates a failure, printing what it is waiting for.
+/// Waits until all nodes are healthy and have the entries that were committed at the start, and the cluster
+/// tolerates a failure. Prints what it is waiting for.
 async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
     let (mut reported_condition, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
+    let mut required_index = None;
     loop {
         let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
             Ok(status) => {
-                let pending = pending_condition(&status);
+                let pending = pending_condition(&status, *required_index.get_or_insert(status.commit_index));
                 (status, pending)
             }
             // An election may be in progress. Only `--timeout` ends the wait.
@@ -191,27 +194,33 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
     }
 }
 
-/// Whether a node is reachable, has disk space and is nearly caught up.
-fn is_healthy(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> bool {
-    node.reachable && !node.disk_low && node.match_index + LAG_MAX >= status.commit_index
+/// Says why the cluster cannot count on a node; `None` if the node is healthy.
+fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
+    let problems = [
+        (!node.reachable, "it is unreachable"),
+        (node.disk_stalled, "its disk is stalled"),
+        (node.disk_low, "its disk is nearly full"),
+        (node.catching_up, "it is catching up"),
+    ];
+    let (_, problem) = problems.into_iter().find(|(applies, _)| *applies)?;
+    Some(format!("node {} ({}): {problem}", node.id, node.address))
 }
 
-/// Describes the first thing that `--wait` is still waiting for.
-fn pending_condition(status: &proto::GetClusterResponse) -> Option<String> {
-    if let Some(node) = status.nodes.iter().find(|node| !is_healthy(node, status)) {
-        let (id, address) = (node.id, &node.address);
-        return Some(if node.reachable && node.disk_low {
-            format!("node {id} ({address}): its disk is nearly full")
-        } else if node.reachable {
-            format!("node {id} ({address}): it is catching up")
-        } else {
-            format!("node {id} ({address}): it is unreachable")
-        });
+/// Describes the first thing that `--wait` is still waiting for. Every node needs entry `required_index`.
+fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) -> Option<String> {
+    let problem = status.nodes.iter().find_map(|node| {
+        let catching_up = node.catching_up || node.match_index < required_index;
+        describe_problem(&proto::ClusterNode { catching_up, ..node.clone() })
+    });
+    if problem.is_some() {
+        return problem;
     }
-    // One node may remain a learner, to keep the number of voters odd.
+    // One node of an even number remains a learner, to keep the number of voters odd.
     let learners = status.nodes.iter().filter(|node| node.role() == NodeRole::Learner).count();
-    if learners > 1 {
-        return Some(format!("{learners} learners to become voters"));
+    match learners.saturating_sub(usize::from(status.nodes.len().is_multiple_of(2))) {
+        0 => {}
+        1 => return Some("a learner to become a voter".to_owned()),
+        promotions => return Some(format!("{promotions} learners to become voters")),
     }
     (failure_tolerance(status).0 == 0).then(|| "more voters".to_owned())
 }
@@ -225,15 +234,17 @@ fn role_name(node: &proto::ClusterNode) -> &'static str {
     }
 }
 
-fn table_cells(node: &proto::ClusterNode) -> [String; 6] {
+fn table_cells(node: &proto::ClusterNode) -> [String; 7] {
     let reachable = if node.reachable { "yes" } else { "no" };
     [
         node.id.to_string(),
         node.address.clone(),
         role_name(node).to_owned(),
+        if node.version.is_empty() { "unknown".to_owned() } else { node.version.clone() },
         reachable.to_owned(),
         node.match_index.to_string(),
         match (node.disk_free_bytes, node.disk_low) {
+            (free, _) if node.disk_stalled => format!("{}, stalled", HumanBytes(free)),
             (free, true) => format!("{}, nearly full", HumanBytes(free)),
             (0, false) => "unknown".to_owned(),
             (free, false) => HumanBytes(free).to_string(),
@@ -246,10 +257,13 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
         ("node", node.id.into()),
         ("address", node.address.clone().into()),
         ("role", role_name(node).into()),
+        ("version", node.version.clone().into()),
         ("reachable", node.reachable.into()),
         ("match_index", node.match_index.into()),
+        ("catching_up", node.catching_up.into()),
         ("disk_free_bytes", node.disk_free_bytes.into()),
         ("disk_low", node.disk_low.into()),
+        ("disk_stalled", node.disk_stalled.into()),
     ])
 }
 
@@ -257,7 +271,7 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
 fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
-    let (total, healthy) = (voters.clone().count(), voters.filter(|node| is_healthy(node, status)).count());
+    let (total, healthy) = (voters.clone().count(), voters.filter(|node| describe_problem(node).is_none()).count());
     (healthy.saturating_sub(total / 2 + 1), total, healthy)
 }
 
@@ -275,5 +289,50 @@ fn describe_tolerance(status: &proto::GetClusterResponse) -> String {
         }
         (1, _) => "the cluster survives the failure of 1 node".to_owned(),
         (tolerance, _) => format!("the cluster survives the failure of {tolerance} nodes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A healthy cluster in which entry 50 is committed, and node 1 leads.
+    fn cluster(voters: u64, learners: u64) -> proto::GetClusterResponse {
+        let node = |id| {
+            let role = match id {
+                1 => NodeRole::Leader,
+                id if id <= voters => NodeRole::Follower,
+                _ => NodeRole::Learner,
+            };
+            let address = "a".to_owned();
+            proto::ClusterNode { id, address, role: role.into(), reachable: true, match_index: 50, ..Default::default() }
+        };
+        let nodes = (1..=voters + learners).map(node).collect();
+        proto::GetClusterResponse { nodes, commit_index: 50, ..Default::default() }
+    }
+
+    #[test]
+    fn wait_requires_every_entry_that_was_committed_at_its_start() {
+        let mut status = cluster(3, 0);
+        status.nodes[2].match_index = 49;
+        assert_eq!(pending_condition(&status, 50).unwrap(), "node 3 (a): it is catching up");
+        assert_eq!(pending_condition(&status, 49), None, "later entries need not have arrived");
+    }
+
+    #[test]
+    fn wait_lasts_until_every_due_promotion_has_happened() {
+        assert_eq!(pending_condition(&cluster(4, 1), 50).unwrap(), "a learner to become a voter");
+        assert_eq!(pending_condition(&cluster(3, 2), 50).unwrap(), "2 learners to become voters");
+        assert_eq!(pending_condition(&cluster(3, 1), 50), None);
+    }
+
+    #[test]
+    fn a_node_that_lags_or_has_a_stalled_disk_cannot_replace_a_failed_one() {
+        let mut status = cluster(5, 0);
+        assert_eq!(failure_tolerance(&status).0, 2);
+        status.nodes[1].catching_up = true;
+        assert_eq!(failure_tolerance(&status).0, 1);
+        status.nodes[2].disk_stalled = true;
+        assert_eq!(failure_tolerance(&status).0, 0);
     }
 }

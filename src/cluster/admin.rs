@@ -202,8 +202,8 @@ impl ClusterAdmin {
             }
         }
         Err(ClusterError::Unavailable(
-            "the target node did not take over as leader; check in `bbq cluster status` that it is up and \
-             has disk space"
+            "the target node did not take over as leader; check in `bbq cluster status` that it is up, has \
+             caught up, and that its disk is neither stalled nor nearly full"
                 .into(),
         ))
     }
@@ -260,10 +260,13 @@ impl service::ClusterControl for ClusterAdmin {
                     },
                     disk_free_bytes: peer.map_or(0, |node| node.report.disk_free),
                     disk_low: peer.is_some_and(|node| node.report.disk_low),
+                    disk_stalled: peer.is_some_and(|node| node.report.disk_health == raft::DiskHealth::Stalled),
+                    catching_up: peer.is_some_and(|node| node.is_catching_up),
+                    version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                 }
             };
             let nodes = status.config.nodes.iter().map(node).collect();
-            Ok(proto::GetClusterResponse { nodes, commit_index: status.commit_index })
+            Ok(proto::GetClusterResponse { nodes, commit_index: status.commit_index, disk_stalled: status.is_disk_stalled })
         })
     }
 

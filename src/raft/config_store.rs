@@ -18,19 +18,18 @@ use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
-    file: ClusterConfigFile,
     /// The feature version of this binary.
     supported_version: u32,
 }
 
 impl ConfigStore {
-    /// Loads the stored configuration, or stores `initial` if there is none.
+    /// Loads the stored configuration, or stores `initial` if there is none. Also returns its file.
     pub(super) fn open(
         reader: &JournalReader,
         initial: ClusterConfig,
         supported_version: u32,
-    ) -> Result<Self, RaftError> {
-        let (file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
+    ) -> Result<(Self, ClusterConfigFile), RaftError> {
+        let (mut file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
         let is_new = stored.is_none();
         let config = match stored.map(ClusterConfig::decode) {
             None => initial,
@@ -38,16 +37,12 @@ impl ConfigStore {
                 decoded.map_err(|error| RaftError::Disk(io::Error::new(io::ErrorKind::InvalidData, error)))?
             }
         };
-        let mut store = Self { config, file, supported_version };
+        let store = Self { config, supported_version };
         store.check_version(store.config.feature_version)?;
         if is_new {
-            store.write()?;
+            file.write(&store.config.encode_to_vec()).map_err(RaftError::Disk)?;
         }
-        Ok(store)
-    }
-
-    fn write(&mut self) -> Result<(), RaftError> {
-        self.file.write(&self.config.encode_to_vec()).map_err(RaftError::Disk)
+        Ok((store, file))
     }
 
     fn check_version(&self, required: u32) -> Result<(), RaftError> {
@@ -56,7 +51,8 @@ impl ConfigStore {
     }
 
     /// Applies the configuration changes among `committed`. The other entries were applied on append.
-    pub(super) fn apply(&mut self, committed: &[Entry], raft: &mut RawNode<Log>) -> Result<(), RaftError> {
+    /// Returns whether the configuration has changed, and must be saved.
+    pub(super) fn apply(&mut self, committed: &[Entry], raft: &mut RawNode<Log>) -> Result<bool, RaftError> {
         let mut changed = false;
         // A configuration that came with a snapshot may already include some of these entries.
         let applied_index = self.config.index;
@@ -79,7 +75,7 @@ impl ConfigStore {
             self.config.index = entry.index;
             changed = true;
         }
-        if changed { self.write() } else { Ok(()) }
+        Ok(changed)
     }
 
     fn apply_members(&mut self, entry: &Entry, raft: &mut RawNode<Log>) -> io::Result<()> {

@@ -11,11 +11,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Store, StoreEvent};
+use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Pressure, StoreEvent};
 use bbq_types::{LogId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
+use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
 use super::voters::{self, PeerDiskSpace, best_transferee, promotable_learners};
 use crate::raft::replica::Replica;
@@ -25,6 +26,10 @@ use crate::raft::{
 
 /// The length of a Raft tick. The leader sends a heartbeat on every tick.
 const TICK: Duration = Duration::from_millis(100);
+/// For how many ticks a leader with a stalled disk looks for a successor, before it simply steps down.
+const HANDOVER_TICKS: u32 = 75;
+/// The maximum number of messages that are handled before the next call to `advance`.
+const MESSAGES_PER_STEP_MAX: usize = 256;
 
 /// Delivers Raft messages to other nodes.
 pub trait Transport: Send + Sync {
@@ -62,6 +67,8 @@ pub(crate) enum DriverEvent {
     Store(Option<StoreEvent>),
     Message(RaftMessage),
     Tick,
+    /// [`RaftDriver::advance`] has work to do.
+    Work,
     Command(NodeCommand),
 }
 
@@ -72,6 +79,11 @@ pub(crate) struct RaftDriver {
     /// The local Raft node; `None` on a standalone server.
     node: Option<RaftNode>,
     tick_timer: Interval,
+    stall_detector: StallDetector,
+    /// Whether the disk had pending writes at the last `advance`. A standalone server needs ticks only then.
+    is_writing: bool,
+    /// Whether the last `advance` left entries to apply.
+    has_entries_to_apply: bool,
     /// Proposed configuration changes that are not committed yet.
     pending_proposals: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
     publishers: StatePublishers,
@@ -84,11 +96,12 @@ pub(crate) struct RaftDriver {
 pub(crate) struct StatePublishers {
     pub(crate) config: watch::Sender<ClusterConfig>,
     pub(crate) sync_state: watch::Sender<SyncState>,
+    pub(crate) is_disk_stalled: watch::Sender<bool>,
 }
 
 impl Default for StatePublishers {
     fn default() -> Self {
-        Self { config: watch::Sender::default(), sync_state: watch::Sender::new(SyncState::CaughtUp) }
+        Self { config: watch::Sender::default(), sync_state: watch::Sender::new(SyncState::CaughtUp), is_disk_stalled: watch::Sender::default() }
     }
 }
 
@@ -113,6 +126,9 @@ impl RaftDriver {
             mailbox,
             node: None,
             tick_timer,
+            stall_detector: StallDetector::new(),
+            is_writing: false,
+            has_entries_to_apply: false,
             pending_proposals,
             publishers,
             leader_clock: None,
@@ -128,8 +144,22 @@ impl RaftDriver {
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn next(&mut self) -> DriverEvent {
-        let Self { store_events, commands, mailbox, node, tick_timer, .. } = self;
-        let in_cluster = node.is_some();
+        let has_entries_to_apply = self.has_entries_to_apply;
+        if has_entries_to_apply {
+            // Let the tasks that send this node's messages run between two portions of a long catch-up.
+            tokio::task::yield_now().await;
+        }
+        let in_cluster = self.node.is_some();
+        let needs_ticks = in_cluster || self.is_writing || self.stall_detector.stalled_ticks() > 0;
+        let wake = self.node.as_ref().map(RaftNode::wake);
+        let Self { store_events, commands, mailbox, tick_timer, .. } = self;
+        let work = async {
+            match wake {
+                _ if has_entries_to_apply => {}
+                Some(wake) => wake.notified().await,
+                None => pending().await,
+            }
+        };
         let message = async {
             match mailbox {
                 Some(mailbox) if in_cluster => mailbox.inbound.recv().await,
@@ -140,9 +170,9 @@ impl RaftDriver {
             biased;
             event = store_events.recv() => DriverEvent::Store(event),
             Some(command) = commands.recv() => DriverEvent::Command(command),
-            _ = tick_timer.tick(), if in_cluster => DriverEvent::Tick,
+            _ = tick_timer.tick(), if needs_ticks => DriverEvent::Tick,
             Some(message) = message => DriverEvent::Message(message),
-            else => pending().await,
+            () = work => DriverEvent::Work,
         }
     }
 
@@ -172,31 +202,63 @@ impl RaftDriver {
         self.leader_clock.map(|(time, seen_at)| time.after(seen_at.elapsed().into()))
     }
 
-    /// Steps Raft with `message` and with every other message that is waiting in the mailbox.
+    /// Steps Raft with `message` and with the other messages that are waiting in the mailbox.
     pub(crate) fn on_message(&mut self, message: RaftMessage) {
-        let mut next = Some(message);
-        while let Some(message) = next {
-            if let Some(sent_at) = message.leader_time() {
-                // The message may have been delayed, and the clock must not go backwards.
-                let now = self.leader_time().map_or(sent_at, |now| now.max(sent_at));
-                self.leader_clock = Some((now, Instant::now()));
-            }
-            if let Some(node) = &mut self.node {
-                node.step(message);
-            }
-            next = self.mailbox.as_mut().and_then(|mailbox| mailbox.inbound.try_recv().ok());
+        self.step(message);
+        self.step_waiting_messages();
+    }
+
+    fn step_waiting_messages(&mut self) {
+        for _ in 0..MESSAGES_PER_STEP_MAX {
+            let Some(Ok(message)) = self.mailbox.as_mut().map(|mailbox| mailbox.inbound.try_recv()) else {
+                return;
+            };
+            self.step(message);
         }
     }
 
-    /// Ticks Raft. A leader also finishes joint consensus, promotes learners, raises the feature version,
-    /// and transfers leadership if its disk is nearly full.
-    pub(crate) fn on_tick(&mut self, store: &Store) {
+    fn step(&mut self, message: RaftMessage) {
+        if let Some(sent_at) = message.leader_time() {
+            // The message may have been delayed, and the clock must not go backwards.
+            let now = self.leader_time().map_or(sent_at, |now| now.max(sent_at));
+            self.leader_clock = Some((now, Instant::now()));
+        }
+        if let Some(node) = &mut self.node {
+            node.step(message);
+        }
+    }
+
+    fn disk_progress(&self, replica: &Replica) -> DiskProgress {
+        let Replica { journal, store, .. } = replica;
+        let is_journal_writing = journal.is_truncating() || journal.durable_index() < journal.last_id().index;
+        DiskProgress {
+            journal: is_journal_writing.then(|| journal.durable_index()),
+            raft_state: self.node.as_ref().and_then(RaftNode::state_write_progress),
+            checkpoint: replica.is_checkpoint_writing().then(|| store.checkpoint_steps()),
+            is_checkpoint_blocking: store.pressure() != Pressure::None,
+        }
+    }
+
+    /// Checks for a stalled disk, and ticks Raft. A leader also finishes joint consensus, promotes learners,
+    /// raises the feature version, and gives up leadership if its disk is stalled or nearly full.
+    pub(crate) fn on_tick(&mut self, replica: &Replica) {
+        self.stall_detector.tick(self.disk_progress(replica));
+        let disk_health = self.stall_detector.health();
+        let is_stalled = disk_health == DiskHealth::Stalled;
+        self.publishers.is_disk_stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);
+        if self.node.is_some() {
+            // A busy node must not time out on heartbeats that have arrived.
+            self.step_waiting_messages();
+        }
         let Some(node) = &mut self.node else { return };
+        node.set_disk_status(replica.store.disk_space(), replica.store.disk_free_bytes(), disk_health);
         node.tick();
-        node.set_disk_status(store.disk_space(), store.disk_free_bytes());
         status::record_metrics(node);
         if node.term_if_leader().is_none() {
             return;
+        }
+        if is_stalled {
+            return hand_over(node, replica.journal.durable_index(), self.stall_detector.stalled_ticks());
         }
         let config = node.config();
         let change = if config.is_joint() { Some(Vec::new()) } else { promotable_learners(node) };
@@ -250,15 +312,20 @@ impl RaftDriver {
                 }
             }
             (NodeCommand::Status(reply), node) => {
-                _ = reply.send(status::cluster_status(replica, node.as_ref()));
+                _ = reply.send(status::cluster_status(replica, node.as_ref(), self.stall_detector.health()));
             }
         }
     }
 
     /// Processes pending Raft work, sends the resulting messages, and replies to finished proposals.
     pub(crate) fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
-        let Some(node) = &mut self.node else { return Ok(()) };
+        let Some(node) = &mut self.node else {
+            let Replica { journal, store, .. } = replica;
+            self.is_writing = journal.durable_index() < journal.last_id().index || store.checkpoint_running();
+            return Ok(());
+        };
         node.advance(replica)?;
+        self.has_entries_to_apply = node.has_entries_to_apply(replica);
         if let Some(mailbox) = &self.mailbox {
             let now = self.leader_clock.filter(|_| node.term_if_leader().is_some()).map(|(now, _)| now);
             for message in node.take_messages() {
@@ -348,5 +415,21 @@ impl RaftDriver {
     /// The highest read id that a quorum has confirmed; 0 on a standalone server.
     pub(crate) fn confirmed_read_id(&self) -> u64 {
         self.node.as_ref().map_or(0, RaftNode::confirmed_read_id)
+    }
+}
+
+/// Makes a leader whose disk has been stalled for `stalled_ticks` give up leadership, if that can help.
+fn hand_over(node: &mut RaftNode, durable_index: u64, stalled_ticks: u32) {
+    if !voters::others_have_quorum(node) {
+        return;
+    }
+    if stalled_ticks > HANDOVER_TICKS {
+        tracing::warn!("the disk is stalled, and no node has taken over; stepping down as the leader");
+        node.step_down();
+    } else if !node.is_transferring()
+        && let Some(to) = voters::faster_voter(node, durable_index)
+    {
+        tracing::warn!(node = to, "the disk is stalled; transferring leadership");
+        node.transfer_leader(to);
     }
 }

@@ -9,7 +9,38 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType};
 
-use super::log;
+use super::{DiskHealth, log};
+
+/// The version of a node's binary. The default, all zeros, means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Version([u16; 3]);
+
+impl Version {
+    /// The version of this binary.
+    #[must_use]
+    pub fn current() -> Self {
+        let parts =
+            [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
+        Self(parts.map(|part| part.parse().unwrap_or(u16::MAX)))
+    }
+
+    /// Packs the parts into 16 bits each, the patch version lowest.
+    fn to_wire(self) -> u64 {
+        self.0.into_iter().fold(0, |packed, part| (packed << 16) | u64::from(part))
+    }
+
+    fn from_wire(packed: u64) -> Self {
+        Self([32, 16, 0].map(|shift: u32| u16::try_from((packed >> shift) & 0xffff).unwrap_or_default()))
+    }
+}
+
+/// `major.minor.patch`, or nothing if the version is unknown.
+impl std::fmt::Display for Version {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [major, minor, patch] = self.0;
+        if *self == Self::default() { Ok(()) } else { write!(f, "{major}.{minor}.{patch}") }
+    }
+}
 
 /// The sender's status, attached to every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,6 +51,8 @@ pub struct NodeReport {
     pub disk_low: bool,
     /// Free bytes on the sender's disk.
     pub disk_free: u64,
+    pub disk_health: DiskHealth,
+    pub version: Version,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -72,6 +105,10 @@ struct WireMessage {
     disk_low: bool,
     #[prost(uint64, tag = "18")]
     disk_free: u64,
+    #[prost(uint32, tag = "24")]
+    disk_health: u32,
+    #[prost(uint64, tag = "25")]
+    version: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -185,6 +222,8 @@ impl RaftMessage {
             feature_version: self.report.feature_version,
             disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
+            disk_health: self.report.disk_health as u32,
+            version: self.report.version.to_wire(),
         };
         wire.encode_to_vec()
     }
@@ -212,6 +251,12 @@ impl RaftMessage {
             feature_version: wire.feature_version,
             disk_low: wire.disk_low,
             disk_free: wire.disk_free,
+            disk_health: match wire.disk_health {
+                0 => DiskHealth::Responsive,
+                1 => DiskHealth::Recovered,
+                _ => DiskHealth::Stalled,
+            },
+            version: Version::from_wire(wire.version),
         };
         Some(Self { message, report, leader_time: Timestamp(wire.leader_time) })
     }
@@ -253,7 +298,7 @@ mod tests {
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
-        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
+        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9, disk_health: DiskHealth::Stalled, version: Version([1, 20, 300]) };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
 
@@ -262,7 +307,7 @@ mod tests {
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
-        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
+        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9, disk_health: DiskHealth::Stalled, version: Version([1, 20, 300]) };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
     }

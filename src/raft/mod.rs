@@ -13,6 +13,7 @@ mod config;
 mod config_store;
 mod driver;
 mod election;
+mod fetch;
 mod log;
 mod logger;
 mod message;
@@ -20,9 +21,12 @@ mod node;
 mod peers;
 mod pending;
 pub mod replica;
+mod stall;
+mod state_writer;
 mod status;
 mod tokens;
 mod voters;
+mod worker;
 
 use std::io;
 
@@ -31,9 +35,10 @@ pub use config::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node, 
 pub use config_store::force_new_cluster;
 pub(crate) use driver::{DriverEvent, RaftDriver, StatePublishers};
 pub use driver::{Mailbox, NodeCommand, Transport};
-pub use message::{NodeReport, RaftMessage};
+pub use message::{NodeReport, RaftMessage, Version};
 pub use node::RaftNode;
 pub use peers::SyncState;
+pub use stall::DiskHealth;
 pub(crate) use status::record_absence;
 pub use status::{ClusterStatus, NodeStatus};
 pub(crate) use voters::PeerDiskSpace;

@@ -5,29 +5,35 @@
 //! Invariants:
 //! - The term and vote are durable before any message that depends on them is sent (figure 2).
 //! - A follower acknowledges entries only once they are durable in its journal.
+//! - Once it has started, no call waits for the disk.
 
-use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote, VoteFile};
+use std::sync::Arc;
+
+use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote};
 use bbq_types::LogId;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
+use tokio::sync::Notify;
 
 use super::config_store::ConfigStore;
 use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::log::{self, Log};
 use super::logger;
-use super::message::{NodeReport, RaftMessage};
+use super::message::{NodeReport, RaftMessage, Version};
 use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
 use super::pending::{ApplyQueue, OutgoingMessages};
-use super::{ClusterConfig, ConfChange, Node, ProposeError, RaftError, RaftOptions};
+use super::state_writer::StateWriter;
+use super::voters::RecentCommits;
+use super::worker::Spawner;
+use super::{ClusterConfig, ConfChange, DiskHealth, Node, ProposeError, RaftError, RaftOptions};
 use crate::raft::replica::Replica;
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// The maximum number of unacknowledged append messages per follower. The limit is small because, for a
-/// follower that is catching up, the leader may have to read all of them from disk in one blocking step.
+/// The maximum number of unacknowledged append messages per follower.
 const INFLIGHT_APPENDS_MAX: usize = 16;
 
 /// A member of a Raft cluster.
@@ -36,7 +42,10 @@ const INFLIGHT_APPENDS_MAX: usize = 16;
 /// [`RaftNode::next_log_id`]). Every call must pass the same replica.
 pub struct RaftNode {
     raft: RawNode<Log>,
-    vote_file: VoteFile,
+    state_writer: StateWriter,
+    /// Notified when a background read or write has finished.
+    wake: Arc<Notify>,
+    recent_commits: RecentCommits,
     config_store: ConfigStore,
     peers: PeerTracker,
     /// An error that was detected in `step`. The next call to `advance` returns it.
@@ -64,13 +73,14 @@ impl RaftNode {
         let RaftOptions { id, initial_config, seed, feature_version } = options;
         let reader = replica.journal.reader();
         let vote_file = reader.open_vote_file().map_err(RaftError::Disk)?;
-        let config_store = ConfigStore::open(&reader, initial_config, feature_version)?;
+        let (config_store, config_file) = ConfigStore::open(&reader, initial_config, feature_version)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
         let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last_id().index));
         replica.journal.commit(commit_index);
-        let log =
-            Log::new(&replica.journal, vote_file.latest(), commit_index, config_store.config.conf_state());
+        let spawner = Spawner { threads: replica.store.threads(), wake: Arc::default() };
+        let conf_state = config_store.config.conf_state();
+        let log = Log::open(&spawner, &replica.journal, vote_file.latest(), commit_index, conf_state)?;
         let config = Config {
             id,
             applied: commit_index,
@@ -87,11 +97,13 @@ impl RaftNode {
         };
         let mut node = Self {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
-            vote_file,
+            state_writer: StateWriter::start(&spawner, vote_file, config_file)?,
+            wake: spawner.wake,
+            recent_commits: RecentCommits::default(),
             config_store,
             peers: PeerTracker::new(replica.journal.torn_tail()),
             fatal_error: None,
-            report: NodeReport { feature_version, ..NodeReport::default() },
+            report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
@@ -108,7 +120,10 @@ impl RaftNode {
     /// Advances the node's logical clock by one tick (100 ms in production).
     pub fn tick(&mut self) {
         self.peers.tick();
-        if !self.peers.must_abstain() {
+        self.recent_commits.record(self.commit_index());
+        // The time that its own disk takes does not count towards a node's election timeout.
+        let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
+        if !self.peers.must_abstain() && (!waits_for_disk || self.term_if_leader().is_some()) {
             self.election.tick(&mut self.raft);
         }
     }
@@ -119,6 +134,10 @@ impl RaftNode {
         if let Some(error) = self.detect_data_loss(&message) {
             self.fatal_error = Some(error);
             return;
+        }
+        if self.must_shed(&message) {
+            self.peers.on_message(message.from, report);
+            return self.answer_without_disk(message);
         }
         let mut append = None;
         match message.get_msg_type() {
@@ -146,6 +165,31 @@ impl RaftNode {
         let log = &self.raft.raft.raft_log;
         if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
             self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
+        }
+    }
+
+    /// Whether `message` must be kept from raft-rs, because it would add to the work that waits for the disk.
+    /// That bounds a follower's memory, and keeps a node with a stalled disk out of elections.
+    fn must_shed(&self, message: &Message) -> bool {
+        let raft = &self.raft.raft;
+        let is_stalled = self.is_disk_stalled(raft.id) && raft.state != StateRole::Leader;
+        match message.get_msg_type() {
+            MessageType::MsgUnreachable => false,
+            // The node must learn of a new leader, to forward calls to it.
+            MessageType::MsgHeartbeat => is_stalled && (message.term, message.from) == (raft.term, raft.leader_id),
+            MessageType::MsgAppend => is_stalled || self.raft.store().is_full(),
+            _ => is_stalled,
+        }
+    }
+
+    /// Answers a heartbeat that was shed, so that the leader receives this node's report. Raft recovers from the
+    /// loss of any other message.
+    fn answer_without_disk(&mut self, mut message: Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            let (from, to, term, context) = (self.id(), message.from, message.term, message.take_context());
+            let mut response = Message { from, to, term, context, ..Message::default() };
+            response.set_msg_type(MessageType::MsgHeartbeatResponse);
+            self.outgoing.push_sendable(vec![response]);
         }
     }
 
@@ -299,9 +343,37 @@ impl RaftNode {
     }
 
     /// Updates the disk status that this node attaches to its messages.
-    pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64) {
-        self.report =
-            NodeReport { disk_low: matches!(disk_space, DiskSpace::Low { .. }), disk_free, ..self.report };
+    pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64, disk_health: DiskHealth) {
+        let disk_low = matches!(disk_space, DiskSpace::Low { .. });
+        self.report = NodeReport { disk_low, disk_free, disk_health, ..self.report };
+    }
+
+    /// Whether `node` last reported a stalled disk.
+    #[must_use]
+    pub fn is_disk_stalled(&self, node: u64) -> bool {
+        self.peer_report(node).is_some_and(|report| report.disk_health == DiskHealth::Stalled)
+    }
+
+    /// Whether this leader knows that `node` lacks entries that were committed about a second ago.
+    #[must_use]
+    pub fn is_catching_up(&self, node: u64) -> bool {
+        let is_behind = |(matched, _): (u64, bool)| matched == 0 || matched < self.recent_commits.oldest();
+        node != self.id() && self.progress(node).is_some_and(is_behind)
+    }
+
+    /// Notified when [`RaftNode::advance`] should be called, because a read or a write has finished.
+    pub(super) fn wake(&self) -> Arc<Notify> {
+        Arc::clone(&self.wake)
+    }
+
+    /// See [`StateWriter::progress`].
+    pub(super) fn state_write_progress(&self) -> Option<u64> {
+        self.state_writer.progress()
+    }
+
+    /// Whether [`RaftNode::advance`] has left entries that the next call can apply.
+    pub(super) fn has_entries_to_apply(&self, replica: &Replica) -> bool {
+        self.state_writer.is_idle() && self.apply_queue.can_apply_to(replica)
     }
 
     /// The latest report of `node`, which may be this node.
@@ -342,35 +414,60 @@ impl RaftNode {
     /// # Errors
     /// Any error is fatal.
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
-        self.raft.store().take_read_error()?;
         self.fatal_error.take().map_or(Ok(()), Err)?;
-        loop {
-            while self.raft.has_ready() {
-                self.handle_ready(replica)?;
-            }
+        self.state_writer.collect()?;
+        if self.raft.store().collect_reads()? {
+            self.send_old_entries();
+        }
+        self.handle_readies(replica)?;
+        if self.state_writer.is_idle() {
             self.apply_queue.apply_to(replica)?;
-            // Use raft-rs's applied index, not its commit index: a committed configuration change must be
-            // stored before a checkpoint may cover its entry.
-            replica.journal.commit(self.raft.raft.raft_log.applied);
             for ready_number in self.outgoing.release(replica.journal.durable_index()) {
                 self.raft.on_persist_ready(ready_number);
             }
-            if !self.raft.has_ready() {
-                self.raft.mut_store().evict(replica.journal.durable_index());
-                return Ok(());
+            self.handle_readies(replica)?;
+        }
+        // Use raft-rs's applied index, not its commit index: a committed configuration change must be stored
+        // before a checkpoint may cover its entry.
+        let applied_index = self.raft.raft.raft_log.applied;
+        if self.state_writer.is_idle() {
+            replica.journal.commit(applied_index);
+        }
+        self.raft.mut_store().evict(replica.journal.durable_index(), applied_index);
+        Ok(())
+    }
+
+    /// Sends followers the entries that have been read from the journal, and starts reading the next ones.
+    fn send_old_entries(&mut self) {
+        let raft = &mut self.raft.raft;
+        let next_indexes = raft.prs().iter().map(|(node, progress)| (*node, progress.next_idx));
+        let is_follower = |(node, _): &(u64, u64)| raft.state == StateRole::Leader && *node != raft.id;
+        let mut followers: Vec<_> = next_indexes.filter(is_follower).collect();
+        followers.sort_unstable();
+        for (node, mut next_index) in followers {
+            while raft.store().is_uncached(next_index) {
+                raft.send_append(node);
+                match raft.prs().get(node) {
+                    Some(progress) if progress.next_idx > next_index => next_index = progress.next_idx,
+                    Some(_) | None => break,
+                }
             }
         }
+    }
+
+    fn handle_readies(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        while self.raft.has_ready() {
+            self.handle_ready(replica)?;
+        }
+        Ok(())
     }
 
     /// Handles one `Ready`. Its entries are persisted asynchronously; `advance` reports the completion.
     fn handle_ready(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         let mut ready = self.raft.ready();
-        self.raft.store().take_read_error()?;
         let committed_entries = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
-            // Save the term and vote first, because they must be durable before any message is sent.
-            let vote = Vote { term: state.term, node: state.vote };
-            self.vote_file.save(vote).map_err(RaftError::Disk)?;
+            self.state_writer.save_vote(Vote { term: state.term, node: state.vote });
         }
         let messages = ready.take_messages();
         let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
@@ -382,7 +479,7 @@ impl RaftNode {
         }
         let entries = ready.take_entries();
         let last_index = entries.last().map_or(0, |entry| entry.index);
-        self.raft.mut_store().append(&entries)?;
+        self.raft.mut_store().append(&entries);
         let unapplied = self.apply_queue.filter_unapplied(entries);
         if let Some(first) = unapplied.first() {
             self.outgoing.discard_from(first.index);
@@ -394,7 +491,9 @@ impl RaftNode {
         self.apply_queue.enqueue(unapplied);
         self.outgoing.hold_until_durable(ready.number(), last_index, ready.take_persisted_messages());
         self.raft.advance_append_async(ready);
-        self.config_store.apply(&committed_entries, &mut self.raft)?;
+        if self.config_store.apply(&committed_entries, &mut self.raft)? {
+            self.state_writer.save_config(&self.config_store.config);
+        }
         self.raft.advance_apply();
         for node in snapshot_recipients {
             // A `MsgSnapshot` carries no snapshot data. Reporting a failure makes raft-rs resend the message
@@ -421,14 +520,17 @@ impl RaftNode {
     /// Takes the messages that are ready to send.
     ///
     /// A node exits if its disk fills up. Entries for a node with a nearly full disk are therefore dropped,
-    /// as long as the other nodes can form a quorum.
+    /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let report = self.report;
-        let mut messages: Vec<_> =
-            self.outgoing.take().map(|message| RaftMessage::new(message, report)).collect();
-        messages.retain(|message| {
-            !(message.has_entries() && self.is_disk_low(message.to()) && self.quorum_has_disk_space())
-        });
+        let sendable = self.outgoing.take(|message| self.state_writer.may_send(message));
+        let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
+        let must_not_store =
+            |node| self.is_disk_stalled(node) || self.is_disk_low(node) && self.quorum_has_disk_space();
+        for message in messages.extract_if(.., |it| it.has_entries() && must_not_store(it.to())).collect::<Vec<_>>() {
+            // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
+            self.raft.report_unreachable(message.to());
+        }
         messages
     }
 
@@ -438,7 +540,7 @@ impl RaftNode {
         self.raft.raft.raft_log.committed
     }
 
-    /// The id of the entry at `index`; `None` if there is no such entry or it cannot be read.
+    /// The id of the entry at `index`; `None` if there is no such entry.
     #[must_use]
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.raft.store().log_id(index).ok()
@@ -458,6 +560,18 @@ impl RaftNode {
 
     /// Starts transferring leadership to node `to` (Ongaro's dissertation, section 3.10).
     pub fn transfer_leader(&mut self, to: u64) {
-        self.raft.transfer_leader(to);
+        if !self.is_disk_stalled(to) {
+            self.raft.transfer_leader(to);
+        }
+    }
+
+    pub(super) fn is_transferring(&self) -> bool {
+        self.raft.raft.lead_transferee.is_some()
+    }
+
+    /// Stops leading without a successor. The other nodes hold an election.
+    pub(super) fn step_down(&mut self) {
+        let term = self.raft.raft.term;
+        self.raft.raft.become_follower(term, raft::INVALID_ID);
     }
 }

@@ -1,6 +1,6 @@
 //! Work from raft-rs's `Ready`s that cannot be finished immediately.
 //!
-//! Entries wait in the [`ApplyQueue`] while the replica is being rebuilt. Acknowledgements wait in
+//! Entries wait in the [`ApplyQueue`] while the replica is being rebuilt or is busy. Acknowledgements wait in
 //! [`OutgoingMessages`] until the journal has synced.
 
 use std::collections::VecDeque;
@@ -10,6 +10,9 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{RaftError, log};
 use crate::raft::replica::Replica;
+
+/// How many bytes of entries are applied at a time. In between, the node answers heartbeats.
+const APPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Tracks the entries that are in the Raft log but not yet applied to the replica, and those that are applied
 /// but not yet in the log. A leader applies an entry before raft-rs returns it in a `Ready`, whereas a
@@ -50,11 +53,19 @@ impl ApplyQueue {
         self.to_apply.extend(entries);
     }
 
-    /// Applies the queued entries, unless the replica is being rebuilt.
+    /// Whether [`ApplyQueue::apply_to`] would apply an entry.
+    pub(super) fn can_apply_to(&self, replica: &Replica) -> bool {
+        !self.is_drained() && replica.is_ready() && !replica.is_memtable_full()
+    }
+
+    /// Applies some of the queued entries, unless the replica is being rebuilt or has no memory for them.
     pub(super) fn apply_to(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
-        while replica.is_ready()
+        let mut bytes = 0;
+        while bytes < APPLY_BYTES_MAX
+            && self.can_apply_to(replica)
             && let Some(entry) = self.to_apply.pop_front()
         {
+            bytes += entry.data.len();
             let id = log::entry_id(&entry);
             replica
                 .apply_and_append(id, &log::to_journal_payload(&entry))
@@ -115,7 +126,8 @@ impl OutgoingMessages {
         ready_numbers
     }
 
-    pub(super) fn take(&mut self) -> std::vec::Drain<'_, Message> {
-        self.sendable.drain(..)
+    /// Takes the released messages for which `may_send` is true. The others stay.
+    pub(super) fn take(&mut self, may_send: impl Fn(&Message) -> bool) -> impl Iterator<Item = Message> {
+        self.sendable.extract_if(.., move |message| may_send(message))
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
 use bbq_store::{
-    EntryBuilder, Journal, NotifyOn, OpenError, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
+    EntryBuilder, Journal, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
     drop_in_background,
 };
 use bbq_types::{Change, LogId, Timestamp, TokenRows};
@@ -270,6 +270,18 @@ impl Replica {
         let dirty = self.engine.take_dirty();
         self.store.begin_checkpoint(self.last_id(), self.engine.record(), dirty);
         true
+    }
+
+    /// Whether a checkpoint is running and waits for nothing but the disk.
+    pub(super) fn is_checkpoint_writing(&self) -> bool {
+        self.store.checkpoint_running_for().is_some()
+            && self.checkpointed_index <= self.journal.commit_index().min(self.journal.durable_index())
+    }
+
+    /// Whether a follower should apply no entries until the running checkpoint has freed memory. Never true
+    /// while that checkpoint waits for a commit, which may need further entries.
+    pub(super) fn is_memtable_full(&self) -> bool {
+        self.store.pressure() == Pressure::Leases && self.is_checkpoint_writing()
     }
 
     /// Whether a finished checkpoint covers every entry.

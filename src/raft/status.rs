@@ -3,7 +3,7 @@
 //! Only the leader knows every member's progress. A follower reports the configuration and its own log.
 
 use crate::raft::replica::Replica;
-use crate::raft::{ClusterConfig, NodeReport, RaftNode};
+use crate::raft::{ClusterConfig, DiskHealth, NodeReport, RaftNode};
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
@@ -14,6 +14,8 @@ pub struct ClusterStatus {
     /// The index of this node's last entry.
     pub last_index: u64,
     pub commit_index: u64,
+    /// Whether this node's disk is stalled.
+    pub is_disk_stalled: bool,
     /// The status of every member. Empty on a follower that has a leader: followers do not talk to each
     /// other.
     pub nodes: Vec<NodeStatus>,
@@ -27,6 +29,9 @@ pub struct NodeStatus {
     pub match_index: u64,
     /// Whether the node has sent a message recently.
     pub is_reachable: bool,
+    /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
+    /// leader.
+    pub is_catching_up: bool,
     /// Whether the node stays out of elections, because it may have lost the end of its journal.
     pub is_abstaining: bool,
     /// The node's latest report.
@@ -69,7 +74,8 @@ pub(crate) fn record_absence() {
     }
 }
 
-pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
+pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: DiskHealth) -> ClusterStatus {
+    let is_disk_stalled = disk == DiskHealth::Stalled;
     let last_index = replica.last_id().index;
     let Some(raft) = raft else {
         let commit_index = replica.journal.commit_index();
@@ -78,11 +84,12 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> Clus
             leader: None,
             last_index,
             commit_index,
+            is_disk_stalled,
             nodes: Vec::new(),
         };
     };
     let (config, nodes) = (raft.config().clone(), node_statuses(raft).collect());
-    ClusterStatus { leader: raft.leader(), last_index, commit_index: raft.commit_index(), nodes, config }
+    ClusterStatus { leader: raft.leader(), last_index, commit_index: raft.commit_index(), is_disk_stalled, nodes, config }
 }
 
 fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
@@ -94,6 +101,7 @@ fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
             id: node,
             match_index,
             is_reachable,
+            is_catching_up: raft.is_catching_up(node),
             is_abstaining: false,
             report: raft.peer_report(node).unwrap_or_default(),
         }

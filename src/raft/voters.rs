@@ -2,7 +2,9 @@
 //!
 //! Both depend on the peers' replication progress, which only the leader knows.
 
-use crate::raft::{Node, RaftNode, Role};
+use std::collections::VecDeque;
+
+use crate::raft::{DiskHealth, Node, RaftNode, Role};
 
 /// Whether the other nodes have disk space. The leader uses it to decide how to reject publishes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,31 +18,73 @@ pub(crate) enum PeerDiskSpace {
     Exhausted,
 }
 
-/// The maximum number of entries by which a learner may lag behind the leader and still be promoted.
-const LEARNER_LAG_MAX: u64 = 1000;
+/// A node is catching up if it lacks an entry that was committed this many ticks ago. Unlike a number of
+/// entries, a time does not depend on their size.
+const LAG_TICKS_MAX: usize = 10;
 
-/// The best voter to take over as leader. Prefers voters that are reachable, then those with disk space,
+/// The commit index at each of the last [`LAG_TICKS_MAX`] ticks.
+#[derive(Default)]
+pub(super) struct RecentCommits(VecDeque<u64>);
+
+impl RecentCommits {
+    pub(super) fn record(&mut self, commit_index: u64) {
+        if self.0.len() == LAG_TICKS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(commit_index);
+    }
+
+    pub(super) fn oldest(&self) -> u64 {
+        self.0.front().copied().unwrap_or_default()
+    }
+}
+
+/// The other voters whose disks are not stalled.
+fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
+    raft.config().voters.iter().copied().filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node))
+}
+
+/// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those with disk space,
 /// and then the one with the longest log.
-pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
-    let peers = raft.config().voters.iter().copied().filter(|&node| node != raft.id());
-    let ranked = peers.filter_map(|node| {
+fn best_of(raft: &RaftNode, nodes: impl Iterator<Item = u64>) -> Option<u64> {
+    let ranked = nodes.filter_map(|node| {
         raft.progress(node).map(|(matched, reachable)| ((reachable, !raft.is_disk_low(node), matched), node))
     });
     ranked.max().map(|(_, node)| node)
+}
+
+/// The best voter to take over as leader.
+pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
+    best_of(raft, candidates(raft))
+}
+
+/// Whether the other voters can elect a leader and commit entries without this node.
+pub(super) fn others_have_quorum(raft: &RaftNode) -> bool {
+    candidates(raft).filter(|&node| raft.is_reachable(node)).count() > raft.config().voters.len() / 2
+}
+
+/// A voter whose disk is evidently better than that of this leader, which has stalled at `durable_index`: it
+/// has stored what the leader could not, and has not stalled recently. If all disks are slow, there is none.
+pub(super) fn faster_voter(raft: &RaftNode, durable_index: u64) -> Option<u64> {
+    let required_index = raft.last_index().min(durable_index + 1);
+    let is_faster = |node: &u64| {
+        raft.peer_report(*node).is_some_and(|report| report.disk_health == DiskHealth::Responsive)
+            && raft.progress(*node).is_some_and(|(matched, reachable)| reachable && matched >= required_index)
+    };
+    best_of(raft, candidates(raft).filter(is_faster))
 }
 
 /// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
 /// available than one, because both must be up.
 pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
     let config = raft.config();
-    let last_index = raft.last_index();
     // The learner must have the entry that made it a learner. An acknowledgement from before it lost its data
     // cannot reach that far.
     let is_caught_up = |node: &&Node| {
         config.learners.contains(&node.id)
-            && raft.progress(node.id).is_some_and(|(matched, reachable)| {
-                reachable && matched >= config.index && matched + LEARNER_LAG_MAX >= last_index
-            })
+            && !raft.is_catching_up(node.id)
+            && !raft.is_disk_stalled(node.id)
+            && raft.progress(node.id).is_some_and(|(matched, reachable)| reachable && matched >= config.index)
     };
     let mut caught_up: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
     if (config.voters.len() + caught_up.len()).is_multiple_of(2) {

@@ -26,6 +26,8 @@ pub enum Phase {
     Leaderless,
     /// A cluster member that is getting its data from the other nodes.
     Repairing,
+    /// The disk has stopped completing writes.
+    DiskStalled,
     /// Accepting calls.
     Ready,
     /// Finishing calls in flight and rejecting new ones.
@@ -42,6 +44,7 @@ impl Phase {
             Self::Starting => "starting",
             Self::Leaderless => "no leader",
             Self::Repairing => "waiting for a snapshot",
+            Self::DiskStalled => "disk stalled",
             Self::Ready => "ready",
             Self::Draining => "draining",
             Self::Failed => "failed",
@@ -150,12 +153,7 @@ pub fn router(readiness: Readiness, metrics: MetricsSources) -> Router {
 
 async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoResponse {
     let phase = readiness.phase();
-    let code = match phase {
-        Phase::Ready => StatusCode::OK,
-        Phase::Starting | Phase::Leaderless | Phase::Repairing | Phase::Draining | Phase::Failed => {
-            StatusCode::SERVICE_UNAVAILABLE
-        }
-    };
+    let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, format!("{}\n", phase.as_str()))
 }
 

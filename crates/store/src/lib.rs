@@ -41,7 +41,7 @@ pub use encoding::entry::EntryBuilder;
 pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use journal::{
-    ClusterConfigFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote,
+    CatchUpReader, EntryBatch, ClusterConfigFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote,
     VoteFile,
 };
 pub use memtable::drop_in_background;

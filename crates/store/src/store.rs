@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_types::{
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
 use crate::encoding::to_u64;
-use crate::env::{Disk, Env, OsEnv};
+use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
 use crate::memtable::{Memtable, MemtableLookup, drop_in_background};
@@ -202,6 +203,18 @@ impl Store {
     #[must_use]
     pub fn checkpoint_running_for(&self) -> Option<Duration> {
         self.frozen.as_ref().map(|(_, started)| started.elapsed())
+    }
+
+    /// A number that changes whenever the checkpoint thread finishes a step of its work.
+    #[must_use]
+    pub fn checkpoint_steps(&self) -> u64 {
+        self.shared.checkpoint_steps.load(Ordering::Relaxed)
+    }
+
+    /// Starts threads in the store's environment.
+    #[must_use]
+    pub fn threads(&self) -> Arc<dyn Threads> {
+        Arc::clone(&self.shared.threads)
     }
 
     fn frozen_memtable(&self) -> Option<&Memtable> {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -248,6 +249,7 @@ impl CheckpointWorker {
     }
 
     async fn yield_point(&self) {
+        self.shared.checkpoint_steps.fetch_add(1, Ordering::Relaxed);
         yield_point(&self.state.threads).await;
     }
 
@@ -295,7 +297,8 @@ impl CheckpointWorker {
         let mut plan = Plan::new(&self.state, &dirty)?;
         plan.config_index = config_index;
         let dirty = dirty.queues;
-        let mut packer = plan::ChunkPacker::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
+        let writer = BlobWriter::new(&self.state, self.options.blob_file_bytes());
+        let mut packer = plan::ChunkPacker::new(writer.counting(&self.shared.checkpoint_steps));
         let changed_queues =
             memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
         for id in changed_queues.collect::<BTreeSet<_>>() {

@@ -6,6 +6,7 @@
 //!
 //! Invariant: indexes are consecutive and terms never decrease.
 
+mod catch_up;
 mod free;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
@@ -26,6 +27,7 @@ use std::thread::JoinHandle;
 
 use bbq_types::LogId;
 use bytes::Bytes;
+pub use catch_up::{CatchUpReader, EntryBatch};
 pub(crate) use free::{FreeSegments, is_free_segment};
 pub use inspect::JournalSummary;
 pub(crate) use inspect::{JournalScan, summarize, verify};
@@ -236,6 +238,18 @@ impl Journal {
     /// As [`Journal::read`].
     pub fn replay(&self, from: u64) -> io::Result<Replay> {
         self.read(from).map(Replay::from_records)
+    }
+
+    /// The id of the entry before the oldest one, followed by that of the first entry of each later term.
+    /// Entries that are not durable yet must all have the same term. Blocking.
+    ///
+    /// # Errors
+    /// If a segment is damaged or cannot be read.
+    pub fn term_starts(&self) -> Result<Vec<LogId>, crate::OpenError> {
+        let JournalReader { disk, directory, .. } = &self.reader;
+        let read = || replay::term_starts(disk, directory, self.durable, self.last);
+        // A running checkpoint may purge a segment during the read.
+        read().or_else(|_| read()).or_else(|_| read())
     }
 
     /// Whether a truncation is not yet durable.

@@ -17,6 +17,18 @@ use super::segment;
 use crate::OpenError;
 use crate::encoding::{entry, to_u64};
 use crate::env::Disk;
+use crate::error::Context as _;
+
+/// The size of the read buffer, and so the most that is read beyond the last record that is needed.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Where a record starts. Records are never overwritten, so a position is valid as long as its segment exists.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Position {
+    segment: segment::SegmentName,
+    offset: usize,
+    index: u64,
+}
 
 /// A decoded journal entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,7 +118,7 @@ impl Records {
         let mut segments = Vec::new();
         let mut segment_end = until;
         for (name, path) in files.into_iter().rev().filter(|(name, _)| name.first < until) {
-            let Some(header) = segment::SegmentHeader::read(&*disk, &path)? else { continue };
+            let header = read_header(&*disk, name, &path)?;
             segments.push(Segment { path, header, until: segment_end, end: 0 });
             segment_end = name.first;
             if segment_end <= from {
@@ -123,11 +135,31 @@ impl Records {
         Ok(Self::new(disk, segments, from))
     }
 
+    /// Moves to the first entry, starting at the nearest of the `known` positions before it. Call it before
+    /// the first read.
+    pub(super) fn skip_to_nearest(&mut self, known: &VecDeque<Position>) -> Result<(), OpenError> {
+        let Some(segment) = self.segments.pop_front() else { return Ok(()) };
+        let usable = known.iter().filter(|it| it.segment == segment.header.name && it.index <= self.from);
+        let nearest = usable.max_by_key(|position| position.index).copied();
+        let mut current = SegmentReader::new(&*self.disk, segment, nearest)?;
+        while current.next_index < self.from {
+            current.read_record()?;
+        }
+        self.current = Some(current);
+        Ok(())
+    }
+
+    /// The position after the last record that was read or skipped.
+    pub(super) fn position(&self) -> Option<Position> {
+        let SegmentReader { segment, offset, next_index, .. } = self.current.as_ref()?;
+        Some(Position { segment: segment.header.name, offset: *offset, index: *next_index })
+    }
+
     fn read_next(&mut self) -> Result<Option<(LogId, Bytes)>, OpenError> {
         loop {
             let Some(current) = &mut self.current else {
                 let Some(segment) = self.segments.pop_front() else { return Ok(None) };
-                self.current = Some(SegmentReader::new(&*self.disk, segment)?);
+                self.current = Some(SegmentReader::new(&*self.disk, segment, None)?);
                 continue;
             };
             if current.next_index == current.segment.until {
@@ -169,11 +201,13 @@ impl Iterator for Records {
 }
 
 impl SegmentReader {
-    fn new(disk: &dyn Disk, segment: Segment) -> Result<Self, OpenError> {
-        let reader = disk.reader(&segment.path, segment::position(segment::HEADER_BYTES));
+    /// Opens `segment` at `start`, or at its first record.
+    fn new(disk: &dyn Disk, segment: Segment, start: Option<Position>) -> Result<Self, OpenError> {
+        let first = (segment::HEADER_BYTES, segment.header.name.first);
+        let (offset, next_index) = start.map_or(first, |start| (start.offset, start.index));
+        let reader = disk.reader(&segment.path, segment::position(offset));
         let reader = reader.map_err(|source| read_error(&segment, source))?;
-        let (reader, next_index) = (BufReader::with_capacity(256 << 10, reader), segment.header.name.first);
-        Ok(Self { reader, segment, offset: segment::HEADER_BYTES, next_index })
+        Ok(Self { reader: BufReader::with_capacity(BUFFER_BYTES, reader), segment, offset, next_index })
     }
 
     fn read_record(&mut self) -> Result<(LogId, Bytes), OpenError> {
@@ -186,9 +220,9 @@ impl SegmentReader {
             return Err(self.corrupt(RECORD_CHANGED));
         };
         // The length is not verified yet, so cap the allocation.
-        let payload = self.reader.by_ref().take(to_u64(header.payload_bytes));
+        let mut payload = self.reader.by_ref().take(to_u64(header.payload_bytes));
         bytes.reserve(header.payload_bytes.min(1 << 20));
-        std::io::copy(&mut { payload }, &mut bytes).map_err(|source| read_error(&self.segment, source))?;
+        payload.read_to_end(&mut bytes).map_err(|source| read_error(&self.segment, source))?;
         if segment::record_checksum(&bytes, self.segment.header.salt) != header.crc {
             return Err(self.corrupt(RECORD_CHANGED));
         }
@@ -210,6 +244,48 @@ impl fmt::Debug for SegmentReader {
             .field("offset", &self.offset)
             .finish_non_exhaustive()
     }
+}
+
+/// Reads the header of a segment that holds durable entries, or is the oldest.
+fn read_header(disk: &dyn Disk, name: segment::SegmentName, path: &Path) -> io::Result<segment::SegmentHeader> {
+    let header = segment::SegmentHeader::read(disk, path)?.filter(|header| header.name == name);
+    let reason = || format!("the header of {} is damaged", path.display());
+    header.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, reason()))
+}
+
+/// The id of the entry before the oldest one, followed by that of the first entry of each later term.
+/// `last` is the journal's last entry, and any entries after index `durable` must have its term.
+///
+/// The headers give the term before each segment, so only segments in which the term changes are read.
+pub(super) fn term_starts(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    durable: u64,
+    last: LogId,
+) -> Result<Vec<LogId>, OpenError> {
+    let mut files = segment::list(&**disk, directory).context("list", directory)?;
+    segment::take_superseded(&mut files);
+    files.truncate(files.partition_point(|(name, _)| name.first <= durable).max(1));
+    let mut segments = Vec::new();
+    let mut next = LogId { term: last.term, index: durable + 1 };
+    for (name, path) in files.into_iter().rev() {
+        let header = read_header(&**disk, name, &path).context("read", &path)?;
+        segments.push((Segment { path, header, until: next.index, end: 0 }, next.term));
+        next = LogId { term: header.prev_term, index: name.first };
+    }
+    let mut term = next.term;
+    let mut starts = vec![LogId { term, index: next.index.saturating_sub(1) }];
+    for (segment, last_term) in segments.into_iter().rev() {
+        let mut records = Records::new(Arc::clone(disk), vec![segment], 0);
+        while term < last_term
+            && let Some((id, _)) = records.next().transpose()?
+        {
+            starts.extend((id.term > term).then_some(id));
+            term = id.term;
+        }
+    }
+    starts.extend((term < last.term).then(|| LogId { term: last.term, index: last.index.min(durable + 1) }));
+    Ok(starts)
 }
 
 fn read_error(segment: &Segment, error: io::Error) -> OpenError {

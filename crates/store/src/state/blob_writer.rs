@@ -3,6 +3,7 @@
 //! Invariant: rows reach sled in the order of the `put` calls, and only after their blob file is durable.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{BYTES_PER_FLUSH, StateDb, chunk_key};
 use crate::ReadError;
@@ -28,6 +29,7 @@ pub(crate) struct BlobWriter<'a> {
     buffered_bytes: usize,
     /// Bytes written to sled since the last `StateDb::flush`.
     unflushed_bytes: usize,
+    flushes: Option<&'a AtomicU64>,
 }
 
 enum RowValue {
@@ -45,7 +47,13 @@ impl<'a> BlobWriter<'a> {
             values: Vec::new(),
             buffered_bytes: 0,
             unflushed_bytes: 0,
+            flushes: None,
         }
+    }
+
+    /// Increments `flushes` after each flush.
+    pub(crate) fn counting(self, flushes: &'a AtomicU64) -> Self {
+        Self { flushes: Some(flushes), ..self }
     }
 
     /// Buffers a row. The length of `key` selects the `chunks` or the `parts` tree.
@@ -83,6 +91,9 @@ impl<'a> BlobWriter<'a> {
                 self.state.flush()?;
                 self.unflushed_bytes = 0;
             }
+        }
+        if let Some(flushes) = self.flushes {
+            flushes.fetch_add(1, Ordering::Relaxed);
         }
         self.values.clear();
         self.buffered_bytes = 0;

@@ -18,6 +18,7 @@ pub(crate) mod sweep;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -420,6 +421,8 @@ pub(crate) struct SharedStateDb {
     state: RwLock<Result<Arc<StateDb>, String>>,
     pub(crate) threads: Arc<dyn Threads>,
     pub(crate) damage: DamageReporter,
+    /// Counts the steps of the checkpoint thread, which tells a long checkpoint from a hung one.
+    pub(crate) checkpoint_steps: AtomicU64,
     /// Keeps the directory locked during a swap, and after a failed one.
     _directory: Option<Arc<Directory>>,
 }
@@ -429,6 +432,7 @@ impl SharedStateDb {
         let (threads, directory) = (Arc::clone(&state.threads), state.directory());
         Self {
             state: RwLock::new(Ok(state)),
+            checkpoint_steps: AtomicU64::new(0),
             threads,
             damage: DamageReporter::default(),
             _directory: directory,
