@@ -20,6 +20,8 @@ use crate::transport::tls;
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
+/// How long a node that has given up leadership waits to hear from its successor.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
 /// The largest accepted difference between a joining node's clock and the leader's.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
@@ -198,6 +200,9 @@ impl ClusterAdmin {
                 .await
                 .is_ok()
             {
+                // The election may need this node's vote, so a shutdown must not go on before it is over.
+                let has_successor = route.wait_for(|route| matches!(route, Route::Forward(_)));
+                _ = timeout(ELECTION_WAIT, has_successor).await;
                 return Ok(());
             }
         }
@@ -260,13 +265,18 @@ impl service::ClusterControl for ClusterAdmin {
                     },
                     disk_free_bytes: peer.map_or(0, |node| node.report.disk_free),
                     disk_low: peer.is_some_and(|node| node.report.disk_low),
-                    disk_stalled: peer.is_some_and(|node| node.report.disk_health == raft::DiskHealth::Stalled),
+                    disk_stalled: peer
+                        .is_some_and(|node| node.report.disk_health == raft::DiskHealth::Stalled),
                     catching_up: peer.is_some_and(|node| node.is_catching_up),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                 }
             };
             let nodes = status.config.nodes.iter().map(node).collect();
-            Ok(proto::GetClusterResponse { nodes, commit_index: status.commit_index, disk_stalled: status.is_disk_stalled })
+            Ok(proto::GetClusterResponse {
+                nodes,
+                commit_index: status.commit_index,
+                disk_stalled: status.is_disk_stalled,
+            })
         })
     }
 

@@ -65,7 +65,7 @@ pub type OnAddresses = Box<dyn Fn(&[String]) + Send + Sync>;
 pub struct Hooks {
     /// Builds the service stack whenever this node becomes the leader.
     pub build_stack: BuildStack,
-    /// Receives the members' addresses whenever the cluster configuration changes.
+    /// Receives the members' addresses whenever the cluster configuration changes. May block.
     pub on_addresses: OnAddresses,
 }
 
@@ -84,6 +84,7 @@ pub struct Cluster {
     route: watch::Sender<Route>,
     /// The value of the `bbq-nodes` response header.
     nodes_header: watch::Sender<Option<HeaderValue>>,
+    is_disk_stalled: watch::Sender<bool>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
     stopping: CancellationToken,
@@ -107,6 +108,7 @@ impl Cluster {
             hooks,
             route: watch::Sender::new(Route::NoLeader),
             nodes_header: watch::Sender::default(),
+            is_disk_stalled: watch::Sender::default(),
             node: Mutex::default(),
             stopping: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
@@ -140,6 +142,12 @@ impl Cluster {
     #[must_use]
     pub fn route(&self) -> watch::Receiver<Route> {
         self.route.subscribe()
+    }
+
+    /// Subscribes to whether this node's disk has stopped completing writes.
+    #[must_use]
+    pub fn is_disk_stalled(&self) -> watch::Receiver<bool> {
+        self.is_disk_stalled.subscribe()
     }
 
     fn lock_node(&self) -> MutexGuard<'_, Option<NodeHandle>> {
@@ -233,12 +241,16 @@ impl Cluster {
         let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
         let (table, tokens) = (Arc::clone(&self.authenticator.table), handle.tokens.clone());
         let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
+        let is_disk_stalled = handle.is_disk_stalled.clone();
         *self.lock_node() = Some(handle);
         if self.stopping.is_cancelled() {
             self.send_command(NodeCommand::Stop);
         }
-        let watch_task =
-            AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).watch_node(leadership, config)));
+        let watch_task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).watch_node(
+            leadership,
+            config,
+            is_disk_stalled,
+        )));
         let mut node_run = std::pin::pin!(node.run());
         let (exit, snapshot) = tokio::select! {
             exit = &mut node_run => (exit, None),
@@ -296,10 +308,13 @@ impl Cluster {
         self: Arc<Self>,
         leadership: watch::Receiver<Leadership>,
         config: watch::Receiver<ClusterConfig>,
+        is_disk_stalled: watch::Receiver<bool>,
     ) {
         tokio::join!(
             self.watch_leadership(leadership.clone()),
-            self.watch_config(config),
+            self.watch_config(config.clone()),
+            self.save_members(config),
+            self.watch_disk(is_disk_stalled),
             self.check_membership_while_leaderless(leadership),
             repair::watch_old_files(self.data_dir()),
         );
@@ -363,17 +378,40 @@ impl Cluster {
             let current = config.borrow_and_update().clone();
             if current.cluster_id != 0 {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
-                let (directory, members) = (self.data_dir(), current.nodes.clone());
                 self.peers.set_config(current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
-                (self.hooks.on_addresses)(&addresses);
-                let saved =
-                    tokio::task::spawn_blocking(move || Membership::update_members(&directory, members));
+            }
+            if config.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Writes the list of members to the files that hold a copy. Nothing waits for this, as the disk may hang.
+    async fn save_members(self: &Arc<Self>, mut config: watch::Receiver<ClusterConfig>) {
+        loop {
+            let members = config.borrow_and_update().nodes.clone();
+            if !members.is_empty() {
+                let cluster = Arc::clone(self);
+                let saved = tokio::task::spawn_blocking(move || {
+                    let addresses: Vec<_> = members.iter().map(|node| node.address.clone()).collect();
+                    (cluster.hooks.on_addresses)(&addresses);
+                    Membership::update_members(&cluster.data_dir(), members)
+                });
                 if let Ok(Err(error)) = saved.await {
                     tracing::warn!("cannot save the list of members: {error:#}");
                 }
             }
             if config.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn watch_disk(&self, mut is_stalled: watch::Receiver<bool>) {
+        loop {
+            self.is_disk_stalled.send_replace(*is_stalled.borrow_and_update());
+            if is_stalled.changed().await.is_err() {
                 return;
             }
         }

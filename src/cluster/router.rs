@@ -85,13 +85,16 @@ impl Router {
                 Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
-                // Forward a call only if no other node has forwarded it already. A node that forwarded a call
-                // here by mistake will learn of the new leader by itself.
                 Route::Forward(forwarder) if !is_forwarded => {
                     return forwarder.send(&self.cluster.authenticator, request).await;
                 }
                 Route::Repairing(message) => return retry_elsewhere_response(&no_leader(&message)),
-                Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
+                // Another node forwarded the call here by mistake. It is about to learn of the new leader, so
+                // the client's retry succeeds.
+                Route::Forward(_) => {
+                    return retry_elsewhere_response(&no_leader("the leader has changed; try again"));
+                }
+                Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
                 return retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await));

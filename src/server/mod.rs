@@ -222,7 +222,7 @@ pub async fn run(
     };
     first_start::write_web_url(&config, web.as_deref())?;
 
-    tasks.spawn(track_readiness(route.clone(), readiness.clone()));
+    tasks.spawn(track_readiness(route.clone(), cluster.is_disk_stalled(), readiness.clone()));
     if is_new_member {
         tokio::select! {
             () = async { while cluster.config().cluster_id == 0 && route.changed().await.is_ok() {} } => {}
@@ -295,17 +295,26 @@ fn stack_builder(
     })
 }
 
-/// Keeps `/readyz` current: a node is ready if it is the leader or can forward to one.
-async fn track_readiness(mut route: watch::Receiver<Route>, readiness: Readiness) {
+/// Keeps `/readyz` current: a node is ready if it is the leader or can forward to one, and its disk
+/// works.
+async fn track_readiness(
+    mut route: watch::Receiver<Route>,
+    mut is_disk_stalled: watch::Receiver<bool>,
+    readiness: Readiness,
+) {
     loop {
+        let is_stalled = *is_disk_stalled.borrow_and_update();
         let phase = match &*route.borrow_and_update() {
-            Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Repairing(_) => Phase::Repairing,
+            _ if is_stalled => Phase::DiskStalled,
+            Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
         };
         readiness.set_unless_stopping(phase);
-        if route.changed().await.is_err() {
-            return std::future::pending().await;
+        tokio::select! {
+            Ok(()) = route.changed() => {}
+            Ok(()) = is_disk_stalled.changed() => {}
+            else => return std::future::pending().await,
         }
     }
 }
