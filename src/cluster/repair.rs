@@ -260,11 +260,12 @@ fn finish(root: &Path, cause: Cause) -> io::Result<()> {
     fs::File::open(root)?.sync_all()
 }
 
-/// Cancels a repair that has not touched the node's data yet. Blocks.
+/// Ends any repair that has begun, and keeps the files that it has set aside. Blocks.
 pub(super) fn cancel(root: &Path) -> io::Result<()> {
-    let pending = [Cause::Damage, Cause::Divergence].map(|cause| cause.pending_directory(root));
-    let mut unused = pending.iter().flatten().filter(|directory| !store::has_data(directory));
-    unused.try_for_each(|directory| remove_if_present(directory))
+    [Cause::Damage, Cause::Divergence].into_iter().try_for_each(|cause| match cause.pending_directory(root) {
+        Some(pending) if store::has_data(&pending) => finish(root, cause),
+        pending => pending.as_deref().map_or(Ok(()), remove_if_present),
+    })
 }
 
 fn remove_if_present(directory: &Path) -> io::Result<()> {

@@ -62,6 +62,25 @@ pub struct RaftMessage {
     pub(super) report: NodeReport,
     /// The leader's clock; zero if the sender is not the leader.
     leader_time: Timestamp,
+    /// If set, `message` holds only the sender, the recipient and the sender's term, and is not for raft-rs.
+    pub(super) probe: Option<Probe>,
+}
+
+/// Asks a peer where its log ends, or answers that. See [`Abstention`](super::abstention::Abstention).
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Probe {
+    /// Chosen by the node that asks, and repeated in the response.
+    #[prost(uint64, tag = "1")]
+    pub(super) nonce: u64,
+    #[prost(bool, tag = "2")]
+    pub(super) is_response: bool,
+    #[prost(uint64, tag = "3")]
+    pub(super) last_term: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) last_index: u64,
+    /// In a leader's response, the last index that the asking node has acknowledged to it.
+    #[prost(uint64, optional, tag = "5")]
+    pub(super) match_index: Option<u64>,
 }
 
 /// The encoding of a [`RaftMessage`]. Tags 1 to 14 hold fields of the raft-rs `Message`.
@@ -99,6 +118,8 @@ struct WireMessage {
     priority: i64,
     #[prost(uint64, tag = "15")]
     leader_time: u64,
+    #[prost(message, optional, tag = "30")]
+    probe: Option<Probe>,
     #[prost(uint32, tag = "16")]
     feature_version: u32,
     #[prost(bool, tag = "17")]
@@ -135,7 +156,12 @@ struct WireSnapshot {
 
 impl RaftMessage {
     pub(super) fn new(message: Message, report: NodeReport) -> Self {
-        Self { message, report, leader_time: Timestamp::default() }
+        Self { message, report, leader_time: Timestamp::default(), probe: None }
+    }
+
+    /// A probe or its response. `header` gives the sender, the recipient and the term.
+    pub(super) fn probe(header: Message, probe: Probe, report: NodeReport) -> Self {
+        Self { probe: Some(probe), ..Self::new(header, report) }
     }
 
     /// A local notification that node `from` closed its connection, usually because its process exited.
@@ -175,6 +201,11 @@ impl RaftMessage {
     #[must_use]
     pub fn has_entries(&self) -> bool {
         !self.message.entries.is_empty()
+    }
+
+    /// Whether the sender is campaigning.
+    pub(super) fn is_vote_request(&self) -> bool {
+        matches!(self.message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
     }
 
     /// Encodes the message for the wire.
@@ -219,6 +250,7 @@ impl RaftMessage {
             context: self.message.context.clone(),
             priority,
             leader_time: self.leader_time.0,
+            probe: self.probe,
             feature_version: self.report.feature_version,
             disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
@@ -233,7 +265,9 @@ impl RaftMessage {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
-        message.set_msg_type(peer_message_type(wire.kind)?);
+        if wire.probe.is_none() {
+ message.set_msg_type(peer_message_type(wire.kind)?);
+}
         (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
         (message.log_term, message.index) = (wire.log_term, wire.index);
         (message.commit, message.commit_term) = (wire.commit, wire.commit_term);
@@ -258,7 +292,25 @@ impl RaftMessage {
             },
             version: Version::from_wire(wire.version),
         };
-        Some(Self { message, report, leader_time: Timestamp(wire.leader_time) })
+        let is_valid = wire.probe.is_some() || is_well_formed(&message);
+        is_valid.then_some(Self { message, report, leader_time: Timestamp(wire.leader_time), probe: wire.probe })
+    }
+}
+
+/// Whether `message` meets the assumptions that raft-rs and the journal assert.
+fn is_well_formed(message: &Message) -> bool {
+    match message.get_msg_type() {
+        MessageType::MsgReadIndex => message.term == 0 && message.entries.len() == 1,
+        // raft-rs takes a message without a term for a local one.
+        _ if message.term == 0 => false,
+        MessageType::MsgAppend => {
+            let previous = LogId { term: message.log_term, index: message.index };
+            let last = message.entries.iter().map(log::entry_id).try_fold(previous, |previous, id| {
+                (id.term >= previous.term && Some(id.index) == previous.index.checked_add(1)).then_some(id)
+            });
+            last.is_some_and(|last| last.term <= message.term)
+        }
+        _ => true,
     }
 }
 
@@ -302,7 +354,7 @@ mod tests {
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
 
-        let mut message = Message { to: 1, from: 2, reject: true, reject_hint: 4, ..Message::default() };
+        let mut message = Message { to: 1, from: 2, term: 3, reject: true, reject_hint: 4, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.term, metadata.index) = (5, 6);
@@ -310,6 +362,20 @@ mod tests {
         let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9, disk_health: DiskHealth::Stalled, version: Version([1, 20, 300]) };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
+    }
+
+    #[test]
+    fn an_append_whose_entries_do_not_follow_each_other_is_rejected() {
+        let decodes = |ids: &[(u64, u64)]| {
+            let mut message = Message { term: 3, log_term: 2, index: 7, ..Message::default() };
+            message.set_msg_type(MessageType::MsgAppend);
+            message.entries = ids.iter().map(|&(term, index)| Entry { term, index, ..Entry::default() }).collect();
+            RaftMessage::decode(RaftMessage::new(message, NodeReport::default()).encode().into()).is_some()
+        };
+        assert!(decodes(&[(2, 8), (3, 9)]));
+        for ids in [&[(2, 9)][..], &[(1, 8)], &[(4, 8)], &[(3, 8), (2, 9)], &[(2, 8), (2, 8)]] {
+            assert!(!decodes(ids), "{ids:?}");
+        }
     }
 
     #[test]

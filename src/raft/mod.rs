@@ -9,6 +9,7 @@
 //! sent and what a checkpoint may contain. If a new leader overwrites uncommitted entries, the node truncates
 //! its journal and rebuilds its state from the last checkpoint.
 
+mod abstention;
 mod config;
 mod config_store;
 mod driver;

@@ -16,11 +16,12 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use tokio::sync::Notify;
 
+use super::abstention::{Abstention, PROBE_TICKS};
 use super::config_store::ConfigStore;
 use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::log::{self, Log};
 use super::logger;
-use super::message::{NodeReport, RaftMessage, Version};
+use super::message::{NodeReport, Probe, RaftMessage, Version};
 use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
 use super::pending::{ApplyQueue, OutgoingMessages};
 use super::state_writer::StateWriter;
@@ -48,6 +49,12 @@ pub struct RaftNode {
     recent_commits: RecentCommits,
     config_store: ConfigStore,
     peers: PeerTracker,
+    /// Set while this node's journal may have lost its tail.
+    abstention: Option<Abstention>,
+    /// Probes and their responses that wait for `take_messages`.
+    probes: Vec<RaftMessage>,
+    /// The commit index that the journal had recorded before this start.
+    recorded_commit_index: u64,
     /// An error that was detected in `step`. The next call to `advance` returns it.
     fatal_error: Option<RaftError>,
     report: NodeReport,
@@ -95,13 +102,19 @@ impl RaftNode {
             check_quorum: true,
             ..Config::default()
         };
+        let (doubtful_tail, last) = (replica.journal.doubtful_tail(), replica.last_id());
+        let lost_entries = doubtful_tail.filter(|floor| *floor > last);
         let mut node = Self {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
             state_writer: StateWriter::start(&spawner, vote_file, config_file)?,
             wake: spawner.wake,
             recent_commits: RecentCommits::default(),
             config_store,
-            peers: PeerTracker::new(replica.journal.torn_tail()),
+            peers: PeerTracker::new(),
+            abstention: doubtful_tail.map(|floor| Abstention::new(floor, seed)),
+            probes: Vec::new(),
+            // After a loss, entries from before a truncation may have reappeared.
+            recorded_commit_index: if lost_entries.is_some() { 0 } else { replica.journal.recorded_commit_index() },
             fatal_error: None,
             report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
@@ -111,6 +124,9 @@ impl RaftNode {
             confirmed_read_id: 0,
         };
         if node.config().voters == [id] {
+            if let Some(floor) = lost_entries {
+                return Err(RaftError::LostEntries { acknowledged: floor.index, last: last.index });
+            }
             // The only voter need not wait for an election timeout.
             node.raft.campaign()?;
         }
@@ -123,13 +139,91 @@ impl RaftNode {
         self.recent_commits.record(self.commit_index());
         // The time that its own disk takes does not count towards a node's election timeout.
         let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
-        if !self.peers.must_abstain() && (!waits_for_disk || self.term_if_leader().is_some()) {
+        if !waits_for_disk || self.term_if_leader().is_some() {
             self.election.tick(&mut self.raft);
+        }
+        let nonce = self.abstention.as_ref().map(Abstention::nonce);
+        if let Some(nonce) = nonce.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
+            let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
+            let probes: Vec<_> = peers.map(|to| self.probe(to, Probe { nonce, ..Probe::default() })).collect();
+            self.probes.extend(probes);
         }
     }
 
+    fn probe(&self, to: u64, probe: Probe) -> RaftMessage {
+        let header = Message { to, from: self.id(), term: self.raft.raft.term, ..Message::default() };
+        RaftMessage::probe(header, probe, self.report)
+    }
+
+    /// Answers a peer's probe, or takes note of the response to this node's.
+    fn on_probe(&mut self, Message { from, term, .. }: Message, probe: Probe) {
+        let own_last = self.last_id();
+        if !probe.is_response {
+            self.peers.on_probe(from);
+            let match_index = self.progress(from).map(|(matched, _)| matched);
+            let response = Probe {
+                is_response: true,
+                last_term: own_last.term,
+                last_index: own_last.index,
+                match_index,
+                ..probe
+            };
+            return self.probes.push(self.probe(from, response));
+        }
+        let Some(abstention) = self.abstention.as_mut().filter(|own| own.nonce() == probe.nonce) else { return };
+        let last = LogId { term: probe.last_term, index: probe.last_index };
+        abstention.on_peer_log(from, last);
+        match probe.match_index.filter(|_| term >= self.raft.raft.term) {
+            // This leader would never send the lost entries again.
+            Some(acknowledged) if acknowledged > own_last.index => {
+                self.fatal_error = Some(RaftError::LostEntries { acknowledged, last: own_last.index });
+            }
+            Some(_) => abstention.on_leader_log(term, last),
+            None => {}
+        }
+    }
+
+    fn last_id(&self) -> LogId {
+        let log = &self.raft.raft.raft_log;
+        LogId { term: log.last_term(), index: log.last_index() }
+    }
+
+    /// Whether this node may help to elect a candidate, possibly itself, whose log ends at `candidate`.
+    fn may_elect(&self, candidate: LogId) -> bool {
+        let ClusterConfig { voters, voters_outgoing, .. } = self.config();
+        let other_voters = voters.iter().chain(voters_outgoing).copied().filter(|voter| *voter != self.id());
+        self.abstention.as_ref().is_none_or(|abstention| abstention.allows(candidate, other_voters))
+    }
+
+    /// Ends the abstention once this node has every committed entry that it may have lost.
+    fn end_abstention_if_caught_up(&mut self, replica: &mut Replica) {
+        let Some(abstention) = &self.abstention else { return };
+        let log = &self.raft.raft.raft_log;
+        let has_target = abstention.target().is_some_and(|LogId { term, index }| {
+            replica.journal.durable_index() >= index && (log.committed >= index || log.match_term(index, term))
+        });
+        if has_target || self.next_log_id(replica).is_some() {
+            tracing::info!("this node has all committed entries, and takes part in elections again");
+            self.abstention = None;
+            replica.journal.clear_doubt();
+        }
+    }
+
+    /// Whether `node`, which may be this node, abstains from elections because of a doubtful journal.
+    #[must_use]
+    pub fn is_abstaining(&self, node: u64) -> bool {
+        if node == self.id() { self.abstention.is_some() } else { self.peers.is_abstaining(node) }
+    }
+
     /// Handles a message from another node. Call [`RaftNode::advance`] afterwards.
-    pub fn step(&mut self, RaftMessage { message, report, .. }: RaftMessage) {
+    pub fn step(&mut self, RaftMessage { message, report, probe, .. }: RaftMessage) {
+        if self.fatal_error.is_some() {
+            return;
+        }
+        if let Some(probe) = probe {
+            self.peers.on_message(message.from, report);
+            return self.on_probe(message, probe);
+        }
         let log = &self.raft.raft.raft_log;
         if let Some(error) = self.detect_data_loss(&message) {
             self.fatal_error = Some(error);
@@ -142,11 +236,14 @@ impl RaftNode {
         let mut append = None;
         match message.get_msg_type() {
             MessageType::MsgUnreachable => return self.on_disconnect(message.from),
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
-                if self.peers.must_abstain() =>
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                if !self.may_elect(LogId { term: message.log_term, index: message.index }) =>
             {
                 return;
             }
+            MessageType::MsgTimeoutNow if !self.may_elect(self.last_id()) => return,
+            // No honest follower acknowledges entries that this leader does not have.
+            MessageType::MsgAppendResponse if message.term == self.raft.raft.term && message.index > log.last_index() => return,
             MessageType::MsgSnapshot => {
                 let snapshot = message.get_snapshot().get_metadata();
                 if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
@@ -198,17 +295,36 @@ impl RaftNode {
     fn detect_data_loss(&self, message: &Message) -> Option<RaftError> {
         let raft = &self.raft.raft;
         let (log, last) = (&raft.raft_log, raft.raft_log.last_index());
+        if message.term < raft.term {
+            return None;
+        }
+        let commit_index = log.committed.max(self.recorded_commit_index).min(last);
+        let conflict = |LogId { term: leader_term, index }| {
+            // Ask raft-rs, not the journal, which may still hold an overwritten entry at this index.
+            let term = log.term(index).ok().filter(|term| *term > 0 && *term != leader_term)?;
+            Some(RaftError::ConflictingCommit { committed: LogId { term, index }, last })
+        };
         match message.get_msg_type() {
             // A heartbeat's commit index never exceeds what the follower has acknowledged.
             MessageType::MsgHeartbeat if message.commit > last => {
                 Some(RaftError::LostEntries { acknowledged: message.commit, last })
             }
-            MessageType::MsgAppend if message.term >= raft.term => {
-                let index = message.index;
-                // Ask raft-rs, not the journal, which may still hold an overwritten entry at this index.
-                let committed_term = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
-                let term = committed_term.filter(|term| *term != message.log_term)?;
-                Some(RaftError::ConflictingCommit { committed: LogId { term, index }, last })
+            MessageType::MsgAppend => {
+                let previous = LogId { term: message.log_term, index: message.index };
+                let ids = [previous].into_iter().chain(message.entries.iter().map(log::entry_id));
+                ids.take_while(|id| id.index <= commit_index).find_map(conflict)
+            }
+            MessageType::MsgSnapshot => {
+                let snapshot = message.get_snapshot().get_metadata();
+                let purged = LogId { term: snapshot.term, index: snapshot.index };
+                match self.abstention.as_ref().map(Abstention::floor) {
+                    _ if purged.index <= commit_index => conflict(purged),
+                    // Installing the snapshot would end the abstention without restoring the lost entries.
+                    Some(floor) if floor > purged.max(self.last_id()) => {
+                        Some(RaftError::LostEntries { acknowledged: floor.index, last })
+                    }
+                    _ => None,
+                }
             }
             _ => None,
         }
@@ -433,6 +549,7 @@ impl RaftNode {
         if self.state_writer.is_idle() {
             replica.journal.commit(applied_index);
         }
+        self.end_abstention_if_caught_up(replica);
         self.raft.mut_store().evict(replica.journal.durable_index(), applied_index);
         Ok(())
     }
@@ -531,6 +648,11 @@ impl RaftNode {
             // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
             self.raft.report_unreachable(message.to());
         }
+        if self.abstention.is_some() && !self.may_elect(self.last_id()) {
+            // The election timer keeps running, because it also makes the node forget a silent leader.
+            messages.retain(|message| !message.is_vote_request());
+        }
+        messages.append(&mut self.probes);
         messages
     }
 

@@ -5,14 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use bbq_store::TornTail;
-
 use super::message::NodeReport;
 
-/// How long a node stays out of elections after finding a torn tail (an incomplete last write) in its
-/// journal. Usually that write was never acknowledged. But the damage may also have hit acknowledged entries,
-/// and then this node's vote could elect a leader that lacks them (§5.4.1).
-const ABSTAIN_TICKS: u64 = 100;
 /// The number of ticks without a message after which the leader considers a peer unreachable.
 pub(super) const UNREACHABLE_TICKS: u64 = 5;
 /// The limit that replaces [`UNREACHABLE_TICKS`] on a node that is not the leader. It is longer because such
@@ -44,19 +38,19 @@ pub(super) struct PeerTracker {
     sync_state: SyncState,
     /// Heartbeats since the last append from the leader.
     idle_heartbeats: u32,
-    /// The tick until which the node stays out of elections, unless it catches up earlier.
-    abstain_until_tick: u64,
+    /// The tick of each peer's latest probe. Only a node that abstains from elections sends probes.
+    last_probe: BTreeMap<u64, u64>,
 }
 
 impl PeerTracker {
-    pub(super) fn new(torn_tail: Option<&TornTail>) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             ticks: 0,
             last_contact: BTreeMap::new(),
             reports: BTreeMap::new(),
             sync_state: SyncState::CatchingUp,
             idle_heartbeats: 0,
-            abstain_until_tick: if torn_tail.is_some() { ABSTAIN_TICKS } else { 0 },
+            last_probe: BTreeMap::new(),
         }
     }
 
@@ -96,9 +90,18 @@ impl PeerTracker {
         self.sync_state
     }
 
-    /// Whether the node must neither vote nor campaign; see [`ABSTAIN_TICKS`].
-    pub(super) fn must_abstain(&self) -> bool {
-        self.ticks < self.abstain_until_tick && self.sync_state != SyncState::CaughtUp
+    /// Ticks since startup.
+    pub(super) fn ticks(&self) -> u64 {
+        self.ticks
+    }
+
+    pub(super) fn on_probe(&mut self, node: u64) {
+        self.last_probe.insert(node, self.ticks);
+    }
+
+    /// Whether `node` has recently said that it abstains from elections.
+    pub(super) fn is_abstaining(&self, node: u64) -> bool {
+        self.last_probe.get(&node).is_some_and(|tick| tick + UNREACHABLE_TICKS_NOT_LEADER > self.ticks)
     }
 
     /// Whether `node` sent a message in the last `window_ticks` ticks.

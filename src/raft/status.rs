@@ -102,7 +102,7 @@ fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
             match_index,
             is_reachable,
             is_catching_up: raft.is_catching_up(node),
-            is_abstaining: false,
+            is_abstaining: raft.is_abstaining(node),
             report: raft.peer_report(node).unwrap_or_default(),
         }
     })
