@@ -18,7 +18,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
-use super::voters::{self, PeerDiskSpace, best_transferee, promotable_learners};
+use super::voters::{self, PeerDiskSpace, best_transferee};
 use crate::raft::replica::Replica;
 use crate::raft::{
     ClusterConfig, ConfChange, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions, SyncState,
@@ -239,8 +239,8 @@ impl RaftDriver {
         }
     }
 
-    /// Checks for a stalled disk, and ticks Raft. A leader also finishes joint consensus, promotes learners,
-    /// raises the feature version, and gives up leadership if its disk is stalled or nearly full.
+    /// Checks for a stalled disk, and ticks Raft. A leader also raises the feature version, and gives
+    /// up leadership if its disk is stalled or nearly full.
     pub(crate) fn on_tick(&mut self, replica: &Replica) {
         self.stall_detector.tick(self.disk_progress(replica));
         let disk_health = self.stall_detector.health();
@@ -259,12 +259,6 @@ impl RaftDriver {
         }
         if is_stalled {
             return hand_over(node, replica.journal.durable_index(), self.stall_detector.stalled_ticks());
-        }
-        let config = node.config();
-        let change = if config.is_joint() { Some(Vec::new()) } else { promotable_learners(node) };
-        // A rejected proposal is retried on the next tick.
-        if let Some(change) = change {
-            _ = node.propose(&ConfChange::Members(change));
         }
         if let Some(version) = node.next_feature_version() {
             _ = node.propose(&ConfChange::FeatureVersion(version));

@@ -25,7 +25,7 @@ use super::message::{NodeReport, Probe, RaftMessage, Version};
 use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
 use super::pending::{ApplyQueue, OutgoingMessages};
 use super::state_writer::StateWriter;
-use super::voters::RecentCommits;
+use super::voters::{RecentCommits, promotable_learners};
 use super::worker::Spawner;
 use super::{ClusterConfig, ConfChange, DiskHealth, Node, ProposeError, RaftError, RaftOptions};
 use crate::raft::replica::Replica;
@@ -133,7 +133,8 @@ impl RaftNode {
         Ok(node)
     }
 
-    /// Advances the node's logical clock by one tick (100 ms in production).
+    /// Advances the node's logical clock by one tick (100 ms in production). A leader also finishes joint
+    /// consensus and promotes learners.
     pub fn tick(&mut self) {
         self.peers.tick();
         self.recent_commits.record(self.commit_index());
@@ -141,6 +142,11 @@ impl RaftNode {
         let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
         if !waits_for_disk || self.term_if_leader().is_some() {
             self.election.tick(&mut self.raft);
+        }
+        if self.term_if_leader().is_some() && !waits_for_disk {
+            let change = if self.config().is_joint() { Some(Vec::new()) } else { promotable_learners(self) };
+            // A rejected proposal is retried on the next tick.
+            _ = change.map(|change| self.propose(&ConfChange::Members(change)));
         }
         let nonce = self.abstention.as_ref().map(Abstention::nonce);
         if let Some(nonce) = nonce.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {

@@ -1,24 +1,26 @@
 //! A Raft cluster on a network that drops, delays, reorders and partitions, with nodes that crash and lose
-//! unsynced data.
+//! unsynced data, and with disks that are damaged while their node is down.
 //!
 //! Checks the safety properties of the Raft paper (figure 3): one leader per term, and one committed entry
 //! per index. Also checks that acknowledged entries survive, reads are not stale, and all nodes converge.
+//!
+//! Every node keeps its whole log, so a repaired node starts from an empty disk instead of a snapshot.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq::raft::replica::Replica;
-use bbq::raft::{self, ClusterConfig, FEATURE_VERSION, RaftMessage, RaftNode, RaftOptions};
+use bbq::raft::{self, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions};
 use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::disk::{Bug, Crash, CrashPoint, Image, SimDisk};
+use super::disk::{Bug, Crash, CrashPoint, Damage, Image, SimDisk};
 use super::entries::Entries;
 use super::incarnation::host;
 use super::replicas::options;
@@ -37,6 +39,26 @@ pub struct RaftBugs {
     pub early_acks: bool,
     /// Leaders serve reads without confirming their leadership.
     pub skip_read_index: bool,
+    pub repair: Option<RepairBug>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepairBug {
+    /// A node votes although its journal may have lost its tail.
+    TrustsTail,
+    /// A node with damaged data starts again as a voter with an empty disk.
+    SkipsReset,
+}
+
+/// How far a node with a damaged disk has got.
+#[derive(Clone, Debug)]
+enum Repair {
+    /// The node has not noticed the damage, or expects to catch up from the log.
+    Unnoticed,
+    /// The node waits for a leader to commit its [`ConfChange::Reset`].
+    Requested,
+    /// The entry is committed. The node may start with an empty disk and this configuration.
+    Granted(ClusterConfig),
 }
 
 /// Counts of what happened in a run.
@@ -47,6 +69,8 @@ pub struct Stats {
     pub elections: u64,
     pub crashes: u64,
     pub rebuilt: u64,
+    pub damaged: u64,
+    pub repaired: u64,
     pub trace: u64,
 }
 
@@ -66,12 +90,54 @@ struct Model {
     inboxes: Vec<VecDeque<RaftMessage>>,
     /// Each node's last entry, if it is committed.
     last_committed: Vec<Option<LogId>>,
+    /// The nodes that were damaged and are not yet voters without doubt again.
+    repairs: BTreeMap<u64, Repair>,
+    /// The nodes that abstain from elections.
+    abstaining: BTreeSet<u64>,
     healed: bool,
     /// Set once the nodes have converged: each then verifies all its messages.
     verify: bool,
     verified: usize,
     rebuilt: u64,
     violation: Option<String>,
+}
+
+/// Why a node has stopped.
+enum Failure {
+    /// The node has found its data damaged.
+    Damage(String),
+    Violation(String),
+}
+
+impl Failure {
+    fn new(is_damage: bool, error: impl ToString) -> Self {
+        if is_damage { Self::Damage(error.to_string()) } else { Self::Violation(error.to_string()) }
+    }
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Violation(reason)
+    }
+}
+
+impl From<RaftError> for Failure {
+    fn from(error: RaftError) -> Self {
+        Self::new(error.is_damage(), error)
+    }
+}
+
+impl Model {
+    /// Requests a repair if the node's disk was damaged. Crashes alone must never look like damage.
+    fn on_failure(&mut self, node: u64, failure: Failure) -> Result<(), String> {
+        match (failure, self.repairs.get_mut(&node)) {
+            (Failure::Damage(_), Some(repair)) => {
+                *repair = Repair::Requested;
+                Ok(())
+            }
+            (Failure::Damage(reason) | Failure::Violation(reason), _) => Err(format!("node {node}: {reason}")),
+        }
+    }
 }
 
 /// A read that waits for its ReadIndex confirmation.
@@ -91,6 +157,8 @@ struct Node {
     /// Appended entries that are not acknowledged yet.
     waiting: VecDeque<LogId>,
     reads: VecDeque<PendingRead>,
+    /// The [`ConfChange::Reset`] that this leader has proposed, and its node.
+    reset: Option<(LogId, u64)>,
     /// Ticks per 60 steps. Differs between nodes, to simulate clock drift.
     tick_rate: usize,
     /// Whether few entries are proposed while this node is the leader.
@@ -129,12 +197,20 @@ struct World {
     partition: (u64, u64),
     /// A node that is frozen, as if by SIGSTOP, and the turn until which.
     paused: (u64, u64),
+    /// Each node's configuration for a start without a stored one.
+    initial_configs: Vec<ClusterConfig>,
     crashes: u64,
+    damaged: u64,
+    repaired: u64,
 }
 
 /// The vector position of a node id or log index, which both start at 1.
 fn position(node_id: u64) -> usize {
     usize::try_from(node_id - 1).unwrap()
+}
+
+fn member(id: u64) -> raft::Node {
+    raft::Node { id, ..raft::Node::default() }
 }
 
 fn never() -> bool {
@@ -157,7 +233,10 @@ impl World {
             in_transit: Vec::new(),
             partition: (0, 0),
             paused: (0, 0),
+            initial_configs: vec![ClusterConfig::new(1, (1..=size).map(member).collect()); nodes],
             crashes: 0,
+            damaged: 0,
+            repaired: 0,
         }
     }
 
@@ -188,8 +267,11 @@ impl World {
                         Poll::Ready(())
                     })
                     .await;
-                    if incarnation.disk.has_crashed() || !healed && self.rng.random_ratio(1, 1_500) {
+                    let needs_repair = matches!(self.repair(node), Some(Repair::Requested | Repair::Granted(_)));
+                    if incarnation.disk.has_crashed() || needs_repair {
                         self.end(node, incarnations[node].take());
+                    } else if !healed && self.rng.random_ratio(1, 1_500) {
+                        self.crash(node, &mut incarnations);
                     }
                 }
             }
@@ -199,11 +281,17 @@ impl World {
                 return Ok(self.stats(&incarnations));
             }
         }
+        let stats = self.stats(&incarnations);
         let model = self.model.lock().unwrap();
+        // With damage on one node and a torn tail or damage on another, the cluster may wait for an operator.
+        let unsure: BTreeSet<_> = model.repairs.keys().chain(&model.abstaining).collect();
+        if !model.repairs.is_empty() && unsure.len() > self.images.len() / 2 {
+            return Ok(stats);
+        }
         Err(format!(
-            "the nodes did not converge: {:?}, with {} committed entries",
+            "the nodes did not converge: {:?}, with {} committed entries; repairs {:?}, abstaining {:?}",
             model.last_committed,
-            model.committed.len()
+            model.committed.len(), model.repairs, model.abstaining
         ))
     }
 
@@ -216,6 +304,8 @@ impl World {
             elections: model.leaders.len() as u64,
             crashes: self.crashes,
             rebuilt: model.rebuilt,
+            damaged: self.damaged,
+            repaired: self.repaired,
             trace: traces.fold(0, |all, trace| all.rotate_left(5) ^ trace),
         }
     }
@@ -236,20 +326,69 @@ impl World {
         }
     }
 
+    fn repair(&self, node: usize) -> Option<Repair> {
+        self.model.lock().unwrap().repairs.get(&(node as u64 + 1)).cloned()
+    }
+
+    /// Crashes `node`, and may damage its disk. The leader often crashes at the same moment, because then only
+    /// the nodes that are down may have the last committed entries.
+    fn crash(&mut self, node: usize, incarnations: &mut [Option<Incarnation>]) {
+        let was_killed = incarnations[node].as_ref().is_some_and(|incarnation| incarnation.crash == Crash::Kill);
+        self.end(node, incarnations[node].take());
+        let model = Arc::clone(&self.model);
+        let mut model = model.lock().unwrap();
+        if model.committed.len() < 10 || model.repairs.len() >= self.images.len() / 2 || self.rng.random_bool(0.3) {
+            return;
+        }
+        // After a power cut, the mark may be too old to reveal a tail that disappears without a trace.
+        let kinds = [Damage::FlipInTail, Damage::Wipe, Damage::Flip, Damage::ZeroTail, Damage::ZeroTail, Damage::Cut, Damage::Remove];
+        let damage = kinds[self.rng.random_range(0..if was_killed { kinds.len() } else { 3 })];
+        let image = self.images[node].as_mut().expect("the node is down");
+        image.damage(damage, &mut self.rng);
+        let repair = if image.is_empty() { Repair::Requested } else { Repair::Unnoticed };
+        model.repairs.insert(node as u64 + 1, repair);
+        self.damaged += 1;
+        let leader = model.leaders.last_key_value().map(|(_, leader)| position(*leader));
+        drop(model);
+        if let Some(leader) = leader.filter(|_| self.rng.random_bool(0.5)) {
+            self.end(leader, incarnations[leader].take());
+        }
+    }
+
     fn start(&mut self, node: usize, healed: bool) -> Result<Option<Incarnation<'static>>, String> {
-        let crash = if self.rng.random_bool(0.7) { Crash::PowerCut } else { Crash::Kill };
+        let id = node as u64 + 1;
+        let granted = match self.repair(node) {
+            Some(Repair::Requested) if self.bugs.repair == Some(RepairBug::SkipsReset) => {
+                Some(self.initial_configs[node].clone())
+            }
+            Some(Repair::Requested) => return Ok(None),
+            Some(Repair::Granted(config)) => Some(config),
+            Some(Repair::Unnoticed) | None => None,
+        };
+        if let Some(config) = granted {
+            (self.images[node], self.initial_configs[node]) = (Some(Image::default()), config);
+            self.model.lock().unwrap().repairs.insert(id, Repair::Unnoticed);
+            self.repaired += 1;
+        }
+        let crash = if self.rng.random_bool(0.6) { Crash::PowerCut } else { Crash::Kill };
         let image = self.images[node].take().expect("the node is down");
         let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug.filter(|_| !healed));
         if !healed && self.rng.random_bool(0.3) {
             disk.crash_after(CrashPoint::Any(self.rng.random_range(1..800)), crash);
         }
         let scheduler = Scheduler::new(self.rng.random(), 0);
-        let started = Node::start(node as u64 + 1, self, &disk, &scheduler);
+        let started = Node::start(id, self, &disk, &scheduler);
         if disk.has_crashed() {
             self.images[node] = Some(disk.end(crash));
             return Ok(None);
         }
-        scheduler.spawn(started?.run());
+        match started {
+            Ok(started) => scheduler.spawn(started.run()),
+            Err(failure) => {
+                self.images[node] = Some(disk.end(crash));
+                return self.model.lock().unwrap().on_failure(id, failure).map(|()| None);
+            }
+        }
         Ok(Some(Incarnation { drive: scheduler.drive(u64::MAX, &never), disk, crash }))
     }
 
@@ -290,6 +429,7 @@ impl World {
         let last = model.last_committed[0];
         if !model.verify
             && model.healed
+            && model.repairs.is_empty()
             && last.is_some()
             && model.last_committed.iter().all(|last_committed| *last_committed == last)
         {
@@ -305,24 +445,32 @@ impl World {
 }
 
 impl Node {
-    fn start(node_id: u64, world: &mut World, disk: &SimDisk, scheduler: &Scheduler) -> Result<Self, String> {
-        // This simulation has no snapshot transfer, so every node keeps its whole log.
+    fn start(node_id: u64, world: &mut World, disk: &SimDisk, scheduler: &Scheduler) -> Result<Self, Failure> {
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
         let opened = store::open_with_env(&host(disk, scheduler), &options);
-        let Opened { journal, store, snapshot, replay, events } =
-            opened.map_err(|error| format!("node {node_id} cannot open its store: {error}"))?;
+        let Opened { mut journal, store, snapshot, replay, events } =
+            opened.map_err(|error| Failure::new(error.is_damage(), error))?;
+        if world.bugs.repair == Some(RepairBug::TrustsTail) {
+            journal.clear_doubt();
+        }
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
-            .map_err(|error| format!("node {node_id} cannot recover: {error}"))?;
-        let node = |node_id| raft::Node { id: node_id, ..raft::Node::default() };
-        let initial_config = ClusterConfig::new(1, (1..=world.images.len() as u64).map(node).collect());
+            .map_err(|error| Failure::new(error.is_damage(), error))?;
+        if world.repair(position(node_id)).is_some() && replica.last_id().index > 0 {
+            // This stands in for the scrub, which reads the segments that the checkpoint covers.
+            let records = replica.journal.read(1).map_err(|error| Failure::new(true, error))?;
+            let count = records.take_while(Result::is_ok).count() as u64;
+            if count < replica.last_id().index {
+                return Err(Failure::Damage(format!("entry {} is unreadable", count + 1)));
+            }
+        }
         let options = RaftOptions {
             id: node_id,
-            initial_config,
+            initial_config: world.initial_configs[position(node_id)].clone(),
             seed: world.rng.next_u64(),
             feature_version: FEATURE_VERSION,
         };
-        let raft = RaftNode::new(options, &mut replica, checkpoint).map_err(|error| error.to_string())?;
+        let raft = RaftNode::new(options, &mut replica, checkpoint)?;
         Ok(Self {
             raft,
             replica,
@@ -330,6 +478,7 @@ impl Node {
             node_id,
             waiting: VecDeque::new(),
             reads: VecDeque::new(),
+            reset: None,
             tick_rate: if world.rng.random_bool(0.5) { 12 } else { world.rng.random_range(2..12) },
             is_idle: world.rng.random_bool(0.3),
             checked: None,
@@ -348,8 +497,11 @@ impl Node {
             if self.disk.has_crashed() {
                 return;
             }
-            if let Err(reason) = stepped.and_then(|()| self.report()) {
-                self.model.lock().unwrap().violation = Some(format!("node {}: {reason}", self.node_id));
+            if let Err(failure) = stepped.and_then(|()| Ok(self.report()?)) {
+                let mut model = self.model.lock().unwrap();
+                if let Err(violation) = model.on_failure(self.node_id, failure) {
+                    model.violation = Some(violation);
+                }
                 return;
             }
             let mut waited = false;
@@ -361,7 +513,7 @@ impl Node {
         }
     }
 
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<(), Failure> {
         let model = Arc::clone(&self.model);
         let mut model = model.lock().unwrap();
         for message in std::mem::take(&mut model.inboxes[position(self.node_id)]) {
@@ -371,7 +523,7 @@ impl Node {
         for _ in 0..self.scheduler.below(4) {
             let Ok(event) = self.events.try_recv() else { break };
             if let StoreEvent::Failed { error: what } | StoreEvent::Damaged { error: what } = event {
-                return Err(what);
+                return Err(what.into());
             }
             self.replica.handle(&event).map_err(|error| error.to_string())?;
         }
@@ -400,13 +552,40 @@ impl Node {
                     acknowledged,
                 });
             }
+            36..40 if self.reset.is_none() => {
+                let requested = model.repairs.iter().find(|(_, repair)| matches!(repair, Repair::Requested));
+                self.reset = requested.and_then(|(&node, _)| {
+                    Some((self.raft.propose(&ConfChange::Reset(member(node))).ok()?, node))
+                });
+            }
             30 => _ = self.replica.begin_checkpoint(),
             31 if !model.healed && self.scheduler.below(20) == 0 => {
                 self.raft.transfer_leader(1 + self.scheduler.below(model.inboxes.len()) as u64);
             }
             _ => {}
         }
-        self.raft.advance(&mut self.replica).map_err(|error| error.to_string())
+        Ok(self.raft.advance(&mut self.replica)?)
+    }
+
+    /// Grants the repair whose entry is committed, and ends this node's own once it is an ordinary voter.
+    fn report_repairs(&mut self, model: &mut Model) {
+        let config = self.raft.config();
+        let is_leader = self.raft.term_if_leader().is_some();
+        if let Some((id, node)) = self.reset.take_if(|(id, _)| !is_leader || config.index >= id.index)
+            && config.index >= id.index
+            && self.raft.log_id(id.index) == Some(id)
+            && let Some(repair @ Repair::Requested) = model.repairs.get_mut(&node)
+        {
+            *repair = Repair::Granted(config.clone());
+        }
+        if self.raft.is_abstaining(self.node_id) {
+            model.abstaining.insert(self.node_id);
+        } else {
+            model.abstaining.remove(&self.node_id);
+            if config.voters.contains(&self.node_id) && self.raft.commit_index() >= model.committed.len() as u64 {
+                model.repairs.remove(&self.node_id);
+            }
+        }
     }
 
     /// Sends the step's messages and responses, and checks them against the model.
@@ -414,6 +593,7 @@ impl Node {
         let model = Arc::clone(&self.model);
         let mut model = model.lock().unwrap();
         model.outbox.extend(self.raft.take_messages());
+        self.report_repairs(&mut model);
         let committed = self.raft.commit_index();
         for index in model.committed.len() as u64 + 1..=committed {
             let id = self.raft.log_id(index).ok_or("a committed entry is missing")?;

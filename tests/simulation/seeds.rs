@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk::Bug;
-use super::raft_cluster::{self, RaftBugs};
+use super::raft_cluster::{self, RaftBugs, RepairBug};
 use super::replicas;
 use super::truncations;
 use super::world::{PlantedBugs, Stats, World};
@@ -143,10 +143,12 @@ fn raft_keeps_acknowledged_entries_under_faults() {
             sum.elections += stats.elections;
             sum.crashes += stats.crashes;
             sum.rebuilt += stats.rebuilt;
+            sum.damaged += stats.damaged;
+            sum.repaired += stats.repaired;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
         let enough =
-            sum.acknowledged.min(sum.read) > 100 * rounds && sum.elections.min(sum.rebuilt) > 2 * rounds;
+            sum.acknowledged.min(sum.read) > 100 * rounds && sum.elections.min(sum.rebuilt) > 2 * rounds && sum.repaired > 0;
         assert!(rounds < 5 || enough, "too little happened: {sum:?}");
     }
 }
@@ -156,7 +158,8 @@ fn planted_raft_bugs_are_caught() {
     let early_acks = RaftBugs { early_acks: true, ..RaftBugs::default() };
     let no_sync = RaftBugs { bug: Some(Bug::NoJournalSync), ..RaftBugs::default() };
     let skip_read_index = RaftBugs { skip_read_index: true, ..RaftBugs::default() };
-    for bugs in [early_acks, no_sync, skip_read_index] {
+    let [trusts_tail, skips_reset] = [RepairBug::TrustsTail, RepairBug::SkipsReset].map(|bug| RaftBugs { repair: Some(bug), ..RaftBugs::default() });
+    for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset] {
         let is_caught = |seed: &u64| {
             // An assertion in raft-rs counts too.
             let ran = std::panic::catch_unwind(|| raft_cluster::run(*seed, 3, bugs));

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use rand::RngExt as _;
+use rand::rngs::SmallRng;
 
 use super::inode::{Inode, draw_survival_rate};
-use super::{Crash, State, Trees, apply_change};
+use super::{Crash, JOURNAL, State, Trees, apply_change};
 
 /// The disk after a crash. After a kill, it includes dirty data that the kernel has not written yet.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,58 @@ pub struct Image {
     pub(super) durable_names: BTreeMap<PathBuf, u64>,
     pub(super) inodes: BTreeMap<u64, Inode>,
     pub(super) rows: Trees,
+}
+
+/// A fault of a stopped node's disk.
+#[derive(Clone, Copy, Debug)]
+pub enum Damage {
+    /// A bit flips near the end of what was written to the newest journal segment.
+    FlipInTail,
+    /// The end of what was written to the newest journal segment turns into zeros.
+    ZeroTail,
+    /// A bit flips in any file of the journal.
+    Flip,
+    /// Any file of the journal loses its end.
+    Cut,
+    /// Any file of the journal disappears.
+    Remove,
+    /// Everything disappears.
+    Wipe,
+}
+
+impl Image {
+    pub fn damage(&mut self, damage: Damage, rng: &mut SmallRng) {
+        let in_tail = matches!(damage, Damage::FlipInTail | Damage::ZeroTail);
+        let is_target = |path: &&PathBuf| {
+            path.starts_with(JOURNAL) && (!in_tail || path.extension().is_some_and(|extension| extension == "seg"))
+        };
+        let paths: Vec<_> = self.names.keys().filter(is_target).cloned().collect();
+        let Some(last) = paths.len().checked_sub(1) else { return };
+        let path = &paths[if in_tail { last } else { rng.random_range(0..=last) }];
+        let inode = self.names[path];
+        let mut bytes = self.inodes[&inode].bytes().to_vec();
+        let Some(end) = bytes.iter().rposition(|byte| *byte != 0) else { return };
+        let at = match damage {
+            Damage::FlipInTail => end.saturating_sub(rng.random_range(0..30)),
+            _ => rng.random_range(0..=end),
+        };
+        match damage {
+            Damage::FlipInTail | Damage::Flip => bytes[at] ^= 1 << rng.random_range(0..8),
+            Damage::ZeroTail => bytes[at..].fill(0),
+            Damage::Cut => bytes.truncate(at),
+            Damage::Remove => {
+                self.names.remove(path);
+                self.durable_names.remove(path);
+            }
+            Damage::Wipe => return *self = Self::default(),
+        }
+        self.inodes.insert(inode, Inode::durable(bytes));
+    }
+
+    /// Whether the disk has no file.
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
 }
 
 impl State {

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use bbq_store::env::RowChange;
 use errors::{ErrorInjector, Target};
 pub use errors::{ErrorKind, ErrorPlan, FailedOp};
-pub use image::Image;
+pub use image::{Damage, Image};
 use inode::Inode;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
