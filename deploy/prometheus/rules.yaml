@@ -129,6 +129,20 @@ groups:
           summary: "{{ $labels.instance }} knows no leader of its cluster."
           description: "More than half of the nodes must run and reach each other. Start those that are down, and check the network."
 
+      - alert: BbqClusterLostData
+        expr: bbq_cluster_lost_data_directories > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster has lost confirmed messages, and {{ $labels.instance }} has kept them."
+          description: "They are in a directory `lost-*` in its data directory. docs/cluster.md says how to get them out. Delete that directory afterwards."
+
+      - alert: BbqNodeRepaired
+        expr: bbq_cluster_repairs_total > 0 unless bbq_cluster_repairs_total == bbq_cluster_repairs_total offset 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} found its data damaged, and asked its peers for a new copy."
+          description: "The node repairs itself, but its disk may be failing. Its log names the damaged file."
+
       - alert: BbqNodeBehind
         expr: bbq_cluster_unreachable_nodes > 0 or bbq_cluster_entries_behind > 10000
         for: 5m

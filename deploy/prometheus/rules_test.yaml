@@ -25,6 +25,8 @@ tests:
       - { series: bbq_certificate_expiry_timestamp_seconds, values: '1000000x120' }
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
+      - { series: bbq_cluster_lost_data_directories, values: '1x120' }
+      - { series: bbq_cluster_repairs_total, values: '0x100 1x20' }
       - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
       - { series: bbq_cluster_entries_behind, values: '0x120' }
     promql_expr_test:
@@ -46,6 +48,8 @@ tests:
           - { labels: '{alertname="BbqCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="BbqNoBackup"}', value: 1 }
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
+          - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
+          - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
 
   - name: a removal fires once, with its queue or topic if that has metrics of its own
@@ -97,6 +101,8 @@ tests:
       # The server was restarted after its last backup.
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }
       - { series: bbq_cluster_has_leader, values: '1x120' }
+      - { series: bbq_cluster_lost_data_directories, values: '0x120' }
+      - { series: bbq_cluster_repairs_total, values: '0x120' }
       - { series: bbq_cluster_unreachable_nodes, values: '0x120' }
       - { series: bbq_cluster_entries_behind, values: '12x120' }
     promql_expr_test:

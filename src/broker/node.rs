@@ -70,7 +70,7 @@ impl NodeTask {
         options: Option<RaftOptions>,
         mailbox: Mailbox,
     ) -> Result<(Self, NodeHandle), NodeError> {
-        let checkpoint_index = opened.snapshot.applied.index;
+        let (checkpoint_index, required) = (opened.snapshot.applied.index, opened.snapshot.config_index);
         let (mut replica, events) = recover(opened, &settings)?;
         let (commands, command_inbox) = mpsc::unbounded_channel();
         let publishers = StatePublishers::default();
@@ -79,10 +79,22 @@ impl NodeTask {
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), publishers);
         if let Some(options) = options {
-            driver.enable_raft(RaftNode::new(options, &mut replica, checkpoint_index)?);
+            let node = RaftNode::new(options, &mut replica, checkpoint_index)?;
+            let stored = node.config().index;
+            if stored < required {
+                return Err(RaftError::StaleConfig { stored, required }.into());
+            }
+            driver.enable_raft(node);
         }
         let tokens = replica.committed_tokens().subscribe();
-        let handle = NodeHandle { commands, tokens, leadership: leadership_receiver, config, sync_state, is_disk_stalled };
+        let handle = NodeHandle {
+            commands,
+            tokens,
+            leadership: leadership_receiver,
+            config,
+            sync_state,
+            is_disk_stalled,
+        };
         Ok((Self { replica, driver, settings, leadership }, handle))
     }
 

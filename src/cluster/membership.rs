@@ -141,7 +141,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     if !store::has_cluster_config(directory) {
         bail!("node {} never received the cluster's state; choose another node", membership.node);
     }
-    let opened = store::open(directory, options)?;
+    let mut opened = store::open(directory, options)?;
     let (node, last_index) = (membership.node, opened.journal.last_id().index);
     let cluster = super::new_cluster_id();
     // The new cluster id makes this node and any returning old member reject each other's connections.
@@ -149,7 +149,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
     let member = raft::Node { id: node, address: membership.address, public_key: Vec::new() };
     super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
-    raft::force_new_cluster(&opened.journal, cluster, member)
+    raft::force_new_cluster(&mut opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;
     Ok(ForcedCluster { node, last_index })
 }

@@ -89,11 +89,12 @@ impl ConfigStore {
 }
 
 /// Rewrites the stored configuration so that `node` is the only member of the new cluster `cluster_id`, like
-/// etcd's `--force-new-cluster`. Every entry in the journal then counts as committed.
+/// etcd's `--force-new-cluster`. Every entry in the journal then counts as committed, and a lost tail is
+/// accepted.
 ///
 /// # Errors
 /// If the journal has no stored configuration, or on an I/O error.
-pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::Result<()> {
+pub fn force_new_cluster(journal: &mut Journal, cluster_id: u64, node: Node) -> io::Result<()> {
     let reader = journal.reader();
     let (mut file, stored) = reader.open_cluster_config()?;
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
@@ -118,5 +119,7 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
             }
         }
     }
-    file.write(&config.encode_to_vec())
+    file.write(&config.encode_to_vec())?;
+    journal.clear_doubt();
+    Ok(())
 }

@@ -55,6 +55,8 @@ pub struct RaftNode {
     probes: Vec<RaftMessage>,
     /// The commit index that the journal had recorded before this start.
     recorded_commit_index: u64,
+    /// Whether a tick has passed since the commit index was last recorded.
+    has_ticked: bool,
     /// An error that was detected in `step`. The next call to `advance` returns it.
     fatal_error: Option<RaftError>,
     report: NodeReport,
@@ -113,8 +115,13 @@ impl RaftNode {
             peers: PeerTracker::new(),
             abstention: doubtful_tail.map(|floor| Abstention::new(floor, seed)),
             probes: Vec::new(),
+            has_ticked: false,
             // After a loss, entries from before a truncation may have reappeared.
-            recorded_commit_index: if lost_entries.is_some() { 0 } else { replica.journal.recorded_commit_index() },
+            recorded_commit_index: if lost_entries.is_some() {
+                0
+            } else {
+                replica.journal.recorded_commit_index()
+            },
             fatal_error: None,
             report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
@@ -137,6 +144,7 @@ impl RaftNode {
     /// consensus and promotes learners.
     pub fn tick(&mut self) {
         self.peers.tick();
+        self.has_ticked = true;
         self.recent_commits.record(self.commit_index());
         // The time that its own disk takes does not count towards a node's election timeout.
         let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
@@ -151,7 +159,8 @@ impl RaftNode {
         let nonce = self.abstention.as_ref().map(Abstention::nonce);
         if let Some(nonce) = nonce.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
             let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
-            let probes: Vec<_> = peers.map(|to| self.probe(to, Probe { nonce, ..Probe::default() })).collect();
+            let probes: Vec<_> =
+                peers.map(|to| self.probe(to, Probe { nonce, ..Probe::default() })).collect();
             self.probes.extend(probes);
         }
     }
@@ -176,7 +185,9 @@ impl RaftNode {
             };
             return self.probes.push(self.probe(from, response));
         }
-        let Some(abstention) = self.abstention.as_mut().filter(|own| own.nonce() == probe.nonce) else { return };
+        let Some(abstention) = self.abstention.as_mut().filter(|own| own.nonce() == probe.nonce) else {
+            return;
+        };
         let last = LogId { term: probe.last_term, index: probe.last_index };
         abstention.on_peer_log(from, last);
         match probe.match_index.filter(|_| term >= self.raft.raft.term) {
@@ -206,7 +217,8 @@ impl RaftNode {
         let Some(abstention) = &self.abstention else { return };
         let log = &self.raft.raft.raft_log;
         let has_target = abstention.target().is_some_and(|LogId { term, index }| {
-            replica.journal.durable_index() >= index && (log.committed >= index || log.match_term(index, term))
+            replica.journal.durable_index() >= index
+                && (log.committed >= index || log.match_term(index, term))
         });
         if has_target || self.next_log_id(replica).is_some() {
             tracing::info!("this node has all committed entries, and takes part in elections again");
@@ -249,7 +261,11 @@ impl RaftNode {
             }
             MessageType::MsgTimeoutNow if !self.may_elect(self.last_id()) => return,
             // No honest follower acknowledges entries that this leader does not have.
-            MessageType::MsgAppendResponse if message.term == self.raft.raft.term && message.index > log.last_index() => return,
+            MessageType::MsgAppendResponse
+                if message.term == self.raft.raft.term && message.index > log.last_index() =>
+            {
+                return;
+            }
             MessageType::MsgSnapshot => {
                 let snapshot = message.get_snapshot().get_metadata();
                 if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
@@ -279,7 +295,9 @@ impl RaftNode {
         match message.get_msg_type() {
             MessageType::MsgUnreachable => false,
             // The node must learn of a new leader, to forward calls to it.
-            MessageType::MsgHeartbeat => is_stalled && (message.term, message.from) == (raft.term, raft.leader_id),
+            MessageType::MsgHeartbeat => {
+                is_stalled && (message.term, message.from) == (raft.term, raft.leader_id)
+            }
             MessageType::MsgAppend => is_stalled || self.raft.store().is_full(),
             _ => is_stalled,
         }
@@ -555,6 +573,9 @@ impl RaftNode {
         if self.state_writer.is_idle() {
             replica.journal.commit(applied_index);
         }
+        if std::mem::take(&mut self.has_ticked) {
+            replica.journal.record_commit_index();
+        }
         self.end_abstention_if_caught_up(replica);
         self.raft.mut_store().evict(replica.journal.durable_index(), applied_index);
         Ok(())
@@ -650,7 +671,9 @@ impl RaftNode {
         let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
         let must_not_store =
             |node| self.is_disk_stalled(node) || self.is_disk_low(node) && self.quorum_has_disk_space();
-        for message in messages.extract_if(.., |it| it.has_entries() && must_not_store(it.to())).collect::<Vec<_>>() {
+        for message in
+            messages.extract_if(.., |it| it.has_entries() && must_not_store(it.to())).collect::<Vec<_>>()
+        {
             // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
             self.raft.report_unreachable(message.to());
         }

@@ -321,7 +321,14 @@ fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenEr
     for entry in fs::read_dir(directory).context("list", directory)? {
         let path = entry.context("list", directory)?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        if name.starts_with("torn-") {
+        if name.starts_with(journal::TRUNCATED_PREFIX) {
+            report.add_leftover(
+                &path,
+                "the file".to_owned(),
+                "entries that a new leader replaced",
+                ADVICE_REMOVE,
+            );
+        } else if name.starts_with(journal::TORN_PREFIX) {
             report.add_leftover(
                 &path,
                 "the file".to_owned(),

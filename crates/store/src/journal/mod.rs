@@ -35,7 +35,7 @@ use mark::MarkUpdate;
 use raft_state::MarkSender;
 pub(crate) use raft_state::init_raft_state;
 pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
-pub(crate) use recovery::{OpenedJournal, create_after, open};
+pub(crate) use recovery::{OpenedJournal, TORN_PREFIX, TRUNCATED_PREFIX, create_after, open};
 pub use replay::{Records, Replay, ReplayEntry};
 pub(crate) use scrub::scrub;
 pub(crate) use segment::list_purgeable;

@@ -24,7 +24,11 @@ use crate::error::Context;
 use crate::space::segment_size;
 use crate::{OpenError, StoreEvent, StoreOptions};
 
-/// How many saved torn tails are retained. The oldest are deleted first.
+/// The prefix of the files that keep torn tails.
+pub(crate) const TORN_PREFIX: &str = "torn-";
+/// The prefix of the files that keep truncated entries.
+pub(crate) const TRUNCATED_PREFIX: &str = "truncated-";
+/// How many files with each of these prefixes are retained. The oldest are deleted first.
 pub(super) const SAVED_TAILS_MAX: usize = 8;
 
 pub(crate) struct OpenedJournal {
@@ -165,6 +169,17 @@ pub(crate) fn create_after(
     disk.sync_directory(directory).context("fsync directory", directory)
 }
 
+/// Deletes the oldest files whose names start with `prefix`, to make room for one more.
+pub(super) fn remove_old_copies(disk: &dyn Disk, directory: &Path, prefix: &str) -> io::Result<()> {
+    let mut copies = disk.list(directory)?;
+    copies.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)));
+    copies.sort_unstable();
+    copies
+        .iter()
+        .take((copies.len() + 1).saturating_sub(SAVED_TAILS_MAX))
+        .try_for_each(|path| disk.remove(path))
+}
+
 /// Copies a torn tail to a `torn-*.bin` file for diagnosis.
 fn save_torn_tail(
     disk: &dyn Disk,
@@ -172,20 +187,10 @@ fn save_torn_tail(
     torn: &scan::TornRange,
     last_index: u64,
 ) -> Result<TornTail, OpenError> {
-    let mut saved_tails = Vec::new();
-    for path in disk.list(directory).context("list", directory)? {
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if name.starts_with("torn-") {
-            saved_tails.push(path);
-        }
-    }
-    saved_tails.sort_unstable();
-    for path in saved_tails.iter().take((saved_tails.len() + 1).saturating_sub(SAVED_TAILS_MAX)) {
-        disk.remove(path).context("remove", path)?;
-    }
+    remove_old_copies(disk, directory, TORN_PREFIX).context("remove old files from", directory)?;
     let bytes = disk.read(&torn.path).context("read", &torn.path)?;
     let tail = bytes.get(torn.from..torn.until).unwrap_or_default();
-    let copy_path = directory.join(format!("torn-{:020}.bin", last_index + 1));
+    let copy_path = directory.join(format!("{TORN_PREFIX}{:020}.bin", last_index + 1));
     disk.write(&copy_path, tail).context("write", &copy_path)?;
     // Make the copy durable before the original is truncated.
     disk.open(&copy_path).and_then(|file| file.sync_all()).context("fsync", &copy_path)?;

@@ -18,9 +18,11 @@ use tokio::time::Instant;
 use super::FreeSegments;
 use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
 use super::segment::{self, Predecessor, SegmentHeader, SegmentKind, SegmentName};
+use super::{Records, TRUNCATED_PREFIX, recovery};
 use crate::encoding::to_u64;
 use crate::env::{Disk, DiskFile, Threads, yield_point};
 use crate::error::with_advice;
+use crate::mirrored::remove_if_exists;
 use crate::space::segment_size;
 use crate::{NotifyOn, StoreEvent};
 
@@ -250,6 +252,9 @@ impl Writer {
         if self.durable < last.index {
             self.sync().await?;
         }
+        if self.mark.is_some() && last.index < self.written.index {
+            self.save_entries_after(last)?;
+        }
         // Lower the mark first, or a crash could make the truncation look like lost entries.
         self.with_mark(|file| {
             file.update(|mark| {
@@ -271,6 +276,36 @@ impl Writer {
         self.progress.set_durable(self.durable, self.truncations_completed);
         _ = self.events.send(StoreEvent::Truncated { last });
         Ok(())
+    }
+
+    /// Copies the entries after `last` to a file before they are truncated. Raft truncates only uncommitted
+    /// entries, unless another node has lost data unnoticed; the file is then their only copy.
+    ///
+    /// ```text
+    /// | term u64 | index u64 | payload length u64 | payload |     for each entry
+    /// ```
+    fn save_entries_after(&self, last: LogId) -> io::Result<()> {
+        let (first, disk) = (last.index + 1, &*self.disk);
+        recovery::remove_old_copies(disk, &self.directory, TRUNCATED_PREFIX)?;
+        let path = self.directory.join(format!("{TRUNCATED_PREFIX}{first:020}-{}.bin", self.written.term));
+        let records = Records::open(Arc::clone(&self.disk), &self.directory, first, self.written.index + 1);
+        let mut bytes = Vec::new();
+        for (id, payload) in records.into_iter().flatten().map_while(Result::ok) {
+            bytes.extend([id.term, id.index, to_u64(payload.len())].map(u64::to_be_bytes).as_flattened());
+            bytes.extend_from_slice(&payload);
+        }
+        match disk.write(&path, &bytes) {
+            // The truncation must not fail for lack of space.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return remove_if_exists(disk, &path),
+            written => written?,
+        }
+        tracing::warn!(
+            first,
+            last = self.written.index,
+            saved_to = %path.display(),
+            "the leader replaces entries that this node does not know to be committed"
+        );
+        disk.open(&path)?.sync_all()
     }
 }
 
