@@ -19,7 +19,20 @@ const LAYERS: [(&str, &[&str]); 15] = [
     ("service", &["body", "broker", "disconnect", "limits", "reason"]),
     ("web", &["reason", "service"]),
     ("config", &["broker", "middleware", "service", "telemetry", "transport"]),
-    ("cluster", &["body", "broker", "config", "disconnect", "middleware", "raft", "service", "transport"]),
+    (
+        "cluster",
+        &[
+            "body",
+            "broker",
+            "config",
+            "disconnect",
+            "middleware",
+            "raft",
+            "service",
+            "telemetry",
+            "transport",
+        ],
+    ),
     ("server", &["broker", "cluster", "config", "middleware", "service", "telemetry", "transport", "web"]),
     ("cli", &["config", "server"]),
 ];

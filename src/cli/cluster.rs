@@ -33,7 +33,7 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Print the command with which a new node joins; its join token is valid for an hour
+    /// Print the command with which a new node joins; its join token is valid once, for an hour
     Invite,
     /// Show the nodes, and how many failures the cluster tolerates
     Status {
@@ -49,7 +49,7 @@ pub(super) enum ClusterCommand {
         /// The node's id, as shown by `status` [default: chosen by the leader]
         node: Option<u64>,
     },
-    /// Remove a node from the cluster permanently
+    /// Remove a node from the cluster permanently, or revoke its unused join token
     Remove {
         /// The node's id, as shown by `status`
         node: u64,
@@ -106,12 +106,16 @@ impl ClusterCommand {
 
 async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> {
     let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
-    print_stderr(
-        "run this on the new node within an hour; the join token gives full access, so keep it secret:",
-    );
+    print_stderr(format_args!(
+        "run this on the new node within an hour; the join token lets one node join and read all data, so keep \
+         it secret (`bbq cluster remove {node}` revokes it):"
+    ));
     let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
-    let json =
-        json_object([("join_token", join_token.into()), ("expires_at", format_timestamp(expires_at).into())]);
+    let json = json_object([
+        ("join_token", join_token.into()),
+        ("node", node.into()),
+        ("expires_at", format_timestamp(expires_at).into()),
+    ]);
     output.print_result(command, &json.into())
 }
 

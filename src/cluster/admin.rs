@@ -1,39 +1,22 @@
-//! The cluster administration calls: status, invite, join, transfer-leader and remove.
+//! The cluster administration calls: status, invite, transfer-leader and remove.
 //!
 //! They run on the leader. The first invitation turns a standalone server into a cluster of one node.
-//! A new node joins as a learner; the Raft driver promotes it once it has caught up.
+//! A new node joins as a learner (see `invitations`); the Raft driver promotes it once it has caught up.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, JoinToken, Membership, Route, open, unix_time};
-use crate::broker::wall_clock;
-use crate::middleware::identity::{Grant, Permission, QueuePattern};
+use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, invitations, open};
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
 use crate::service::{self, ClusterError, ClusterReply, proto};
-use crate::transport::tls;
 
-const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
 /// How long a node that has given up leadership waits to hear from its successor.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
-/// The largest accepted difference between a joining node's clock and the leader's.
-const CLOCK_SKEW_MAX_MS: u64 = 60_000;
-
-/// Keeps concurrent joins from getting the same node id.
-#[derive(Default)]
-pub(super) struct JoinState {
-    /// The highest node id that was returned with an invitation. Such an id is only a prediction, because the
-    /// real id is assigned when the node joins.
-    last_invited_id: AtomicU64,
-    /// Serializes bootstrapping and joins.
-    mutex: tokio::sync::Mutex<()>,
-}
 
 /// Implements [`service::ClusterControl`].
 pub struct ClusterAdmin(pub Arc<Cluster>);
@@ -42,7 +25,7 @@ impl ClusterAdmin {
     /// Makes this server the first node of a new cluster, unless it is already in one.
     async fn bootstrap(&self) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let _guard = cluster.join_state.mutex.lock().await;
+        let _guard = cluster.join_lock.lock().await;
         let config = cluster.config();
         if config.cluster_id != 0 {
             return self.update_address(&config).await;
@@ -58,13 +41,17 @@ impl ClusterAdmin {
             ));
         }
         let address = cluster.context.advertised_address().map_err(|error| not_ready_error(&error))?;
-        let id = super::new_cluster_id();
-        let membership = Membership::new(id, FIRST_NODE_ID, address, cluster.context.listen, Vec::new());
-        let directory = cluster.data_dir();
-        let saved = membership.clone();
-        let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
-        saved.map_err(|error| not_ready_error(&error))?.map_err(|error| not_ready_error(&error))?;
-        cluster.peers.set_identity(id, FIRST_NODE_ID);
+        // An earlier attempt may have failed after it had saved the identity.
+        let membership = match cluster.peers.members.membership() {
+            Some(membership) => membership,
+            None => {
+                let new =
+                    Membership::new(super::new_cluster_id(), FIRST_NODE_ID, address, cluster.context.listen);
+                let adopted = cluster.peers.members.adopt(new.clone()).await;
+                adopted.map_err(|error| not_ready_error(&format!("{error:#}")))?;
+                new
+            }
+        };
         let (reply, bootstrapped) = oneshot::channel();
         cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership), reply));
         match bootstrapped.await {
@@ -83,7 +70,10 @@ impl ClusterAdmin {
             .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         match &config.nodes[..] {
             [node] if node.address != address => {
-                let node = raft::Node { id: node.id, address, public_key: Vec::new() };
+                let members = &cluster.peers.members;
+                members.edit(|own| (own.address, own.listen) = (address.clone(), cluster.context.listen));
+                members.save().await.map_err(|error| ClusterError::NotReady(format!("{error:#}")))?;
+                let node = raft::Node { address, ..node.clone() };
                 cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
@@ -91,89 +81,8 @@ impl ClusterAdmin {
     }
 
     async fn create_join_token(&self) -> Result<proto::InviteNodeResponse, ClusterError> {
-        let cluster = &self.0;
         self.bootstrap().await?;
-        let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
-        let (tokens, now) =
-            (Arc::clone(&cluster.authenticator.table), std::time::SystemTime::UNIX_EPOCH + unix_time());
-        let admin_grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-        let plan = tokens.plan_create("invited node", vec![admin_grant], Some(JOIN_TOKEN_TTL), now);
-        let plan = plan.map_err(|error| not_ready_error(&error))?;
-        let broker =
-            cluster.broker_handle().ok_or_else(|| not_ready_error(&"this node is not the leader"))?;
-        broker.change_tokens(plan.changes).await.map_err(|error| not_ready_error(&error))?;
-        let (_, secret) = plan.result;
-        let config = cluster.config();
-        let ca = std::fs::read_to_string(cluster.data_dir().join("ca.pem"))
-            .map_err(|error| not_ready_error(&error))?;
-        let ca =
-            JoinToken::ca_from_pem(&ca).ok_or_else(|| not_ready_error(&"ca.pem contains no certificate"))?;
-        let addresses = config.nodes.iter().map(|node| node.address.clone()).collect();
-        let join_token =
-            JoinToken { cluster: config.cluster_id, addresses, ca, token: secret.expose().to_owned() };
-        let expiry = unix_time() + JOIN_TOKEN_TTL;
-        let expires_at =
-            prost_types::Timestamp { seconds: i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX), nanos: 0 };
-        let node = cluster
-            .join_state
-            .last_invited_id
-            .load(Ordering::Relaxed)
-            .saturating_add(1)
-            .max(config.next_node_id);
-        cluster.join_state.last_invited_id.store(node, Ordering::Relaxed);
-        Ok(proto::InviteNodeResponse {
-            join_token: join_token.to_string(),
-            expires_at: Some(expires_at),
-            node,
-        })
-    }
-
-    async fn add_node(
-        &self,
-        request: proto::JoinClusterRequest,
-    ) -> Result<proto::JoinClusterResponse, ClusterError> {
-        let cluster = &self.0;
-        let invalid_field = |field, problem: String| ClusterError::Invalid { field, problem };
-        let proto::JoinClusterRequest { address, names, clock } = request;
-        let node_time = clock.map_or(0, |clock| u64::try_from(clock.seconds).unwrap_or(0) * 1000);
-        let skew = node_time.abs_diff(wall_clock().0);
-        if skew > CLOCK_SKEW_MAX_MS {
-            let problem =
-                format!("the new node's clock is off by {} s; correct it and join again", skew / 1000);
-            return Err(invalid_field("clock", problem));
-        }
-        let Some((host, _)) = address.rsplit_once(':') else {
-            return Err(invalid_field("address", format!("{address:?} is not of the form host:port")));
-        };
-        let _guard = cluster.join_state.mutex.lock().await;
-        let config = cluster.config();
-        if config.cluster_id == 0 {
-            return Err(ClusterError::NotReady(
-                "this server is not in a cluster; `bbq cluster invite` creates one".into(),
-            ));
-        }
-        if let Some(peer) = config.nodes.iter().find(|node| node.address == address) {
-            let id = peer.id;
-            return Err(ClusterError::NotReady(format!(
-                "node {id} already has the address {address}; if it is permanently gone, remove it first \
-                 (`bbq cluster remove {id}`)"
-            )));
-        }
-        let names: Vec<_> = [host.trim_matches(['[', ']']).to_owned()].into_iter().chain(names).collect();
-        let certificates = tls::issue(&cluster.data_dir(), &names)
-            .map_err(|error| ClusterError::NotReady(error.to_string()))?;
-        let id = config.next_node_id;
-        let node = raft::Node { id, address, public_key: Vec::new() };
-        cluster.commit_conf_change(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
-        Ok(proto::JoinClusterResponse {
-            cluster: config.cluster_id,
-            node: id,
-            addresses: config.nodes.into_iter().map(|node| node.address).collect(),
-            ca: certificates.ca,
-            ca_key: certificates.ca_key,
-            certificate: certificates.certificate,
-            key: certificates.key,
-        })
+        invitations::create(&self.0).await
     }
 
     /// Transfers leadership to node `to`, or to the best candidate if `to` is 0.
@@ -213,8 +122,12 @@ impl ClusterAdmin {
         ))
     }
 
+    /// Removes a member, or revokes the join token that reserves `id`.
     async fn remove_node(&self, id: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
+        if invitations::revoke(cluster, id).await? {
+            return Ok(());
+        }
         // Without this delay, a node that has just died would still count as reachable below.
         sleep(FAILURE_DETECTION_DELAY).await;
         let status = cluster.status().await?;
@@ -237,7 +150,11 @@ impl ClusterAdmin {
                 remaining_voters.len()
             )));
         }
-        cluster.commit_conf_change(&ConfChange::Members(vec![(node, None)])).await
+        cluster.commit_conf_change(&ConfChange::Members(vec![(node, None)])).await?;
+        // Cut the node off before the caller hears of the removal.
+        cluster.peers.members.set_config(&cluster.config());
+        tracing::info!(node = id, "removed a node from the cluster");
+        Ok(())
     }
 }
 
@@ -282,10 +199,6 @@ impl service::ClusterControl for ClusterAdmin {
 
     fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse> {
         Box::pin(self.create_join_token())
-    }
-
-    fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse> {
-        Box::pin(self.add_node(request))
     }
 
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()> {

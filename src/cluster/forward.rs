@@ -24,10 +24,11 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::body::Body;
 
 use super::disconnects::Reporter;
+use super::members::Members;
 use crate::body;
 use crate::middleware::auth::Authenticator;
+use crate::raft::Node;
 use crate::service::status::{leader_lost, no_leader};
-use crate::transport::nodes::Dialer;
 use crate::transport::{PeerInfo, origin};
 
 /// Response header with the leader's address. Empty if this node cannot reach a leader.
@@ -35,8 +36,8 @@ const LEADER_HEADER: &str = "bbq-leader";
 
 /// Forwards calls to one leader.
 pub struct Forwarder {
-    dialer: Dialer,
-    address: String,
+    members: Arc<Members>,
+    leader: Node,
     pool: ConnectionPool,
     /// When cancelled, all open calls fail. That happens after a leader change and at shutdown.
     abort_signal: CancellationToken,
@@ -46,8 +47,8 @@ pub struct Forwarder {
 const ABORT_GRACE: Duration = Duration::from_millis(300);
 
 impl Forwarder {
-    pub(super) fn new(dialer: Dialer, address: String) -> Self {
-        Self { dialer, address, pool: ConnectionPool::default(), abort_signal: CancellationToken::new() }
+    pub(super) fn new(members: Arc<Members>, leader: Node) -> Self {
+        Self { members, leader, pool: ConnectionPool::default(), abort_signal: CancellationToken::new() }
     }
 
     /// Fails the calls that are still open after [`ABORT_GRACE`]. Used on a leader change and at shutdown.
@@ -65,7 +66,7 @@ impl Forwarder {
         match &*connection {
             Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let sender = self.dialer.connect_grpc(&self.address).await?;
+                let sender = self.members.connect_grpc(&self.leader).await?;
                 *connection = Some(sender.clone());
                 Ok(sender)
             }
@@ -78,16 +79,17 @@ impl Forwarder {
         let caller = pool_key_for(authenticator, &head).await;
         let mut request = Request::from_parts(head, body);
         let connected = self.abort_signal.run_until_cancelled(self.get_or_connect(caller)).await;
-        let mut connection = match connected
-            .unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into()))
-        {
-            Ok(connection) => connection,
-            Err(error) => {
-                let reason =
-                    format!("cannot reach the leader at {} ({error}); try again in a moment", self.address);
-                return retry_elsewhere_response(&no_leader(&reason));
-            }
-        };
+        let mut connection =
+            match connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
+                Ok(connection) => connection,
+                Err(error) => {
+                    let reason = format!(
+                        "cannot reach the leader at {} ({error}); try again in a moment",
+                        self.leader.address
+                    );
+                    return retry_elsewhere_response(&no_leader(&reason));
+                }
+            };
         origin::set_origin_header(&mut request);
         let reporter = Reporter::attach(&mut request, &connection);
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
@@ -100,12 +102,12 @@ impl Forwarder {
         let result = self.abort_signal.run_until_cancelled(pending_response).await;
         match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
             Ok(mut response) => {
-                if let Ok(address) = HeaderValue::from_str(&self.address) {
+                if let Ok(address) = HeaderValue::from_str(&self.leader.address) {
                     response.headers_mut().insert(LEADER_HEADER, address);
                 }
                 response.map(|body| relay_body(Body::new(body), reporter, self.abort_signal.clone()))
             }
-            Err(error) => retry_elsewhere_response(&connection_lost_status(&self.address, &error)),
+            Err(error) => retry_elsewhere_response(&connection_lost_status(&self.leader.address, &error)),
         }
     }
 }

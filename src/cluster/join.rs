@@ -1,105 +1,134 @@
-//! Joining a cluster with a join token.
+//! A new node's side of a join.
 //!
-//! [`join`] registers the node with the leader and stores its identity. The node then has no data, so it gets
-//! its first snapshot like a node that has lost its data (see `repair`).
+//! [`join`] makes the node's key, has the leader add it, and stores the identity. The node then has no data,
+//! so it gets its first snapshot like a node that has lost its data (see `repair`).
+//!
+//! Invariant: the key is durable before the cluster learns of it. After a crash at any point, the same
+//! command continues the join, and the cluster is never left with a member whose key is lost.
 
-use anyhow::bail;
-use bbq_client::proto::JoinClusterRequest;
-use bbq_client::{Client, PROFILE_VARIABLE, Pem, Profile};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
 use bbq_store as store;
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
+use super::CONF_CHANGE_TIMEOUT;
 use super::join_token::JoinToken;
+use super::members::target;
 use super::membership::Membership;
 use super::open::NodeContext;
-use super::unix_time;
-use crate::transport::tls::{self, CertificateSet};
+use super::query::{JoinReply, JoinRequest, Query};
+use super::trust::MemberList;
+use crate::broker::wall_clock;
+use crate::transport::nodes::{Dialer, Resolver};
 
-/// Joins the cluster that issued `join_token` and writes `node.json`. Does nothing if already a member.
+/// How long a node tries to find the leader.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Joins the cluster that issued `join_token` and stores the identity. Does nothing if already a member.
 ///
 /// # Errors
 /// If the token is invalid, the data directory holds other data, or the cluster cannot be reached.
 pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()> {
     let join_token: JoinToken = join_token.parse()?;
     let NodeContext { config, listen } = context;
-    let directory = config.data_dir.clone();
-    if let Some(existing) = Membership::load(&directory)? {
+    let directory = &config.data_dir;
+    let existing = Membership::load(directory)?;
+    if let Some(existing) = existing.as_ref().filter(|existing| existing.has_joined()) {
         if !existing.is_or_was_member_of(join_token.cluster) {
             bail!("{} belongs to another cluster; use a new directory (--data-dir)", directory.display());
         }
         tracing::info!(node = existing.node, "already a member; ignoring the join token");
         return Ok(());
     }
-    if store::has_journal(&directory) {
+    if store::has_data(directory) {
+        let owner = if store::has_cluster_config(directory) { "another node" } else { "a standalone server" };
         bail!(
-            "{} holds the data of a standalone server, which joining a cluster would replace; use a new \
-             directory (--data-dir)",
+            "{} holds the data of {owner}, which joining a cluster would replace; use a new directory \
+             (--data-dir)",
             directory.display()
         );
     }
     let address = context.advertised_address()?;
-    let is_loopback = |address: &String| address.starts_with("127.") || address.starts_with("localhost:");
-    if is_loopback(&address) && !join_token.addresses.iter().any(is_loopback) {
+    let is_loopback = |address: &&str| address.starts_with("127.") || address.starts_with("localhost:");
+    let others: Vec<_> = join_token.members.iter().map(|member| member.address.as_str()).collect();
+    if is_loopback(&address.as_str()) && !others.iter().any(is_loopback) {
         bail!(
             "the other nodes are on other machines ({}) and cannot reach this one at {address}; add \
              --listen 0.0.0.0:6789 --set advertise=HOST:6789 with this machine's address",
-            join_token.addresses.join(", ")
+            others.join(", ")
         );
     }
-    let client = Client::connect_lazily(&join_profile(&join_token)?)?;
-    let clock = prost_types::Timestamp { seconds: i64::try_from(unix_time().as_secs())?, nanos: 0 };
-    let request =
-        JoinClusterRequest { address: address.clone(), names: config.tls.names.clone(), clock: Some(clock) };
-    // Initialize the directory before joining. If that failed after the join, the cluster would be left with
-    // a member that never starts.
-    let (path, options) = (directory.clone(), config.store.clone());
-    tokio::task::spawn_blocking(move || store::init_directory(&path, &options)).await??;
-    let response = client.join_cluster(request).await.map_err(|error| match error {
-        bbq_client::Error::Unauthenticated(_) if error.reason().is_some() => {
-            anyhow::anyhow!(
-                "the join token has expired or was revoked; `bbq cluster invite` prints a new one"
-            )
-        }
-        bbq_client::Error::Certificate { .. } | bbq_client::Error::Unauthenticated(_) => {
-            anyhow::Error::new(error).context(
-                "the TLS handshake with the cluster failed. Check this machine's clock. If the cluster uses \
-                 your own certificates or requires client certificates, set BBQ_PROFILE to a profile that \
-                 can connect to it",
-            )
-        }
-        error => anyhow::Error::new(error).context("cannot join the cluster"),
-    })?;
-    let members = response
-        .addresses
-        .into_iter()
-        .map(|address| crate::raft::Node { id: 0, address, public_key: Vec::new() })
-        .collect();
-    let membership = Membership::new(response.cluster, response.node, address, *listen, members);
-    let certificates = CertificateSet {
-        ca: response.ca,
-        ca_key: response.ca_key,
-        certificate: response.certificate,
-        key: response.key,
-    };
-    tokio::task::spawn_blocking(move || {
-        tls::install(&directory, &certificates)?;
-        anyhow::Ok(membership.save(&directory)?)
-    })
-    .await??;
-    tracing::info!(node = response.node, "joined the cluster");
+
+    let mut membership = Membership::new(join_token.cluster, join_token.node, address, *listen);
+    membership.members.clone_from(&join_token.members);
+    if let Some(interrupted) = existing {
+        membership.key = interrupted.key;
+    }
+    let (path, options, pending) = (directory.clone(), config.store.clone(), membership.clone());
+    let prepared = spawn_blocking(move || {
+        store::init_directory(&path, &options)?;
+        let lock = store::lock_directory(&path)?;
+        pending.save(&path).map(|()| lock)
+    });
+    let _lock = prepared.await??;
+
+    let resolver = Resolver::default();
+    let MemberList { index, nodes } = request_join(&membership, &join_token, &resolver).await?;
+    // If an interrupted attempt had succeeded, its id and address count.
+    let public_key = membership.key.public_key();
+    let own =
+        nodes.iter().find(|node| node.public_key == public_key).context("the leader omitted this node")?;
+    (membership.node, membership.address) = (own.id, own.address.clone());
+    let resolved =
+        nodes.iter().filter_map(|it| Some((it.address.clone(), resolver.last_known(&it.address)?)));
+    membership.resolved = resolved.collect();
+    (membership.members, membership.members_index) = (nodes, index);
+    let (node, path) = (membership.node, directory.clone());
+    spawn_blocking(move || membership.save(&path)).await??;
+    tracing::info!(node, "joined the cluster");
     Ok(())
 }
 
-/// The client profile for the join call. It trusts the CA in the join token, and takes any further CA and
-/// the client certificate from the profile in `BBQ_PROFILE`.
-fn join_profile(join_token: &JoinToken) -> anyhow::Result<Profile> {
-    let base = std::env::var_os(PROFILE_VARIABLE).filter(|path| std::path::Path::new(path).exists());
-    let base = base.map(Profile::load).transpose()?.unwrap_or_else(|| Profile::new(""));
-    let other_ca = base.ca.map(|ca| ca.text("ca")).transpose()?.unwrap_or_default();
-    Ok(Profile {
-        ca: Some(Pem::Inline(format!("{}\n{other_ca}", join_token.ca_pem()))),
-        token: Some(join_token.token.clone()),
-        client_certificate: base.client_certificate,
-        client_key: base.client_key,
-        ..Profile::new(super::profile_url(&join_token.addresses))
-    })
+/// Asks the members in turn until one has added this node, and returns the members.
+async fn request_join(
+    own: &Membership,
+    token: &JoinToken,
+    resolver: &Resolver,
+) -> anyhow::Result<MemberList> {
+    let (dialer, public_key) = (Dialer::new(own.key.clone(), resolver.clone()), own.key.public_key());
+    let (started, mut known) = (Instant::now(), MemberList { index: 0, nodes: token.members.clone() });
+    loop {
+        let mut failures = Vec::new();
+        for member in known.nodes.clone() {
+            let (secret, address) = (token.secret.clone(), own.address.clone());
+            let request = JoinRequest { node: token.node, secret, address, clock_ms: wall_clock().0 };
+            let query = Query { cluster: token.cluster, index: 0, join: Some(request) };
+            let query = Bytes::from(query.encode_to_vec());
+            let reply = dialer.query(target(&member), query, CONF_CHANGE_TIMEOUT * 2).await;
+            let reply = reply.and_then(|reply| JoinReply::decode(reply).map_err(std::io::Error::other));
+            let JoinReply { members, problem, is_final } = reply
+                .unwrap_or_else(|error| JoinReply { problem: error.to_string(), ..JoinReply::default() });
+            match members {
+                Some(list) if list.nodes.iter().any(|node| node.public_key == public_key) => return Ok(list),
+                _ if is_final => bail!("cannot join the cluster: {problem}"),
+                Some(list) if list.index > known.index => known = list,
+                Some(_) | None => {}
+            }
+            failures.push(format!("{}: {problem}", member.address));
+        }
+        if started.elapsed() >= JOIN_TIMEOUT {
+            bail!(
+                "cannot join the cluster, because no leader answered within {} s ({}); check that a majority of \
+                 its nodes is up and reachable, and run the same command again",
+                JOIN_TIMEOUT.as_secs(),
+                failures.join("; ")
+            );
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }

@@ -7,28 +7,28 @@ use std::fmt;
 use std::str::FromStr;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message as _;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+
+use crate::raft::Node;
 
 const PREFIX: &str = "bbq-join-";
 
-/// A decoded join token. It contains a secret with admin permissions.
+/// A decoded join token. It allows one join, and is no access token.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct JoinToken {
     /// The cluster id.
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
-    /// The `host:port` of every member.
-    #[prost(string, repeated, tag = "2")]
-    pub addresses: Vec<String>,
-    /// The cluster's CA certificate, as DER.
-    #[prost(bytes = "vec", tag = "3")]
-    pub ca: Vec<u8>,
-    /// The secret of the access token that authorizes the join.
-    #[prost(string, tag = "4")]
-    pub token: String,
+    /// The id that is reserved for the new node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The members when the token was created. The new node reveals the secret only to their keys.
+    #[prost(message, repeated, tag = "3")]
+    pub members: Vec<Node>,
+    /// The secret, whose hash is in the cluster configuration.
+    #[prost(bytes = "vec", tag = "4")]
+    pub secret: Vec<u8>,
 }
 
 /// The text is not a complete join token.
@@ -38,22 +38,6 @@ pub struct JoinToken {
      `bbq cluster invite` prints a new one"
 )]
 pub struct InvalidJoinToken;
-
-impl JoinToken {
-    /// Converts the first certificate in `pem` to DER; `None` if there is none.
-    #[must_use]
-    pub fn ca_from_pem(pem: &str) -> Option<Vec<u8>> {
-        CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| certificate.to_vec())
-    }
-
-    /// The CA certificate as PEM.
-    #[must_use]
-    pub fn ca_pem(&self) -> String {
-        let text = STANDARD.encode(&self.ca);
-        let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
-        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
-    }
-}
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -75,7 +59,7 @@ impl FromStr for JoinToken {
         }
         let join_token = Self::decode(bytes).map_err(|_| InvalidJoinToken)?;
         let is_complete =
-            !join_token.addresses.is_empty() && !join_token.ca.is_empty() && !join_token.token.is_empty();
+            join_token.node != 0 && !join_token.members.is_empty() && !join_token.secret.is_empty();
         is_complete.then_some(join_token).ok_or(InvalidJoinToken)
     }
 }
@@ -86,8 +70,8 @@ mod tests {
 
     #[test]
     fn a_join_token_round_trips_and_a_damaged_one_is_rejected() {
-        let join_token =
-            JoinToken { cluster: 7, addresses: vec!["a:1".into()], ca: vec![1; 100], token: "t".into() };
+        let member = Node { id: 1, address: "a:1".into(), public_key: vec![0; 32] };
+        let join_token = JoinToken { cluster: 7, node: 2, members: vec![member], secret: vec![1; 32] };
         let text = join_token.to_string();
         assert_eq!(text.parse(), Ok(join_token));
         for bad in

@@ -1,23 +1,26 @@
-//! This node's identity in its cluster, stored as `node.json` in the data directory.
+//! This node's identity in its cluster: its ids, address and private key, and the last known members.
 //!
-//! A standalone server has no such file. The file is kept outside the journal directory, so that a node that
-//! has lost its journal still knows whom to ask for a snapshot.
+//! It is stored as JSON in a [`MirroredFile`], `identity-0` and `identity-1`, because no peer can supply the
+//! key. A standalone server has no identity. The files are kept outside the journal directory, so that a node
+//! that has lost its journal still knows whom to ask for a snapshot, and can authenticate them.
 
-use std::fs;
-use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
-use bbq_store::{self as store, StoreOptions};
+use anyhow::{Context as _, anyhow, bail};
+use bbq_store::{self as store, MirroredFile, OpenError, StoreOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::raft;
+use crate::transport::nodes::{NodeKey, ResolvedNames};
 
-const FILE_NAME: &str = "node.json";
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 
-/// The contents of `node.json`.
+/// What to do when both copies of the identity are damaged.
+pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove the node (`bbq cluster remove`) \
+                                   and let it join again with an empty data directory";
+
+/// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
@@ -30,23 +33,56 @@ pub struct Membership {
     pub address: String,
     /// The address to listen on after a restart, unless another one is configured.
     pub listen: SocketAddr,
-    /// The last known members. A node that has no usable data asks them for a snapshot.
+    /// The key by which the other nodes authenticate this one. It never leaves the node.
+    pub key: NodeKey,
+    /// The last known members. They include this node once it has joined.
     pub members: Vec<raft::Node>,
+    /// The [`ClusterConfig::index`](raft::ClusterConfig::index) at which `members` was current.
+    pub members_index: u64,
+    /// The last known addresses of the members' host names.
+    pub resolved: ResolvedNames,
+    /// Whether the node was removed from the cluster. It then never starts again.
+    pub is_removed: bool,
     /// The id of the cluster that this node left by [`force_new_cluster`].
-    #[serde(default, rename = "left", skip_serializing_if = "Option::is_none")]
     previous_cluster: Option<u64>,
 }
 
 impl Membership {
+    /// An identity with a new key, as the only member of `cluster`.
     #[must_use]
-    pub fn new(
-        cluster: u64,
-        node: u64,
-        address: String,
-        listen: SocketAddr,
-        members: Vec<raft::Node>,
-    ) -> Self {
-        Self { version: FORMAT_VERSION, cluster, node, address, listen, members, previous_cluster: None }
+    pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr) -> Self {
+        let mut membership = Self {
+            version: FORMAT_VERSION,
+            cluster,
+            node,
+            address,
+            listen,
+            key: NodeKey::generate(),
+            members: Vec::new(),
+            members_index: 0,
+            resolved: ResolvedNames::new(),
+            is_removed: false,
+            previous_cluster: None,
+        };
+        membership.members.push(membership.as_node());
+        membership
+    }
+
+    /// This node as the cluster configuration lists it.
+    #[must_use]
+    pub fn as_node(&self) -> raft::Node {
+        raft::Node { id: self.node, address: self.address.clone(), public_key: self.key.public_key() }
+    }
+
+    /// The last known members other than this node.
+    pub fn peers(&self) -> impl Iterator<Item = &raft::Node> {
+        self.members.iter().filter(|member| member.id != self.node)
+    }
+
+    /// Whether the cluster has accepted this node. The identity is saved before the node asks to join.
+    #[must_use]
+    pub fn has_joined(&self) -> bool {
+        self.is_removed || self.members.iter().any(|member| member.id == self.node)
     }
 
     /// Whether this node is or was a member of `cluster`. Former membership counts because the node may still
@@ -56,65 +92,46 @@ impl Membership {
         self.cluster == cluster || self.previous_cluster == Some(cluster)
     }
 
-    /// This node as the only member of the new cluster `cluster`.
+    /// The path of the [`MirroredFile`] in the data directory `directory`.
     #[must_use]
-    fn into_forced_cluster(self, cluster: u64) -> Self {
-        Self { cluster, members: Vec::new(), previous_cluster: Some(self.cluster), ..self }
+    pub fn path(directory: &Path) -> PathBuf {
+        directory.join("identity")
     }
 
-    /// Reads `node.json`; `None` if it does not exist. Blocks.
+    /// Reads the identity without changing its files; `None` if there is none. Blocks.
     ///
     /// # Errors
-    /// If the file cannot be read, is malformed, or has an unknown version.
+    /// If neither copy is valid, or the identity has an unknown version.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
-        let path = directory.join(FILE_NAME);
-        let text = match fs::read(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
-        };
-        let membership: Self = serde_json::from_slice(&text).with_context(|| {
+        let path = Self::path(directory);
+        let Some(json) = MirroredFile::inspect(&path).map_err(with_advice)?.value else { return Ok(None) };
+        let membership = serde_json::from_slice::<Self>(&json).ok();
+        let membership = membership.filter(|membership| membership.version == FORMAT_VERSION);
+        membership.map(Some).with_context(|| {
             format!(
-                "{} is damaged; restore it from a copy, or remove this node from the cluster and rejoin",
+                "{} is not in format version {FORMAT_VERSION}; use the bbq version that wrote it",
                 path.display()
             )
-        })?;
-        if membership.version != FORMAT_VERSION {
-            bail!(
-                "{} has format version {}, which this binary does not support; use the bbq version that \
-                 wrote it",
-                path.display(),
-                membership.version
-            );
-        }
-        Ok(Some(membership))
+        })
     }
 
-    /// The last known members other than this node.
-    pub fn peers(&self) -> impl Iterator<Item = &raft::Node> {
-        self.members.iter().filter(|member| member.id != self.node)
-    }
-
-    /// Stores the current members, if they have changed. Blocks.
-    pub(super) fn update_members(directory: &Path, members: Vec<raft::Node>) -> anyhow::Result<()> {
-        let membership = Self::load(directory)?.context("this server is not in a cluster")?;
-        if membership.members != members {
-            Self { members, ..membership }.save(directory)?;
-        }
-        Ok(())
-    }
-
-    /// Writes `node.json` atomically and durably. Blocks.
+    /// Writes both copies durably, which also mends a bad one. No other process may be using `directory`.
+    /// Blocks.
     ///
     /// # Errors
     /// If the directory cannot be written.
-    pub fn save(&self, directory: &Path) -> io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(&serde_json::to_vec_pretty(self)?)?;
-        file.as_file().sync_all()?;
-        file.persist(directory.join(FILE_NAME)).map_err(io::Error::from)?;
-        fs::File::open(directory)?.sync_all()
+    pub fn save(&self, directory: &Path) -> anyhow::Result<()> {
+        let (mut file, stored) = MirroredFile::open(&Self::path(directory)).map_err(with_advice)?;
+        let json = serde_json::to_vec(self)?;
+        if stored.as_deref() != Some(json.as_slice()) {
+            file.write(&json).with_context(|| format!("cannot write {}", Self::path(directory).display()))?;
+        }
+        Ok(())
     }
+}
+
+fn with_advice(error: OpenError) -> anyhow::Error {
+    if error.is_damage() { anyhow!("{error}; {IDENTITY_ADVICE}") } else { error.into() }
 }
 
 /// The result of [`force_new_cluster`].
@@ -144,12 +161,37 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     let mut opened = store::open(directory, options)?;
     let (node, last_index) = (membership.node, opened.journal.last_id().index);
     let cluster = super::new_cluster_id();
-    // The new cluster id makes this node and any returning old member reject each other's connections.
-    let membership = membership.into_forced_cluster(cluster);
-    membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
-    let member = raft::Node { id: node, address: membership.address, public_key: Vec::new() };
+    // The new key makes this node and any returning old member reject each other's connections.
+    let membership = Membership {
+        previous_cluster: Some(membership.cluster),
+        ..Membership::new(cluster, node, membership.address, membership.listen)
+    };
+    membership.save(directory)?;
+    let member = membership.as_node();
     super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
     raft::force_new_cluster(&mut opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;
     Ok(ForcedCluster { node, last_index })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_identity_survives_one_bad_copy_and_is_never_mistaken_for_absent() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        assert_eq!(Membership::load(directory).unwrap(), None);
+        let membership = Membership::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
+        membership.save(directory).unwrap();
+        let copies = MirroredFile::copies(&Membership::path(directory));
+        for copy in &copies {
+            std::fs::write(copy, "damaged").unwrap();
+            assert_eq!(Membership::load(directory).unwrap().as_ref(), Some(&membership));
+            membership.save(directory).unwrap();
+        }
+        copies.iter().for_each(|copy| std::fs::write(copy, "").unwrap());
+        assert!(Membership::load(directory).unwrap_err().to_string().ends_with(IDENTITY_ADVICE));
+    }
 }

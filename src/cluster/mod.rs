@@ -7,29 +7,33 @@
 mod admin;
 mod disconnects;
 mod forward;
+mod invitations;
 mod join;
 mod join_token;
+mod members;
 mod membership;
 mod open;
 mod outage;
+mod peer_log;
 mod peers;
+mod query;
 mod repair;
 mod router;
 mod snapshot;
+mod trust;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use admin::ClusterAdmin;
-use admin::JoinState;
 use anyhow::Context as _;
 use bbq_types::WallTime;
 use forward::Forwarder;
 use http::HeaderValue;
 pub use join::join;
 pub use join_token::{InvalidJoinToken, JoinToken};
-pub use membership::{ForcedCluster, Membership, force_new_cluster};
+pub use membership::{ForcedCluster, IDENTITY_ADVICE, Membership, force_new_cluster};
 pub use open::{NodeContext, StartedNode};
 use outage::RepairRequests;
 pub use peers::PeerConnections;
@@ -45,12 +49,10 @@ use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_cloc
 use crate::middleware::auth::Authenticator;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
-use crate::transport::nodes::FrameHandler;
+use crate::transport::nodes::NodeHandler;
 
 /// How long a configuration change may take.
 const CONF_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a node without a leader checks that it is still a member.
-const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The pause before a node that could not apply the leader's entry receives it again.
 const BAD_ENTRY_DELAY: Duration = Duration::from_secs(2);
@@ -89,7 +91,8 @@ pub struct Cluster {
     node: Mutex<Option<NodeHandle>>,
     stopping: CancellationToken,
     repair_requests: RepairRequests,
-    join_state: JoinState,
+    /// Serializes bootstrapping, invitations and joins.
+    join_lock: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
@@ -112,7 +115,7 @@ impl Cluster {
             node: Mutex::default(),
             stopping: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
-            join_state: JoinState::default(),
+            join_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -181,18 +184,8 @@ impl Cluster {
 
     /// The handler for inbound connections from other nodes.
     #[must_use]
-    pub fn peer_connection_handler(self: &Arc<Self>) -> FrameHandler {
-        let cluster = Arc::clone(self);
-        FrameHandler(Arc::new(move |connection| {
-            let cluster = Arc::clone(&cluster);
-            Box::pin(async move {
-                if let Some((node, connection)) = cluster.peers.serve_inbound(connection).await
-                    && let Err(error) = snapshot::serve(&cluster, node, connection).await
-                {
-                    tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
-                }
-            })
-        }))
+    pub fn peer_connection_handler(self: &Arc<Self>) -> Arc<dyn NodeHandler> {
+        Arc::new(query::InboundNodes(Arc::clone(self)))
     }
 
     /// Stops the node and prevents it from being restarted.
@@ -216,11 +209,7 @@ impl Cluster {
             };
             let next = tokio::select! {
                 next = next => next?,
-                () = self.peers.until_removed() => anyhow::bail!(
-                    "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer \
-                     needed; delete that directory, or rejoin with a new one",
-                    self.data_dir().display()
-                ),
+                removed = self.peers.members.until_removed() => return Err(removed),
             };
             let Some(next) = next else { return Ok(()) };
             startup = next;
@@ -238,7 +227,7 @@ impl Cluster {
     /// Runs the node until it stops, and returns what takes its place; `None` if the server is stopping.
     async fn run_node(self: &Arc<Self>, (node, handle): StartedNode) -> anyhow::Result<Option<Startup>> {
         let (leadership, config) = (handle.leadership.clone(), handle.config.clone());
-        let watchers = (handle.sync_state.clone(), leadership.clone(), config.clone());
+        let watchers = (handle.sync_state.clone(), leadership.clone());
         let (table, tokens) = (Arc::clone(&self.authenticator.table), handle.tokens.clone());
         let _token_task = AbortOnDropHandle::new(tokio::spawn(async move { table.follow(tokens).await }));
         let is_disk_stalled = handle.is_disk_stalled.clone();
@@ -277,9 +266,10 @@ impl Cluster {
 
     /// Decides how to go on after the node has failed. Only a member with peers can.
     async fn recover_from(&self, stopped: Stopped) -> anyhow::Result<Startup> {
-        let nodes = self.config().nodes;
+        let config = self.config();
+        self.peers.members.set_config(&config);
         let repair = match &stopped {
-            Stopped::Damaged(reason) if nodes.len() > 1 => Repair::new(Cause::Damage, &**reason),
+            Stopped::Damaged(reason) if config.nodes.len() > 1 => Repair::new(Cause::Damage, &**reason),
             Stopped::Diverged(reason) => Repair::new(Cause::Divergence, &**reason),
             Stopped::BadEntry(reason) => {
                 tracing::error!("{reason}; reloading this node without that entry");
@@ -290,10 +280,9 @@ impl Cluster {
             Stopped::Damaged(_) | Stopped::Store(_) | Stopped::Cluster(_) => return Err(stopped.into()),
         };
         let (directory, recorded) = (self.data_dir(), repair.clone());
-        let record = tokio::task::spawn_blocking(move || {
-            Membership::update_members(&directory, nodes)?;
-            anyhow::Ok(recorded.record(&directory)?)
-        });
+        // The repair needs the members after a restart too.
+        self.peers.members.save().await.with_context(|| format!("{stopped}; cannot begin the repair"))?;
+        let record = tokio::task::spawn_blocking(move || recorded.record(&directory));
         record.await?.with_context(|| format!("{stopped}; cannot begin the repair"))?;
         Ok(Startup::NeedsRepair(repair))
     }
@@ -311,24 +300,12 @@ impl Cluster {
         is_disk_stalled: watch::Receiver<bool>,
     ) {
         tokio::join!(
-            self.watch_leadership(leadership.clone()),
+            self.watch_leadership(leadership),
             self.watch_config(config.clone()),
-            self.save_members(config),
+            self.save_addresses(config),
             self.watch_disk(is_disk_stalled),
-            self.check_membership_while_leaderless(leadership),
             repair::watch_old_files(self.data_dir()),
         );
-    }
-
-    /// Periodically asks the peers whether this node is still a member, as long as no leader is known. A node
-    /// that was removed while it was down receives no messages, so it cannot find out otherwise.
-    async fn check_membership_while_leaderless(&self, mut leadership: watch::Receiver<Leadership>) {
-        while leadership.wait_for(|leadership| matches!(leadership, Leadership::Unknown)).await.is_ok() {
-            tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
-            if matches!(*leadership.borrow(), Leadership::Unknown) {
-                self.peers.check_membership().await;
-            }
-        }
     }
 
     async fn watch_leadership(self: &Arc<Self>, mut leadership: watch::Receiver<Leadership>) {
@@ -344,7 +321,7 @@ impl Cluster {
             let route = match current {
                 Leadership::Unknown if matches!(&*self.route.borrow(), Route::Local(_)) => Route::Deposed,
                 Leadership::Unknown => Route::NoLeader,
-                Leadership::Remote(leader) => self.route_to_leader(leader).await,
+                Leadership::Remote(leader) => self.route_to_leader(leader),
                 Leadership::Local(handle) => match (self.hooks.build_stack)(handle, Arc::clone(self)) {
                     Ok(stack) => Route::Local(stack),
                     Err(error) => {
@@ -361,16 +338,13 @@ impl Cluster {
     }
 
     /// The route to the leader `node`.
-    async fn route_to_leader(&self, node: u64) -> Route {
-        let Some(dialer) = self.peers.dialer() else { return Route::NoLeader };
-        // This node may not have applied the entry with the leader's address yet.
-        for _ in 0..50 {
-            if let Some(address) = self.config().address(node) {
-                return Route::Forward(Arc::new(Forwarder::new(dialer.clone(), address.to_owned())));
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-        Route::NoLeader
+    fn route_to_leader(&self, node: u64) -> Route {
+        // Only a trusted member's messages reach Raft, so the leader is one unless it was just removed.
+        let forwarder = |leader| Forwarder::new(Arc::clone(&self.peers.members), leader);
+        self.peers
+            .members
+            .peer(node)
+            .map_or(Route::NoLeader, |leader| Route::Forward(Arc::new(forwarder(leader))))
     }
 
     async fn watch_config(&self, mut config: watch::Receiver<ClusterConfig>) {
@@ -378,7 +352,7 @@ impl Cluster {
             let current = config.borrow_and_update().clone();
             if current.cluster_id != 0 {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
-                self.peers.set_config(current);
+                self.peers.members.set_config(&current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
             }
             if config.changed().await.is_err() {
@@ -387,20 +361,13 @@ impl Cluster {
         }
     }
 
-    /// Writes the list of members to the files that hold a copy. Nothing waits for this, as the disk may hang.
-    async fn save_members(self: &Arc<Self>, mut config: watch::Receiver<ClusterConfig>) {
+    /// Passes the members' addresses to the hook that stores them. Nothing waits for this, as the disk may hang.
+    async fn save_addresses(self: &Arc<Self>, mut config: watch::Receiver<ClusterConfig>) {
         loop {
-            let members = config.borrow_and_update().nodes.clone();
-            if !members.is_empty() {
+            let addresses: Vec<_> = config.borrow_and_update().nodes.iter().map(|node| node.address.clone()).collect();
+            if !addresses.is_empty() {
                 let cluster = Arc::clone(self);
-                let saved = tokio::task::spawn_blocking(move || {
-                    let addresses: Vec<_> = members.iter().map(|node| node.address.clone()).collect();
-                    (cluster.hooks.on_addresses)(&addresses);
-                    Membership::update_members(&cluster.data_dir(), members)
-                });
-                if let Ok(Err(error)) = saved.await {
-                    tracing::warn!("cannot save the list of members: {error:#}");
-                }
+                _ = tokio::task::spawn_blocking(move || (cluster.hooks.on_addresses)(&addresses)).await;
             }
             if config.changed().await.is_err() {
                 return;

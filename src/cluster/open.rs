@@ -47,10 +47,9 @@ impl NodeContext {
 
 /// This node's [`RaftOptions`].
 pub(super) fn raft_options(membership: &Membership) -> RaftOptions {
-    let Membership { cluster, node, address, .. } = membership.clone();
-    let config = ClusterConfig::new(cluster, vec![raft::Node { id: node, address, public_key: Vec::new() }]);
+    let config = ClusterConfig::new(membership.cluster, vec![membership.as_node()]);
     RaftOptions {
-        id: node,
+        id: membership.node,
         initial_config: config,
         seed: rand::random(),
         feature_version: raft::FEATURE_VERSION,

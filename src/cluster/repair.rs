@@ -85,7 +85,7 @@ impl fmt::Display for Repair {
 /// If the directory cannot be opened, or is damaged and has no peers to repair it.
 pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyhow::Result<Startup> {
     let root = &context.config.data_dir;
-    let membership = Membership::load(root)?;
+    let membership = peers.members.open().await?;
     let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
     match &membership {
         None if store::has_cluster_config(root) => bail!(
@@ -101,8 +101,7 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
                 context.advertised_address()?
             )
         }
-        Some(membership) => peers.set_identity(membership.cluster, membership.node),
-        None => {}
+        Some(_) | None => {}
     }
     if has_peers && let Some(repair) = Repair::due(root) {
         return Ok(Startup::NeedsRepair(repair));
@@ -187,9 +186,8 @@ impl Repair {
         let root = &context.config.data_dir;
         let mut last_warning = Instant::now();
         loop {
-            let membership = Membership::load(root)?.context("this server is not in a cluster")?;
             let mut failures = Vec::new();
-            for peer in membership.peers() {
+            for peer in &peers.members.peers() {
                 let fetched = match snapshot::request(peers, peer, SnapshotRequest { has_no_data: true })
                     .await
                 {
@@ -199,7 +197,7 @@ impl Repair {
                         let moved =
                             spawn_blocking(move || repair.set_aside(&config.data_dir, &config.store, &lock));
                         moved.await?.context("cannot set the old data aside")?;
-                        offer.download(context).await
+                        offer.download(context, peers).await
                     }
                     Err(error) => Err(error),
                 };

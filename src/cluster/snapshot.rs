@@ -23,12 +23,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::open::{self, NodeContext};
-use super::peers::{PeerConnections, REMOVED_FRAME};
+use super::peers::PeerConnections;
 use super::repair::{self, Startup};
 use super::{Cluster, Leadership, NodeCommand};
-use crate::raft::{self, ClusterConfig, ConfChange, SyncState};
+use crate::raft::{self, ConfChange, SyncState};
 use crate::service;
-use crate::transport::nodes::FramedConnection;
+use crate::transport::nodes::{FramedConnection, RemoteNode};
 
 /// The temporary file in the data directory that receives the download.
 const DOWNLOAD_FILE: &str = "install.backup";
@@ -51,7 +51,8 @@ pub(super) struct SnapshotRequest {
 
 /// A snapshot that the leader has begun to send.
 pub(super) struct Offer {
-    /// The encoded [`ClusterConfig`].
+    leader: raft::Node,
+    /// The encoded [`ClusterConfig`](raft::ClusterConfig).
     cluster_config: Bytes,
     leader_connection: FramedConnection,
 }
@@ -61,7 +62,7 @@ pub(super) struct Installed(FramedConnection);
 
 /// A downloaded snapshot, staged next to the node's current state.
 pub(super) struct Snapshot {
-    /// The encoded [`ClusterConfig`].
+    /// The encoded [`ClusterConfig`](raft::ClusterConfig).
     cluster_config: Bytes,
     /// The index of the last entry that the snapshot includes.
     applied_index: u64,
@@ -70,7 +71,7 @@ pub(super) struct Snapshot {
 }
 
 pub(super) enum FetchError {
-    /// The other node is unreachable, is not the leader, or stopped sending, or this node was removed.
+    /// The other node is unreachable, is not the leader, stopped sending, or was removed.
     Remote(anyhow::Error),
     /// This node cannot store the snapshot.
     Local(anyhow::Error),
@@ -108,6 +109,7 @@ async fn next_frame(connection: &mut FramedConnection) -> Option<Bytes> {
 pub(super) async fn serve(
     cluster: &Cluster,
     to: u64,
+    remote: &RemoteNode,
     mut connection: FramedConnection,
 ) -> anyhow::Result<()> {
     let request = SnapshotRequest::decode(next_frame(&mut connection).await.context("no request came")?)?;
@@ -134,6 +136,7 @@ pub(super) async fn serve(
     let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
     // Read the configuration only now, so that it includes every change that the checkpoint covers.
     let cluster_config = cluster.status().await?.config;
+    cluster.peers.members.log.sending_snapshot(to, remote);
     connection.send(Bytes::from(cluster_config.encode_to_vec())).await?;
     while let Some(chunk) = chunks.next().await {
         connection.send(chunk?).await?;
@@ -151,33 +154,39 @@ pub(super) async fn request(
     request: SnapshotRequest,
 ) -> Result<Offer, FetchError> {
     let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
-    let mut leader_connection = peers.request_snapshot(peer.id, &peer.address).await.map_err(remote_error)?;
+    let mut leader_connection = peers.request_snapshot(peer).await.map_err(remote_error)?;
     leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
     match next_frame(&mut leader_connection).await {
         None => Err(FetchError::Remote(anyhow!("it is not the leader"))),
-        Some(frame) if frame == REMOVED_FRAME => {
-            peers.mark_removed();
-            Err(FetchError::Remote(anyhow!("this node was removed from the cluster")))
-        }
-        Some(cluster_config) => Ok(Offer { cluster_config, leader_connection }),
+        Some(cluster_config) => Ok(Offer { leader: peer.clone(), cluster_config, leader_connection }),
     }
 }
 
 impl Offer {
     /// Downloads the snapshot, and stages it next to the node's current state.
-    pub(super) async fn download(self, context: &NodeContext) -> Result<Snapshot, FetchError> {
+    pub(super) async fn download(
+        self,
+        context: &NodeContext,
+        peers: &PeerConnections,
+    ) -> Result<Snapshot, FetchError> {
         let path = context.config.data_dir.join(DOWNLOAD_FILE);
-        let staged = self.download_to(context, &path).await;
+        let staged = self.download_to(context, peers, &path).await;
         _ = tokio::fs::remove_file(&path).await;
         staged
     }
 
-    async fn download_to(self, context: &NodeContext, path: &Path) -> Result<Snapshot, FetchError> {
-        let Self { cluster_config, mut leader_connection } = self;
+    async fn download_to(
+        self,
+        context: &NodeContext,
+        peers: &PeerConnections,
+        path: &Path,
+    ) -> Result<Snapshot, FetchError> {
+        let Self { leader, cluster_config, mut leader_connection } = self;
         let mut file = tokio::fs::File::create(path).await.context("cannot create the download file")?;
         loop {
             let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));
-            let chunk = next_frame(&mut leader_connection).await.ok_or_else(interrupted)?;
+            let chunk = peers.members.while_trusted(&leader, next_frame(&mut leader_connection)).await;
+            let chunk = chunk.flatten().ok_or_else(interrupted)?;
             if chunk.is_empty() {
                 break;
             }
@@ -198,23 +207,19 @@ impl Offer {
 pub(super) async fn fetch_when_needed(
     context: &NodeContext,
     peers: &PeerConnections,
-    (mut sync_state, leadership, cluster_config): (
-        watch::Receiver<SyncState>,
-        watch::Receiver<Leadership>,
-        watch::Receiver<ClusterConfig>,
-    ),
+    (mut sync_state, leadership): (watch::Receiver<SyncState>, watch::Receiver<Leadership>),
 ) -> Snapshot {
     loop {
         if sync_state.wait_for(|sync_state| *sync_state == SyncState::NeedsSnapshot).await.is_err() {
             return std::future::pending().await;
         }
         let leader = if let Leadership::Remote(leader) = *leadership.borrow() { leader } else { 0 };
-        let leader = cluster_config.borrow().nodes.iter().find(|node| node.id == leader).cloned();
         let mut delay = RETRY_DELAY;
-        if let Some(leader) = leader {
+        if let Some(leader) = peers.members.peer(leader) {
             tracing::info!("this node is too far behind; downloading a snapshot");
-            let fetch =
-                async { request(peers, &leader, SnapshotRequest::default()).await?.download(context).await };
+            let fetch = async {
+                request(peers, &leader, SnapshotRequest::default()).await?.download(context, peers).await
+            };
             match fetch.await {
                 Ok(snapshot) => return snapshot,
                 Err(error) => delay = error.log(&leader.address),

@@ -1,12 +1,15 @@
-//! The part of `bbq check` that verifies the files outside the store: the certificates and the profile.
+//! The part of `bbq check` that verifies the files outside the store: the identity, the certificates and the
+//! profile.
 
 use std::path::{Path, PathBuf};
 
 use bbq_client::Profile;
+use bbq_store::MirroredFile;
 use bbq_store::check::{Finding, Report};
 
 use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
+use crate::cluster::{IDENTITY_ADVICE, Membership};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
 const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";
@@ -18,6 +21,7 @@ pub fn check(directory: &Path, report: &mut Report) {
     for finding in report.damage.items.iter_mut().filter(|finding| finding.advice.is_empty()) {
         finding.advice = owner.damage_advice();
     }
+    check_identity(directory, report);
     if let Err(error) = verify_generated(directory) {
         let (file, problem) = match error {
             IdentityError::Damaged { path, reason } => (path, reason),
@@ -31,6 +35,18 @@ pub fn check(directory: &Path, report: &mut Report) {
     {
         report.add(file_finding(profile, error.to_string(), PROFILE_ADVICE));
     }
+}
+
+fn check_identity(directory: &Path, report: &mut Report) {
+    let path = Membership::path(directory);
+    let problem = match MirroredFile::inspect(&path) {
+        Ok(found) if found.value.is_none() && bbq_store::has_cluster_config(directory) => {
+            "both copies are missing".to_owned()
+        }
+        Ok(found) => return found.bad_copy.iter().for_each(|copy| report.add_bad_copy(copy)),
+        Err(error) => error.to_string(),
+    };
+    report.add(file_finding(path, problem, IDENTITY_ADVICE));
 }
 
 fn file_finding(file: PathBuf, problem: String, advice: &'static str) -> Finding {

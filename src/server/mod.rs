@@ -49,7 +49,6 @@ use crate::telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
 };
 use crate::transport::h2::{self, PlainListener};
-use crate::transport::nodes::Dialer;
 use crate::transport::tls::ServerIdentity;
 use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
 use crate::web::{OriginGuard, Web};
@@ -93,7 +92,8 @@ pub async fn run(
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
     let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
-    let observers = stack::call_observers(spans, audit);
+    let audit = audit.map(Arc::new);
+    let observers = stack::call_observers(spans, audit.clone());
     jwks::check_local_files(&config.jwt)?;
 
     // Bind first, so that a port conflict is reported before a possibly long recovery.
@@ -113,7 +113,7 @@ pub async fn run(
     // A standalone server opens and locks the data directory before anything else touches it. A cluster
     // member loads its certificate first, because it may need to fetch a snapshot from its peers.
     let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
-    let peers = PeerConnections::new();
+    let peers = PeerConnections::new(config.data_dir.clone(), audit);
     if let Some(join_token) = join_token {
         tokio::select! {
             joined = cluster::join(&context, join_token) => joined?,
@@ -129,9 +129,6 @@ pub async fn run(
     tasks.spawn(renewal::renew_periodically(config.clone(), identity.clone()));
     // 0 means that there has been no backup since startup.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
-    if let Some(dialer) = Dialer::new(&identity)? {
-        peers.set_dialer(dialer);
-    }
     let started = match standalone {
         Some(started) => started,
         None => tokio::select! {

@@ -93,7 +93,7 @@ mod tests {
         let _calls = bind_pair(defaults.listen);
         let _operations = std::net::TcpListener::bind(defaults.operations_listen.0.unwrap());
         let (bound, first) = bind(Config::default(), true, None).unwrap();
-        let membership = Membership::new(1, 2, "a:1".into(), bound.address().unwrap(), Vec::new());
+        let membership = Membership::new(1, 2, "a:1".into(), bound.address().unwrap());
         drop(bound);
         let (_bound, second) = bind(Config::default(), false, Some(&membership)).unwrap();
         assert_eq!(first.operations_listen, second.operations_listen);
@@ -107,7 +107,7 @@ mod tests {
             bind(Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() }, false, None).unwrap();
         let listen = SocketAddr::new("0.0.0.0".parse().unwrap(), bound.address().unwrap().port());
         drop(bound);
-        let membership = Membership::new(1, 2, "10.0.0.2:6789".into(), listen, Vec::new());
+        let membership = Membership::new(1, 2, "10.0.0.2:6789".into(), listen);
         let (bound, config) = bind(Config::default(), false, Some(&membership)).unwrap();
         assert_eq!((config.listen, &*config.advertise), (listen, "10.0.0.2:6789"));
         drop(bound);

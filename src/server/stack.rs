@@ -92,14 +92,14 @@ pub(super) fn build(
 }
 
 /// Returns the enabled call observers: tracing and the audit log.
-pub(super) fn call_observers(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<CallObserver> {
+pub(super) fn call_observers(spans: Option<Spans>, audit: Option<Arc<AuditLog>>) -> Vec<CallObserver> {
     let span_observer = |spans: Spans| -> CallObserver {
         Arc::new(move |method, request| {
             let span = spans.begin(method, request.headers())?;
             Some(Box::new(move |outcome| span.end(outcome.name())))
         })
     };
-    let audit_log_observer = audit.map(|log| audit_observer(Arc::new(log)));
+    let audit_log_observer = audit.map(audit_observer);
     spans.map(span_observer).into_iter().chain(audit_log_observer).collect()
 }
 

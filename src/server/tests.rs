@@ -51,7 +51,7 @@ impl Rig {
         };
         let cluster = ClusterServer::new(Arc::new(ClusterAdmin(Cluster::new(
             home,
-            PeerConnections::new(),
+            PeerConnections::new(Default::default(), None),
             Arc::clone(&authenticator),
             hooks,
         ))));

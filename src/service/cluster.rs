@@ -41,11 +41,9 @@ pub trait ClusterControl: Send + Sync + 'static {
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
     /// Creates a join token for a new node.
     fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse>;
-    /// Adds a node.
-    fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse>;
     /// Transfers leadership to `node`, or to the best candidate if `node` is 0.
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
-    /// Permanently removes a node.
+    /// Permanently removes a node, or revokes the join token that reserves its id.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
 }
 
@@ -122,13 +120,5 @@ impl ClusterService for ClusterServer {
         let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
         cluster.remove(request.node).await?;
         Ok(Response::new(proto::RemoveNodeResponse {}))
-    }
-
-    async fn join_cluster(
-        &self,
-        request: Request<proto::JoinClusterRequest>,
-    ) -> Result<Response<proto::JoinClusterResponse>, Status> {
-        let (cluster, request) = self.authorize(request, |request| request.address.clone())?;
-        Ok(Response::new(cluster.join(request).await?))
     }
 }

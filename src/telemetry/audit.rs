@@ -98,9 +98,9 @@ impl Write for AuditFile {
 
 pub struct AuditLog {
     writer: NonBlocking,
-    /// The rate limiters for unauthenticated and for authenticated callers. They are separate so that a flood
-    /// of anonymous calls cannot suppress the lines about known tokens.
-    denied_call_limiters: [Mutex<DeniedCallLimiter>; 2],
+    /// The rate limiters for unauthenticated callers, authenticated callers and nodes. They are separate so
+    /// that a flood of one kind cannot suppress the lines about another.
+    denied_call_limiters: [Mutex<DeniedCallLimiter>; 3],
 }
 
 impl AuditLog {
@@ -127,9 +127,16 @@ impl AuditLog {
 
     /// Logs a call that failed authentication or authorization, subject to the rate limit.
     pub fn write_denied(&self, entry: AuditEntry<'_>) {
-        let mut limiter = self.denied_call_limiters[usize::from(entry.token.is_some())]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        self.write_limited(entry, &self.denied_call_limiters[usize::from(entry.token.is_some())]);
+    }
+
+    /// Logs that another node's connection or join was refused, subject to the rate limit.
+    pub fn write_refused_node(&self, entry: AuditEntry<'_>) {
+        self.write_limited(entry, &self.denied_call_limiters[2]);
+    }
+
+    fn write_limited(&self, entry: AuditEntry<'_>, limiter: &Mutex<DeniedCallLimiter>) {
+        let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let is_window_over =
             limiter.window_start.is_none_or(|window_start| window_start.elapsed().as_secs() > 0);
         if is_window_over {

@@ -522,15 +522,4 @@ impl Client {
     pub async fn remove_node(&self, node: u64) -> Result<(), Error> {
         call!(self.rpc, cluster_service, remove_node, proto::RemoveNodeRequest { node }).await.map(drop)
     }
-
-    /// Adds a new node to the cluster. `bbq serve --join` calls this.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn join_cluster(
-        &self,
-        request: proto::JoinClusterRequest,
-    ) -> Result<proto::JoinClusterResponse, Error> {
-        call!(self.rpc, cluster_service, join_cluster, request).await
-    }
 }

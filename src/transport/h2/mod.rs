@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bbq_types::Owner;
 use connection::ListenerContext;
+use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
@@ -29,13 +30,13 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
 use crate::transport::BoxError;
 use crate::transport::drain::Drain;
-use crate::transport::nodes::{self, FrameHandler};
+use crate::transport::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
 use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
@@ -100,13 +101,13 @@ impl Default for H2Settings {
 
 /// Serves `service` over TLS until the drain has ended every connection. With `alt_svc_port`, responses
 /// advertise HTTP/3 on that UDP port (RFC 7838). Connections from other nodes are accepted only if there is a
-/// `frame_handler`. Must be called within a tokio runtime.
+/// `node_handler`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration cannot be used; nothing is served then.
 pub fn serve_tls<S>(
     listener: TcpListener,
-    (identity, frame_handler): (&ServerIdentity, Option<FrameHandler>),
+    (identity, node_handler): (&ServerIdentity, Option<Arc<dyn NodeHandler>>),
     service: S,
     settings: H2Settings,
     alt_svc_port: Option<u16>,
@@ -120,7 +121,8 @@ where
 {
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let acceptor = Acceptor::new(identity, frame_handler)?;
+    let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
+    let acceptor = Acceptor { clients, nodes: node_handler };
     let identity = identity.clone();
     let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
     let mut state = ListenerState::new(service, settings, alt_svc, drain, observer);
@@ -150,17 +152,20 @@ where
                         let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
                         context.run(tls, peer, slot).await;
                     }
-                    Ok(Ok(Negotiated::NodeGrpc(tls))) => {
-                        let peer = PeerInfo::new(address, Transport::Node);
-                        // The node is authenticated by its certificate, so its connection is exempt from
-                        // eviction.
+                    Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
+                        let (peer, eviction) =
+                            (PeerInfo::new(address, Transport::Node), slot.eviction_token());
+                        let _membership_watch = AbortOnDropHandle::new(tokio::spawn(async move {
+                            revoked.await;
+                            eviction.cancel();
+                        }));
+                        // The node has proved a member's key, so no other connection may take its slot.
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                             context.with_node_limits().run(tls, peer, slot).await;
                         }
                     }
-                    Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
+                    Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let serve_frames = frame_handler.0(nodes::into_framed(tls.into()));
                             // Spawn this task outside the drain, so that it keeps running during shutdown:
                             // the calls that are draining need Raft traffic in order to finish.
                             tokio::spawn(async move {
@@ -169,6 +174,7 @@ where
                             });
                         }
                     }
+                    Ok(Ok(Negotiated::Finished)) => {}
                     Ok(Ok(Negotiated::Plain(tcp))) => {
                         let expires_at = context.drain.connection_expiry();
                         let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
@@ -228,47 +234,21 @@ async fn accept(listener: &tokio::net::TcpListener) -> io::Result<(TcpStream, Op
 /// The kind of client that completed a handshake on the TLS port.
 enum Negotiated {
     Tls(WithPreface<TlsStream<TcpStream>>, Vec<CertificateDer<'static>>),
-    /// Another node, with gRPC calls.
-    NodeGrpc(WithPreface<TlsStream<TcpStream>>),
-    /// Another node, with length-delimited frames.
-    NodeFrames(TlsStream<TcpStream>, FrameHandler),
+    /// A member of the cluster, with gRPC calls.
+    NodeGrpc(WithPreface<tokio_rustls::TlsStream<TcpStream>>, Admission),
+    /// A member of the cluster, with length-delimited frames. The future serves them.
+    NodeFrames(BoxFuture<'static, ()>),
+    /// A node that was refused, or whose query was answered.
+    Finished,
     /// A client that sent the HTTP/2 preface without TLS.
     Plain(WithPreface<TcpStream>),
 }
 
-/// The TLS configurations for clients and for nodes.
+/// What the handshake needs for clients and for nodes.
 #[derive(Clone)]
 struct Acceptor {
     clients: Arc<rustls::ServerConfig>,
-    nodes: Option<(Arc<rustls::ServerConfig>, FrameHandler)>,
-}
-
-impl Acceptor {
-    fn new(identity: &ServerIdentity, frame_handler: Option<FrameHandler>) -> io::Result<Self> {
-        let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
-        let nodes = match (frame_handler, identity.node_configs().map_err(io::Error::other)?) {
-            (Some(frame_handler), Some((mut config, _))) => {
-                config.alpn_protocols = vec![nodes::ALPN_FRAMES.to_vec(), nodes::ALPN_GRPC.to_vec()];
-                Some((Arc::new(config), frame_handler))
-            }
-            (_, _) => None,
-        };
-        Ok(Self { clients, nodes })
-    }
-
-    /// Performs the TLS handshake, with the node configuration if the client offers a node protocol in ALPN.
-    async fn accept(&self, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
-        let is_node = {
-            let mut offered = hello.client_hello().alpn().into_iter().flatten();
-            offered.any(|protocol| [nodes::ALPN_FRAMES, nodes::ALPN_GRPC].contains(&protocol))
-        };
-        let config = match &self.nodes {
-            Some((nodes, _)) if is_node => nodes,
-            Some(_) | None => &self.clients,
-        };
-        hello.into_stream(Arc::clone(config)).await
-    }
+    nodes: Option<Arc<dyn NodeHandler>>,
 }
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated> {
@@ -277,18 +257,15 @@ async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated>
     if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
         return Ok(Negotiated::Plain(read_preface(tcp).await?));
     }
-    let tls = acceptor.accept(tcp).await?;
-    match (tls.get_ref().1.alpn_protocol(), acceptor.nodes) {
-        (Some(nodes::ALPN_FRAMES), Some((_, frame_handler))) => {
-            nodes::set_keepalive(tls.get_ref().0)?;
-            return Ok(Negotiated::NodeFrames(tls, frame_handler));
-        }
-        (Some(nodes::ALPN_GRPC), Some(_)) => {
-            nodes::set_keepalive(tls.get_ref().0)?;
-            return Ok(Negotiated::NodeGrpc(read_preface(tls).await?));
-        }
-        (_, _) => {}
+    let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
+    if let Some((handler, protocol)) = acceptor.nodes.zip(nodes::offered_protocol(&hello)) {
+        return Ok(match nodes::accept(handler, hello, protocol).await? {
+            Inbound::Calls(tls, admission) => Negotiated::NodeGrpc(read_preface(*tls).await?, admission),
+            Inbound::Frames(serve_frames) => Negotiated::NodeFrames(serve_frames),
+            Inbound::Finished => Negotiated::Finished,
+        });
     }
+    let tls = hello.into_stream(acceptor.clients).await?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     Ok(Negotiated::Tls(read_preface(tls).await?, chain))
 }

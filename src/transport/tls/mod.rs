@@ -15,7 +15,6 @@ mod x509;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clients::ReloadingClientVerifier;
 pub use clients::{ClientAuth, ClientAuthConfig};
@@ -25,10 +24,9 @@ pub use generate::{
 };
 pub use resolver::ReloadingResolver;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
+use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier as _;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::time_provider::TimeProvider;
 use rustls::version::{TLS12, TLS13};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -198,29 +196,6 @@ impl ServerIdentity {
         Self { clients, ..self.clone() }.server_config(&[&TLS13, &TLS12], b"http/1.1")
     }
 
-    /// The server and client configurations for mutual TLS between nodes; `None` without a generated
-    /// certificate.
-    pub(super) fn node_configs(
-        &self,
-    ) -> Result<Option<(rustls::ServerConfig, rustls::ClientConfig)>, IdentityError> {
-        let Some((resolver, ca)) = &self.node else { return Ok(None) };
-        let roots = pem::build_root_store(ca, &pem::read_certificates(ca)?)?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
-        let verifier = verifier.map_err(|error| IdentityError::unusable(ca, &error))?;
-        let unusable = |error: rustls::Error| IdentityError::unusable(ca, &error);
-        let server = rustls::ServerConfig::builder_with_details(provider(), Arc::new(FrozenClock))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(unusable)?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::clone(resolver) as _);
-        let client = rustls::ClientConfig::builder_with_details(provider(), Arc::new(FrozenClock))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(unusable)?
-            .with_root_certificates(roots)
-            .with_client_cert_resolver(Arc::clone(resolver) as _);
-        Ok(Some((server, client)))
-    }
-
     fn server_config(
         &self,
         versions: &[&'static rustls::SupportedProtocolVersion],
@@ -248,15 +223,4 @@ impl ServerIdentity {
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
-}
-
-/// A frozen clock for verifying nodes, so that clock skew cannot partition a cluster. Expiry would add no
-/// security, because every node holds the CA's key.
-#[derive(Debug)]
-struct FrozenClock;
-
-impl TimeProvider for FrozenClock {
-    fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_secs(generate::VALID_FROM)))
-    }
 }

@@ -9,7 +9,7 @@
 #   BBQ_PROFILE  a profile with an admin token; missing until the operator creates it
 set -eu
 
-if [ -e bbq-data/node.json ] || [ -e bbq-data/client.toml ]; then
+if [ -e bbq-data/identity-0 ] || [ -e bbq-data/identity-1 ] || [ -e bbq-data/client.toml ]; then
     exec bbq serve
 fi
 if [ "${NODE##*-}" = 0 ] && [ ! -e "$BBQ_PROFILE" ]; then

@@ -1,0 +1,198 @@
+//! The cluster's side of a join: creating, redeeming and revoking join tokens.
+//!
+//! Invariants:
+//! - A join token admits one key, under the node id that it reserves. The entry that adds the node also
+//!   deletes the token's [`Invitation`].
+//! - A request with the key of a member changes nothing and succeeds, so a new node can repeat its request
+//!   after a crash.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+
+use super::query::{JoinReply, JoinRequest};
+use super::trust::MemberList;
+use super::{Cluster, JoinToken};
+use crate::broker::wall_clock;
+use crate::raft::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node};
+use crate::service::{ClusterError, proto};
+use crate::transport::nodes::RemoteNode;
+
+const JOIN_TOKEN_TTL_MS: u64 = 3_600_000;
+/// The maximum number of unused join tokens. It bounds the size of the configuration.
+const INVITATIONS_MAX: usize = 64;
+/// The largest accepted difference between a joining node's clock and the leader's.
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
+
+const INVALID_TOKEN: &str =
+    "the join token was already used, has expired or was revoked; `bbq cluster invite` prints a new one";
+
+/// Creates a join token, and deletes the invitations that have expired.
+pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeResponse, ClusterError> {
+    let _guard = cluster.join_lock.lock().await;
+    let (config, now) = (cluster.config(), wall_clock().0);
+    let expired = config.invitations.iter().filter(|invitation| invitation.expires_at_ms <= now);
+    let delete: Vec<_> = expired.map(|invitation| invitation.node).collect();
+    if config.invitations.len() - delete.len() >= INVITATIONS_MAX {
+        return Err(ClusterError::NotReady(format!(
+            "there are {INVITATIONS_MAX} unused join tokens, which is the limit; wait until one expires, or \
+             revoke one (`bbq cluster remove {}`)",
+            config.invitations.last().map_or(0, |invitation| invitation.node)
+        )));
+    }
+    let (node, secret) = (config.next_node_id, rand::random::<[u8; 32]>().to_vec());
+    let expires_at_ms = now.saturating_add(JOIN_TOKEN_TTL_MS);
+    let invitation = Invitation { node, secret_hash: Sha256::digest(&secret).to_vec(), expires_at_ms };
+    let change = InvitationChange { add: Some(invitation.clone()), delete };
+    cluster.commit_conf_change(&ConfChange::Invitations(change)).await?;
+    let config = cluster.config();
+    if !config.invitations.contains(&invitation) {
+        return Err(ClusterError::Unavailable(format!("node id {node} was just given out; try again")));
+    }
+    let join_token = JoinToken { cluster: config.cluster_id, node, members: config.nodes, secret };
+    let seconds = i64::try_from(Duration::from_millis(expires_at_ms).as_secs()).unwrap_or(i64::MAX);
+    let expires_at = Some(prost_types::Timestamp { seconds, nanos: 0 });
+    Ok(proto::InviteNodeResponse { join_token: join_token.to_string(), expires_at, node })
+}
+
+/// Revokes the unused join token for `node`. Returns whether there was one.
+pub(super) async fn revoke(cluster: &Cluster, node: u64) -> Result<bool, ClusterError> {
+    let _guard = cluster.join_lock.lock().await;
+    if cluster.config().invitations.iter().all(|invitation| invitation.node != node) {
+        return Ok(false);
+    }
+    let change = InvitationChange { add: None, delete: vec![node] };
+    cluster.commit_conf_change(&ConfChange::Invitations(change)).await?;
+    // A join that its caller had given up on may have been committed first.
+    let is_revoked = cluster.config().address(node).is_none();
+    if is_revoked {
+        tracing::info!(node, "revoked a join token");
+    }
+    Ok(is_revoked)
+}
+
+/// Handles the request of `remote` to join.
+pub(super) async fn redeem(cluster: Arc<Cluster>, remote: RemoteNode, request: JoinRequest) -> JoinReply {
+    let result = add_node(&cluster, &remote, &request).await;
+    let config = cluster.config();
+    // With the members, the holder of a valid token can find a leader that joined after it was invited.
+    let may_see_members = result.is_ok() || find_invitation(&config, &request).is_some();
+    let members = may_see_members.then_some(MemberList { index: config.index, nodes: config.nodes });
+    match result {
+        Ok(()) => JoinReply { members, ..JoinReply::default() },
+        Err(ClusterError::Unavailable(problem)) => JoinReply { members, problem, is_final: false },
+        Err(error) => {
+            let problem = error.to_string();
+            cluster.peers.members.log.refused(&remote, &format!("it cannot join: {problem}"));
+            JoinReply { members: None, problem, is_final: true }
+        }
+    }
+}
+
+fn find_invitation<'a>(config: &'a ClusterConfig, request: &JoinRequest) -> Option<&'a Invitation> {
+    let hash = Sha256::digest(&request.secret).to_vec();
+    config.invitations.iter().find(|it| it.node == request.node && it.secret_hash == hash)
+}
+
+async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest) -> Result<(), ClusterError> {
+    let check = || {
+        let role = if cluster.broker_handle().is_some() { Role::Leader } else { Role::Follower };
+        check_request(&cluster.config(), role, &remote.public_key, request, wall_clock().0)
+    };
+    // The first check keeps strangers from queueing for the lock.
+    if check()?.is_none() {
+        return Ok(());
+    }
+    let _guard = cluster.join_lock.lock().await;
+    let Some(node) = check()? else { return Ok(()) };
+    if let Err(error) = cluster.commit_conf_change(&ConfChange::Join(node.clone())).await {
+        // An earlier request with the same key may have been committed in the meantime.
+        return if check()?.is_none() { Ok(()) } else { Err(error) };
+    }
+    // The node connects as soon as it has the reply.
+    cluster.peers.members.set_config(&cluster.config());
+    cluster.peers.members.log.joined(&node, remote);
+    Ok(())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// The node to add for `request`; `None` if `public_key` is already a member's. Only the error
+/// [`ClusterError::Unavailable`] is worth a retry.
+fn check_request(
+    config: &ClusterConfig,
+    role: Role,
+    public_key: &[u8],
+    request: &JoinRequest,
+    now_ms: u64,
+) -> Result<Option<Node>, ClusterError> {
+    if config.nodes.iter().any(|node| node.public_key == public_key) {
+        return Ok(None);
+    }
+    let invitation = find_invitation(config, request);
+    // A follower may not have applied the invitation yet. If it has seen the id, it has.
+    if role == Role::Follower && (invitation.is_some() || request.node >= config.next_node_id) {
+        return Err(ClusterError::Unavailable("it is not the leader".into()));
+    }
+    if invitation.is_none_or(|invitation| invitation.expires_at_ms <= now_ms) {
+        return Err(ClusterError::NotReady(INVALID_TOKEN.into()));
+    }
+    let JoinRequest { node: id, address, clock_ms, .. } = request;
+    let skew = clock_ms.abs_diff(now_ms);
+    if skew > CLOCK_SKEW_MAX_MS {
+        let problem = format!("the new node's clock is off by {} s; correct it and join again", skew / 1000);
+        return Err(ClusterError::NotReady(problem));
+    }
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|it| it.is_ascii_graphic() && it != b',');
+    if !address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok()) {
+        return Err(ClusterError::NotReady(format!("the address {address:?} is not of the form host:port")));
+    }
+    if let Some(Node { id, .. }) = config.nodes.iter().find(|node| node.address == *address) {
+        return Err(ClusterError::NotReady(format!(
+            "node {id} already has the address {address}; if it is permanently gone, remove it first \
+             (`bbq cluster remove {id}`)"
+        )));
+    }
+    Ok(Some(Node { id: *id, address: address.clone(), public_key: public_key.to_vec() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_leader_redeems_a_token_and_only_for_its_id_with_its_secret_in_time() {
+        let first = Node { id: 1, address: "a:1".into(), public_key: vec![1] };
+        let invitation =
+            Invitation { node: 2, secret_hash: Sha256::digest(b"s").to_vec(), expires_at_ms: 100 };
+        let config = ClusterConfig {
+            invitations: vec![invitation],
+            next_node_id: 3,
+            ..ClusterConfig::new(7, vec![first])
+        };
+        let valid = || JoinRequest { node: 2, secret: b"s".to_vec(), address: "b:1".into(), clock_ms: 0 };
+        let check = |role, request, now_ms| check_request(&config, role, &[2], &request, now_ms);
+        let invalid = Err(ClusterError::NotReady(INVALID_TOKEN.into()));
+
+        assert_eq!(check(Role::Leader, valid(), 99).unwrap().unwrap().public_key, [2]);
+        assert_eq!(check(Role::Leader, valid(), 100), invalid);
+        assert_eq!(check(Role::Leader, JoinRequest { node: 1, ..valid() }, 0), invalid);
+        assert_eq!(check(Role::Leader, JoinRequest { node: 3, ..valid() }, 0), invalid);
+        for role in [Role::Leader, Role::Follower] {
+            assert_eq!(check(role, JoinRequest { secret: b"guess".to_vec(), ..valid() }, 0), invalid);
+            assert_eq!(check_request(&config, role, &[1], &JoinRequest::default(), 0), Ok(None));
+        }
+        for request in [valid(), JoinRequest { node: 3, ..valid() }] {
+            assert!(matches!(check(Role::Follower, request, 0), Err(ClusterError::Unavailable(_))));
+        }
+        for address in ["a:1", "b", ":1", "b:x", "b,c:1", "b\n:1"] {
+            assert!(check(Role::Leader, JoinRequest { address: address.into(), ..valid() }, 0).is_err());
+        }
+        assert!(check(Role::Leader, JoinRequest { clock_ms: CLOCK_SKEW_MAX_MS + 1, ..valid() }, 0).is_err());
+    }
+}

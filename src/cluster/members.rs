@@ -1,0 +1,334 @@
+//! The running node's identity and its view of the members. Every connection to or from another node is
+//! checked against that view (see `trust` for the rules).
+//!
+//! One task keeps the stored identity current. Another asks the known members for their lists: at startup,
+//! every few seconds, and whenever a connection suggests that the own list is out of date.
+//!
+//! Invariants:
+//! - A connection ends as soon as its peer is no longer trusted.
+//! - After startup, no member is admitted or dialed until the others have had a moment to report its removal.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hyper::client::conn::http2::SendRequest;
+use prost::Message as _;
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+
+use super::membership::Membership;
+use super::peer_log::{Attempt, PeerLog};
+use super::query::Query;
+use super::trust::{MemberList, Trust};
+use crate::raft::{ClusterConfig, Node};
+use crate::transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
+
+/// The longest time between two rounds of asking the members for their lists.
+const ASK_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest such time. Strangers can trigger a round.
+const ASK_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// How long a member may take to reply, including a first name look-up.
+const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long connections wait for the first round. It is shorter than the timeout for connecting.
+const STARTUP_HOLD: Duration = Duration::from_secs(1);
+/// The pause after a failure to save the identity.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// This node's identity and the members that it trusts. Empty on a standalone server.
+pub(super) struct Members {
+    directory: PathBuf,
+    trust: watch::Sender<Option<Trust>>,
+    /// The identity as it was last saved. The lock serializes writes, and is taken only on blocking threads.
+    saved: Mutex<Option<Membership>>,
+    resolver: Resolver,
+    ask_now: Notify,
+    /// Signalled (by cancelling it) when connections need not wait for the first round any longer.
+    has_asked: CancellationToken,
+    pub(super) log: PeerLog,
+}
+
+pub(super) fn target(node: &Node) -> Target<'_> {
+    Target { address: &node.address, public_key: &node.public_key }
+}
+
+/// The error with which a removed node exits.
+fn removed_error(directory: &Path) -> anyhow::Error {
+    anyhow!(
+        "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer needed; delete \
+         that directory, or rejoin with a new one",
+        directory.display()
+    )
+}
+
+impl Members {
+    pub(super) fn new(directory: PathBuf, log: PeerLog) -> Arc<Self> {
+        Arc::new(Self {
+            directory,
+            trust: watch::Sender::default(),
+            saved: Mutex::default(),
+            resolver: Resolver::default(),
+            ask_now: Notify::new(),
+            has_asked: CancellationToken::new(),
+            log,
+        })
+    }
+
+    /// Returns the identity; `None` on a standalone server. The first call reads it, and mends its files.
+    ///
+    /// # Errors
+    /// If the identity cannot be read, another process uses it, or the node is not or no longer a member.
+    pub(super) async fn open(self: &Arc<Self>) -> anyhow::Result<Option<Membership>> {
+        if let Some(membership) = self.membership() {
+            return Ok(Some(membership));
+        }
+        let Some(membership) = Membership::load(&self.directory)? else { return Ok(None) };
+        if membership.is_removed {
+            return Err(removed_error(&self.directory));
+        }
+        if !membership.has_joined() {
+            bail!("this node has not finished joining its cluster; start it with its join token (--join)");
+        }
+        let _lock = bbq_store::lock_directory(&self.directory)?;
+        self.adopt(membership.clone()).await?;
+        Ok(Some(membership))
+    }
+
+    /// Saves `membership` and makes it this node's identity. Must succeed at most once.
+    pub(super) async fn adopt(self: &Arc<Self>, membership: Membership) -> anyhow::Result<()> {
+        let (stored, directory) = (membership.clone(), self.directory.clone());
+        spawn_blocking(move || stored.save(&directory)).await??;
+        self.resolver.restore(&membership.resolved);
+        self.trust.send_replace(Some(Trust::new(membership)));
+        tokio::spawn(Arc::clone(self).keep_saving());
+        tokio::spawn(Arc::clone(self).keep_asking());
+        let has_asked = self.has_asked.clone();
+        tokio::spawn(async move {
+            sleep(STARTUP_HOLD).await;
+            has_asked.cancel();
+        });
+        Ok(())
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Trust) -> T) -> Option<T> {
+        self.trust.borrow().as_ref().map(read)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Trust)) {
+        self.trust.send_if_modified(|trust| {
+            let Some(trust) = trust else { return false };
+            let before = trust.clone();
+            change(trust);
+            if before.peers() != trust.peers() {
+                let peers: Vec<_> = trust.peers().iter().map(|peer| peer.id).collect();
+                let is_reported = !trust.peers().iter().eq(trust.membership().peers());
+                let source = if is_reported { "other members" } else { "the log" };
+                tracing::info!(?peers, source, "the other members of the cluster have changed");
+                self.ask_soon();
+            }
+            before != *trust
+        });
+    }
+
+    pub(super) fn membership(&self) -> Option<Membership> {
+        self.read(|trust| trust.membership().clone())
+    }
+
+    /// The other nodes that count as members now.
+    pub(super) fn peers(&self) -> Vec<Node> {
+        self.read(|trust| trust.peers().to_vec()).unwrap_or_default()
+    }
+
+    /// The member `id`, if it is one of [`Self::peers`].
+    pub(super) fn peer(&self, id: u64) -> Option<Node> {
+        self.read(|trust| trust.peers().iter().find(|peer| peer.id == id).cloned()).flatten()
+    }
+
+    /// Takes the members from this node's committed configuration.
+    pub(super) fn set_config(&self, config: &ClusterConfig) {
+        self.update(|trust| {
+            if trust.membership().cluster == config.cluster_id {
+                trust.on_config(MemberList { index: config.index, nodes: config.nodes.clone() });
+            }
+        });
+    }
+
+    /// Changes the identity. It is saved in the background.
+    pub(super) fn edit(&self, change: impl FnOnce(&mut Membership)) {
+        self.update(|trust| trust.edit(change));
+    }
+
+    /// Waits until the current identity is durable.
+    pub(super) async fn save(self: &Arc<Self>) -> anyhow::Result<()> {
+        let this = Arc::clone(self);
+        let write = spawn_blocking(move || {
+            let mut saved = this.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(current) = this.membership().filter(|current| saved.as_ref() != Some(current)) {
+                *saved = None;
+                current.save(&this.directory)?;
+                *saved = Some(current);
+            }
+            anyhow::Ok(())
+        });
+        write.await?.context("cannot save this node's identity")
+    }
+
+    async fn keep_saving(self: Arc<Self>) {
+        let mut changes = self.trust.subscribe();
+        loop {
+            while let Err(error) = self.save().await {
+                tracing::warn!("{error:#}");
+                sleep(SAVE_RETRY_DELAY).await;
+            }
+            _ = changes.changed().await;
+        }
+    }
+
+    /// Waits until this node was removed and has recorded that, and returns the error to exit with. Cancel
+    /// safe.
+    pub(super) async fn until_removed(self: &Arc<Self>) -> anyhow::Error {
+        self.until(|trust| trust.membership().is_removed).await;
+        if let Err(error) = self.save().await {
+            tracing::error!("{error:#}");
+        }
+        removed_error(&self.directory)
+    }
+
+    /// Waits until `node` no longer counts as a member. Cancel safe.
+    pub(super) async fn until_distrusted(&self, node: &Node) {
+        self.until(|trust| !trust.trusts(node)).await;
+    }
+
+    async fn until(&self, condition: impl Fn(&Trust) -> bool) {
+        // `self` holds the sender, so the wait cannot fail.
+        _ = self.trust.subscribe().wait_for(|trust| trust.as_ref().is_some_and(&condition)).await;
+    }
+
+    /// Runs `work` with the member `node`, and abandons it with `None` once that no longer counts as one.
+    pub(super) async fn while_trusted<T>(&self, node: &Node, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.until_distrusted(node) => None,
+            result = work => Some(result),
+        }
+    }
+
+    /// Admits the connection of `remote` if its key belongs to a member.
+    pub(super) async fn admit(self: &Arc<Self>, remote: &RemoteNode) -> Option<Admission> {
+        self.has_asked.cancelled().await;
+        let Some(member) = self.peers().into_iter().find(|peer| peer.public_key == remote.public_key) else {
+            self.log.refused(
+                remote,
+                "its key is not that of a member: it was removed, or it joined while this node was away",
+            );
+            self.ask_soon();
+            return None;
+        };
+        let (node, this) = (member.id, Arc::clone(self));
+        Some(Admission { node, revoked: Box::pin(async move { this.until_distrusted(&member).await }) })
+    }
+
+    /// Opens a framed connection to the member `node`.
+    pub(super) async fn connect_framed(&self, node: &Node) -> io::Result<FramedConnection> {
+        let connected = self.dialer_for(node).await?.connect_framed(target(node)).await;
+        self.record(node, connected)
+    }
+
+    /// Opens a connection for forwarded calls to the member `node`.
+    pub(super) async fn connect_grpc(&self, node: &Node) -> io::Result<SendRequest<Body>> {
+        let connected = self.dialer_for(node).await?.connect_grpc(target(node)).await;
+        self.record(node, connected)
+    }
+
+    async fn dialer_for(&self, node: &Node) -> io::Result<Dialer> {
+        self.has_asked.cancelled().await;
+        let key = self.read(|trust| trust.trusts(node).then(|| trust.membership().key.clone())).flatten();
+        let key = key.ok_or_else(|| io::Error::other("it is no longer a member"))?;
+        Ok(Dialer::new(key, self.resolver.clone()))
+    }
+
+    fn record<T>(&self, node: &Node, connected: io::Result<T>) -> io::Result<T> {
+        self.log.attempted(node, Attempt::Link, connected.as_ref().err());
+        if connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            self.ask_soon();
+        }
+        connected
+    }
+
+    /// The reply to `remote`, which knows the members as of `index` and asks for this node's list. A node that
+    /// is not a member learns only the index, from which it can tell whether it was removed.
+    pub(super) fn answer(&self, remote: &RemoteNode, index: u64) -> Option<MemberList> {
+        let (mut list, is_member) = self.read(|trust| {
+            let Membership { members, members_index, .. } = trust.membership();
+            let is_member = members.iter().any(|member| member.public_key == remote.public_key);
+            (MemberList { index: *members_index, nodes: members.clone() }, is_member)
+        })?;
+        if !is_member {
+            list.nodes.clear();
+            if index > list.index {
+                self.ask_soon();
+            } else {
+                self.log
+                    .refused(remote, "it asked for the list of members, but is not or no longer a member");
+            }
+        }
+        Some(list)
+    }
+
+    /// Starts a round of asking the members for their lists.
+    pub(super) fn ask_soon(&self) {
+        self.ask_now.notify_one();
+    }
+
+    async fn keep_asking(self: Arc<Self>) {
+        while let Some(own) = self.membership().filter(|own| !own.is_removed) {
+            join_all(own.peers().map(|peer| self.ask(&own, peer))).await;
+            self.has_asked.cancel();
+            self.warn_about_reports();
+            sleep(ASK_INTERVAL_MIN).await;
+            _ = timeout(ASK_INTERVAL - ASK_INTERVAL_MIN, self.ask_now.notified()).await;
+        }
+    }
+
+    async fn ask(&self, own: &Membership, peer: &Node) {
+        let query = Query { cluster: own.cluster, index: own.members_index, join: None };
+        let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
+        let reply = dialer.query(target(peer), Bytes::from(query.encode_to_vec()), ASK_TIMEOUT / 4);
+        let slow_lookup = |_| Err(io::Error::other("the name look-up has not finished"));
+        let reply = timeout(ASK_TIMEOUT, reply).await.unwrap_or_else(slow_lookup);
+        let list = reply.and_then(|reply| MemberList::decode(reply).map_err(io::Error::other));
+        self.log.attempted(peer, Attempt::Query, list.as_ref().err());
+        if let Ok(list) = list {
+            self.update(|trust| trust.on_report(peer.id, list));
+        }
+        if let Some(addresses) = self.resolver.last_known(&peer.address) {
+            self.edit(|own| _ = own.resolved.insert(peer.address.clone(), addresses));
+        }
+    }
+
+    fn warn_about_reports(&self) {
+        let Some(trust) = self.read(Trust::clone).filter(|trust| !trust.membership().is_removed) else {
+            return;
+        };
+        if let Some((a, b)) = trust.contradiction() {
+            self.log.warn_rarely(&format!(
+                "nodes {a} and {b} each report that the other was removed, so one of them lies. If this node \
+                 does not catch up, stop the one that `bbq cluster status` does not list, and restart this node"
+            ));
+        }
+        let reporters = trust.removal_reports();
+        if !reporters.is_empty() {
+            self.log.warn_rarely(&format!(
+                "nodes {reporters:?} report that this node was removed; it exits once a majority of the other \
+                 nodes says so"
+            ));
+        }
+    }
+}

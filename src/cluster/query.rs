@@ -1,0 +1,99 @@
+//! The queries that a node answers for any key (`bbq-query/1`), and the entry point of all inbound
+//! connections from other nodes.
+//!
+//! A [`Query`] asks either for the members, and gets a [`MemberList`], or to join, and gets a [`JoinReply`].
+//! All are protobuf.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use prost::Message as _;
+
+use super::trust::MemberList;
+use super::{Cluster, invitations, snapshot};
+use crate::transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode};
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Query {
+    #[prost(uint64, tag = "1")]
+    pub(super) cluster: u64,
+    /// The index of the sender's own member list.
+    #[prost(uint64, tag = "2")]
+    pub(super) index: u64,
+    #[prost(message, optional, tag = "3")]
+    pub(super) join: Option<JoinRequest>,
+}
+
+/// Asks to add the sender, with the key that it has proved.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct JoinRequest {
+    /// The id that the join token reserves.
+    #[prost(uint64, tag = "1")]
+    pub(super) node: u64,
+    /// The join token's secret.
+    #[prost(bytes = "vec", tag = "2")]
+    pub(super) secret: Vec<u8>,
+    /// The `host:port` at which the other nodes reach the sender.
+    #[prost(string, tag = "3")]
+    pub(super) address: String,
+    /// The sender's time, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "4")]
+    pub(super) clock_ms: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct JoinReply {
+    /// The members, if the join token is valid. The sender has joined if its key is among them.
+    #[prost(message, optional, tag = "1")]
+    pub(super) members: Option<MemberList>,
+    /// Why the sender has not joined.
+    #[prost(string, tag = "2")]
+    pub(super) problem: String,
+    /// Whether asking again, or asking another member, is pointless.
+    #[prost(bool, tag = "3")]
+    pub(super) is_final: bool,
+}
+
+/// Implements [`NodeHandler`].
+pub(super) struct InboundNodes(pub(super) Arc<Cluster>);
+
+impl NodeHandler for InboundNodes {
+    fn key(&self) -> Option<NodeKey> {
+        self.0.peers.members.membership().map(|membership| membership.key)
+    }
+
+    fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>> {
+        Box::pin(self.0.peers.members.admit(remote))
+    }
+
+    fn serve_frames(&self, node: u64, remote: RemoteNode, connection: FramedConnection) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(connection) = self.0.peers.serve_inbound(node, &remote, connection).await
+                && let Err(error) = snapshot::serve(&self.0, node, &remote, connection).await
+            {
+                tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
+            }
+        })
+    }
+
+    fn answer(&self, remote: RemoteNode, query: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let members = &self.0.peers.members;
+            let own_cluster = members.membership()?.cluster;
+            let Some(query) = Query::decode(query).ok().filter(|query| query.cluster == own_cluster) else {
+                members.log.refused(&remote, "its query is malformed or meant for another cluster");
+                return None;
+            };
+            let reply = match query.join {
+                None => members.answer(&remote, query.index)?.encode_to_vec(),
+                // In its own task, so that a join is logged even if its connection breaks.
+                Some(request) => {
+                    let join = tokio::spawn(invitations::redeem(Arc::clone(&self.0), remote, request));
+                    join.await.ok()?.encode_to_vec()
+                }
+            };
+            Some(reply.into())
+        })
+    }
+}

@@ -1,0 +1,268 @@
+//! Connections between the nodes of a cluster. They use the same TCP port as clients; ALPN tells them apart.
+//! Both ends prove their [`NodeKey`] in the TLS handshake.
+//!
+//! | ALPN | open to | carries |
+//! |---|---|---|
+//! | `bbq-peer/2` | members | frames: Raft messages or a snapshot |
+//! | `bbq-call/2` | members | HTTP/2: forwarded calls |
+//! | `bbq-query/1` | any key | one small frame and its reply: a join, or a request for the member list |
+//!
+//! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
+//! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
+//!
+//! Invariants:
+//! - Nothing is sent to a node before it has proved the expected key.
+//! - Of a peer that is not a member, at most [`QUERY_BYTES_MAX`] are read.
+//! - If a peer disappears without closing its connection, the connection fails within a few seconds.
+
+mod key;
+mod resolver;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{SinkExt as _, StreamExt as _};
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+pub use key::NodeKey;
+pub use resolver::{ResolvedNames, Resolver};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::{StartHandshake, TlsConnector, TlsStream};
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+use tonic::body::Body;
+
+const ALPN_FRAMES: &[u8] = b"bbq-peer/2";
+const ALPN_GRPC: &[u8] = b"bbq-call/2";
+const ALPN_QUERY: &[u8] = b"bbq-query/1";
+
+/// TLS needs a server name, but only the key identifies a node.
+const SERVER_NAME: &str = "localhost";
+/// The timeout for connecting, which starts after the name look-up. It is also how long sent data or a ping
+/// may stay unacknowledged.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum size of a member's frame. It must be large enough for a log entry that holds the largest
+/// request.
+const FRAME_BYTES_MAX: usize = 1 << 30;
+/// The maximum size of a query, which anybody can send.
+pub const QUERY_BYTES_MAX: usize = 1 << 10;
+/// The maximum size of the reply to a query.
+const REPLY_BYTES_MAX: usize = 64 << 10;
+/// The HTTP/2 receive window of a stream, in bytes.
+const STREAM_WINDOW: u32 = 4 << 20;
+/// The HTTP/2 receive window of the connection, in bytes.
+const CONNECTION_WINDOW: u32 = 64 << 20;
+
+/// A connection that carries length-delimited frames.
+pub type FramedConnection = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
+
+/// The other end of an inbound connection.
+#[derive(Clone, Debug)]
+pub struct RemoteNode {
+    /// The key that it proved.
+    pub public_key: Vec<u8>,
+    pub address: SocketAddr,
+}
+
+/// The permission for a member's connection.
+pub struct Admission {
+    /// The member's id.
+    pub node: u64,
+    /// Resolves when the node stops being a member. Its connection is then closed.
+    pub revoked: BoxFuture<'static, ()>,
+}
+
+/// Decides on and serves the connections that other nodes open.
+pub trait NodeHandler: Send + Sync {
+    /// This node's key; `None` on a standalone server, which accepts no nodes.
+    fn key(&self) -> Option<NodeKey>;
+
+    /// Admits `remote` if its key belongs to a member.
+    fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>>;
+
+    /// Serves a framed connection of the member `node` until it ends.
+    fn serve_frames(&self, node: u64, remote: RemoteNode, connection: FramedConnection) -> BoxFuture<'_, ()>;
+
+    /// The reply to a query from `remote`, which may be anybody. `None` closes the connection.
+    fn answer(&self, remote: RemoteNode, query: Bytes) -> BoxFuture<'_, Option<Bytes>>;
+}
+
+/// A node's connection after the handshake.
+pub(super) enum Inbound {
+    /// A member, with frames. The future serves them until the connection ends or the member is removed.
+    Frames(BoxFuture<'static, ()>),
+    /// A member, with gRPC calls.
+    Calls(Box<TlsStream<TcpStream>>, Admission),
+    /// A peer that was refused, or whose query was answered.
+    Finished,
+}
+
+/// The node protocol that a client offers, if any.
+pub(super) fn offered_protocol(hello: &StartHandshake<TcpStream>) -> Option<&'static [u8]> {
+    let is_offered = |protocol: &&[u8]| {
+        hello.client_hello().alpn().is_some_and(|mut offered| offered.any(|offered| offered == *protocol))
+    };
+    [ALPN_FRAMES, ALPN_GRPC, ALPN_QUERY].into_iter().find(is_offered)
+}
+
+/// Completes the handshake of a node. A query is answered here, so that a peer which is not a member never
+/// gets beyond the listener's limits on the number and duration of handshakes.
+pub(super) async fn accept(
+    handler: Arc<dyn NodeHandler>,
+    hello: StartHandshake<TcpStream>,
+    protocol: &[u8],
+) -> io::Result<Inbound> {
+    let key = handler.key().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
+    let config = key.server_config(protocol).map_err(io::Error::other)?;
+    let mut stream = TlsStream::Server(hello.into_stream(Arc::new(config)).await?);
+    let (tcp, session) = stream.get_ref();
+    set_keepalive(tcp)?;
+    let remote = RemoteNode { public_key: key::peer_key(session)?, address: tcp.peer_addr()? };
+    if protocol == ALPN_QUERY {
+        let mut connection = into_framed(stream, QUERY_BYTES_MAX);
+        let query = next_frame(&mut connection).await?;
+        if let Some(reply) = handler.answer(remote, query).await {
+            connection.codec_mut().set_max_frame_length(REPLY_BYTES_MAX);
+            connection.send(reply).await?;
+        }
+        return Ok(Inbound::Finished);
+    }
+    let admission = handler.admit(&remote).await;
+    stream.write_u8(admission.is_some().into()).await?;
+    stream.flush().await?;
+    Ok(match admission {
+        None => Inbound::Finished,
+        Some(admission) if protocol == ALPN_GRPC => Inbound::Calls(Box::new(stream), admission),
+        Some(Admission { node, revoked }) => Inbound::Frames(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = revoked => {}
+                () = handler.serve_frames(node, remote, into_framed(stream, FRAME_BYTES_MAX)) => {}
+            }
+        })),
+    })
+}
+
+fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> FramedConnection {
+    LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_framed(stream)
+}
+
+async fn next_frame(connection: &mut FramedConnection) -> io::Result<Bytes> {
+    let closed = || io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection");
+    Ok(connection.next().await.ok_or_else(closed)??.freeze())
+}
+
+/// The node to connect to.
+#[derive(Clone, Copy, Debug)]
+pub struct Target<'a> {
+    /// Its `host:port`.
+    pub address: &'a str,
+    /// The key that it must prove.
+    pub public_key: &'a [u8],
+}
+
+/// Connects to other nodes.
+///
+/// Each method fails if the target is unreachable or proves another key. If the target does not count this
+/// node as a member, the error's kind is [`io::ErrorKind::PermissionDenied`].
+#[derive(Clone)]
+pub struct Dialer {
+    key: NodeKey,
+    resolver: Resolver,
+}
+
+impl Dialer {
+    /// A dialer that proves `key`.
+    #[must_use]
+    pub fn new(key: NodeKey, resolver: Resolver) -> Self {
+        Self { key, resolver }
+    }
+
+    /// Opens a framed connection.
+    pub async fn connect_framed(&self, target: Target<'_>) -> io::Result<FramedConnection> {
+        Ok(into_framed(self.connect(target, ALPN_FRAMES).await?, FRAME_BYTES_MAX))
+    }
+
+    /// Opens an HTTP/2 connection. It closes when its senders and calls are gone.
+    pub async fn connect_grpc(&self, target: Target<'_>) -> io::Result<SendRequest<Body>> {
+        let stream = self.connect(target, ALPN_GRPC).await?;
+        let handshake = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PEER_TIMEOUT / 2)
+            .keep_alive_timeout(PEER_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_concurrent_reset_streams(1024)
+            .handshake(TokioIo::new(stream));
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+        // A connection error reaches the calls themselves, so the result is not needed here.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    /// Sends `query`, and waits for the reply for at most `patience`.
+    pub async fn query(&self, target: Target<'_>, query: Bytes, patience: Duration) -> io::Result<Bytes> {
+        let mut connection = into_framed(self.connect(target, ALPN_QUERY).await?, REPLY_BYTES_MAX);
+        connection.send(query).await?;
+        timeout(patience, next_frame(&mut connection)).await.unwrap_or_else(|_| Err(timed_out(patience)))
+    }
+
+    /// Tries each address of `target` in turn.
+    async fn connect(&self, target: Target<'_>, protocol: &[u8]) -> io::Result<TlsStream<TcpStream>> {
+        let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let addresses = self.resolver.resolve(target.address).await?;
+        for address in addresses {
+            match timeout(PEER_TIMEOUT, self.handshake(address, target.public_key, protocol)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = timed_out(PEER_TIMEOUT),
+            }
+        }
+        Err(last_error)
+    }
+
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+        expected_key: &[u8],
+        protocol: &[u8],
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let tcp = TcpStream::connect(address).await?;
+        set_keepalive(&tcp)?;
+        let connector =
+            TlsConnector::from(Arc::new(self.key.client_config(protocol).map_err(io::Error::other)?));
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+        let mut stream = TlsStream::Client(connector.connect(name, tcp).await?);
+        if key::peer_key(stream.get_ref().1)? != expected_key {
+            return Err(io::Error::other(format!(
+                "the server at {address} has another key than this member"
+            )));
+        }
+        if protocol != ALPN_QUERY && stream.read_u8().await? != 1 {
+            let refused = "the peer does not count this node as a member";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, refused));
+        }
+        Ok(stream)
+    }
+}
+
+fn timed_out(limit: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
+}
+
+/// Enables TCP keepalive and `TCP_USER_TIMEOUT` to detect a vanished peer, and disables Nagle's algorithm.
+fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let socket = socket2::SockRef::from(stream);
+    socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
+    let keepalive = socket2::TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT / 2);
+    socket.set_tcp_keepalive(&keepalive)
+}
