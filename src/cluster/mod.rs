@@ -364,7 +364,8 @@ impl Cluster {
     /// Passes the members' addresses to the hook that stores them. Nothing waits for this, as the disk may hang.
     async fn save_addresses(self: &Arc<Self>, mut config: watch::Receiver<ClusterConfig>) {
         loop {
-            let addresses: Vec<_> = config.borrow_and_update().nodes.iter().map(|node| node.address.clone()).collect();
+            let addresses: Vec<_> =
+                config.borrow_and_update().nodes.iter().map(|node| node.address.clone()).collect();
             if !addresses.is_empty() {
                 let cluster = Arc::clone(self);
                 _ = tokio::task::spawn_blocking(move || (cluster.hooks.on_addresses)(&addresses)).await;
