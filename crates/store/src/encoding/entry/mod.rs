@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A command is a one-byte tag followed by its fields; see `put_command` and `docs/format.md`. Kinds 2
-//! (membership), 3 (tokens) and 4 (feature version) are cluster configuration entries. The Raft layer encodes
-//! those, and here they decode as entries without commands.
+//! (membership), 4 (feature version), 5 (certificate authority) and 6 (invitations) are cluster configuration
+//! entries. The Raft layer encodes those, and here they decode as entries without commands.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use super::{
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
 pub(crate) const RECORD_HEADER_BYTES: usize = 32;
 const COMMANDS_KIND: u8 = 1;
-const CONFIG_KINDS: std::ops::RangeInclusive<u8> = 2..=6;
+const CONFIG_KINDS: [u8; 4] = [2, 4, 5, 6];
 /// The extra initial capacity of an entry's buffer, which is enough for a few small commands.
 const SMALL_ENTRY_BYTES: usize = 512;
 
