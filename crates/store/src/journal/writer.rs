@@ -258,7 +258,7 @@ impl Writer {
         // Lower the mark first, or a crash could make the truncation look like lost entries.
         self.with_mark(|file| {
             file.update(|mark| {
-                (mark.durable, mark.commit_index) = (last, mark.commit_index.min(last.index))
+                (mark.durable, mark.commit_index) = (last, mark.commit_index.min(last.index));
             })?;
             file.sync()
         })?;
