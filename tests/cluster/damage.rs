@@ -207,8 +207,8 @@ async fn a_removed_node_exits_at_every_start_whether_damaged_or_not() {
     ledger.assert_holds(&cluster).await;
 }
 
-/// An older copy of a whole directory verifies. If that node and a lagging one meet first, they elect a leader
-/// that lacks confirmed entries, and nobody can know until the third node returns.
+/// An older copy of a whole directory verifies. If that node and a lagging one meet first, they elect a
+/// leader that lacks confirmed entries, and nobody can know until the third node returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_that_has_lost_entries_keeps_them_raises_an_alert_and_rejoins() {
     let (mut cluster, mut ledger) = cluster_with_data().await;

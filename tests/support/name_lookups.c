@@ -9,7 +9,7 @@
 
 typedef int lookup(const char *, const char *, const struct addrinfo *, struct addrinfo **);
 
-int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints, struct addrinfo **list) {
     const char *path = getenv("NAME_LOOKUPS");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file >= 0) {
@@ -19,5 +19,5 @@ int getaddrinfo(const char *host, const char *service, const struct addrinfo *hi
         if (!is_slow) return EAI_AGAIN;
         sleep(5);
     }
-    return ((lookup *)dlsym(RTLD_NEXT, "getaddrinfo"))(host, service, hints, found);
+    return ((lookup *)dlsym(RTLD_NEXT, "getaddrinfo"))(host, service, hints, list);
 }

@@ -3,7 +3,7 @@
 //!
 //! - `BBQ_CLUSTER_ROUNDS`: the number of faults. If set, each node gets its own network namespace and FUSE
 //!   disk, which needs root.
-//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. An even seed has three nodes, an odd one five.
+//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. Even seeds have three nodes, odd ones five.
 //! - `BBQ_CLUSTER_FAULTS`: only these faults, such as `HungDisk,LostTail`.
 //! - `BBQ_CLUSTER_OTHER`: a binary of another version for the third node.
 
