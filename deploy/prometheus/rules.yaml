@@ -88,6 +88,25 @@ groups:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to store a batch."
           description: "Each publish waits for that. Look for other programs that write to this disk, or move the data to a faster one."
 
+      # The second term covers damage that is found before the first scrape after a start.
+      - alert: BbqDiskDamaged
+        expr: >-
+          increase(bbq_damage_found_total[12h]) > 0
+          or bbq_damage_found_total > 0 unless bbq_damage_found_total offset 12h > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Data on the disk of {{ $labels.instance }} is damaged."
+          description: "The log names the file. Check the disk. A node of a cluster restores itself from its peers. On a standalone server, run `bbq backup` now, because it may not start again."
+
+      # Delete this alert if you turn the scrub off.
+      - alert: BbqNoScrub
+        expr: time() - max_over_time(bbq_last_scrub_timestamp_seconds[7d]) > 7 * 86400
+        for: 12h
+        labels: { severity: warning }
+        annotations:
+          summary: "The scrub of {{ $labels.instance }} has not verified all data for a week."
+          description: "Look for its warnings in the log. If the data directory is very large, raise store.scrub_bytes_per_second."
+
       - alert: BbqQueueNearlyFull
         expr: bbq_queue_limit_used_ratio > 0.8
         for: 10m

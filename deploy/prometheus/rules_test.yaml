@@ -74,6 +74,26 @@ tests:
           - { labels: '{alertname="BbqDeadLetters"}', value: 1 }
           - { labels: '{alertname="BbqDeadLettersStalled"}', value: 1 }
 
+  - name: damage fires also if it was found before the first scrape, and so does a scrub that never ends
+    interval: 1m
+    input_series:
+      - { series: 'bbq_damage_found_total{instance="early"}', values: '_x700 1x100' }
+      - { series: 'bbq_damage_found_total{instance="again"}', values: '1x700 2x100' }
+      - { series: 'bbq_damage_found_total{instance="long ago"}', values: '1x800' }
+      - { series: 'bbq_damage_found_total{instance="never"}', values: '0x800' }
+      - { series: 'bbq_last_scrub_timestamp_seconds{instance="slow"}', values: '-700000x800' }
+      - { series: 'bbq_last_scrub_timestamp_seconds{instance="restarted"}', values: '0x10 -700000x790' }
+    promql_expr_test:
+      - expr: group by (instance) (ALERTS{alertname="BbqDiskDamaged"})
+        eval_time: 13h
+        exp_samples:
+          - { labels: '{instance="early"}', value: 1 }
+          - { labels: '{instance="again"}', value: 1 }
+      - expr: group by (instance) (ALERTS{alertname="BbqNoScrub"} and ALERTS{alertstate="firing"})
+        eval_time: 13h
+        exp_samples:
+          - { labels: '{instance="slow"}', value: 1 }
+
   - name: none fires while all is well, and dead letters may wait
     interval: 1m
     input_series:

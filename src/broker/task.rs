@@ -441,8 +441,9 @@ pub(super) fn handle_store_event(
         }
         gauges::record_damage();
         tracing::error!(
-            "{error}. The server keeps running, but stops when it needs this data, and may not start again. \
-             Try `bbq backup` now; if that fails, move the messages to another server or restore a backup"
+            "{error}. No other node has this data. The server keeps running, but stops when it needs the \
+             data, and may not start again. Check the disk, and try `bbq backup` now; if that fails, move the \
+             messages to another server, or go back to the last backup"
         );
     }
     gauges::record_store_event(event);
@@ -491,8 +492,8 @@ pub(super) fn recover(
             last = torn.last_index,
             kept = %torn.saved_to.display(),
             "truncated an incomplete tail of the journal and saved a copy. After a crash or power loss, \
-             the tail holds no confirmed data. Otherwise the disk is corrupt, and a backup may have data \
-             that is now missing"
+             the tail holds no confirmed data. Otherwise the disk is corrupt: a cluster node gets the \
+             entries back from its peers, and a standalone server has lost them"
         );
     }
     if let Some(compacted) = store.compacted() {

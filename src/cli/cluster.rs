@@ -137,7 +137,16 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let directory = data_dir.clone();
     let forced =
         tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
-    let server::ForcedCluster { node, last_index } = forced.await.context("force-new failed")??;
+    let forced = forced.await.context("force-new failed")?.map_err(|error| {
+        if !crate::cluster::is_damage(&error) {
+            return error;
+        }
+        anyhow::anyhow!(
+            "{error:#}; choose another node. If none is intact, restore a backup \
+             (`bbq restore --force-new-cluster`)"
+        )
+    });
+    let server::ForcedCluster { node, last_index } = forced?;
     let path = data_dir.display();
     print_stderr(format_args!(
         "the other nodes were removed: never start them again, and give new nodes an empty data directory"

@@ -34,6 +34,7 @@ use http::HeaderValue;
 pub use join::join;
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use membership::{ForcedCluster, IDENTITY_ADVICE, Membership, force_new_cluster};
+pub(crate) use open::is_damage;
 pub use open::{NodeContext, StartedNode};
 use outage::RepairRequests;
 pub use peers::PeerConnections;

@@ -78,7 +78,7 @@ pub(super) async fn open(
 }
 
 /// Whether [`open`] failed because the node's files do not verify or do not agree.
-pub(super) fn is_damage(error: &anyhow::Error) -> bool {
+pub(crate) fn is_damage(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(OpenError::is_damage)
         || error.downcast_ref().is_some_and(NodeError::is_damage)
 }

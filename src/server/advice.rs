@@ -6,10 +6,8 @@
 
 use std::path::Path;
 
-use bbq_store::OpenError;
-
-use crate::broker::{NodeError, Stopped};
-use crate::cluster::Membership;
+use crate::broker::Stopped;
+use crate::cluster::{self, Membership};
 
 /// Whose data directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,18 +57,10 @@ impl DirectoryOwner {
     }
 }
 
-/// Whether `error` says that stored data does not verify.
-#[must_use]
-pub fn is_damage(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(OpenError::is_damage)
-        || error.downcast_ref().is_some_and(NodeError::is_damage)
-        || matches!(error.downcast_ref(), Some(Stopped::Damaged(_)))
-}
-
 /// Appends the remedy to the error that ended the server in `directory`, if that is damage. Blocks.
 #[must_use]
 pub fn with_damage_advice(error: anyhow::Error, directory: &Path) -> anyhow::Error {
-    if !is_damage(&error) {
+    if !cluster::is_damage(&error) && !matches!(error.downcast_ref(), Some(Stopped::Damaged(_))) {
         return error;
     }
     anyhow::anyhow!("{error:#}; {}", DirectoryOwner::of(directory).damage_advice())

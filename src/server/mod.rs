@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use admin_token::AdminTokenIssuer;
 pub use admin_token::request_admin_token;
-pub use advice::{DirectoryOwner, is_damage, with_damage_advice};
+pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
 pub use check::check;
 pub use first_start::WEB_URL_FILE;

@@ -17,12 +17,10 @@ async fn stop_with_bad_body(cluster: &mut Cluster, index: usize) -> Ledger {
     let bodies = cluster.data(index).join("bodies");
     let has_body = async || files::find(&bodies, ledger.newest_body());
     eventually("a blob file has the body", has_body).await;
-    // The checkpoint that wrote the file is complete once the one after it is.
-    for _ in 0..2 {
-        let checkpoints = cluster.node(index).metric(CHECKPOINTS).await.unwrap_or(0.0);
-        ledger.replace_token(&cluster.client()).await;
-        cluster.until_metric(index, CHECKPOINTS, |count| count > checkpoints).await;
-    }
+    // Wait for the end of the checkpoint that wrote the file, or of a later one.
+    let checkpoints = cluster.node(index).metric(CHECKPOINTS).await.unwrap_or(0.0);
+    ledger.replace_token(&cluster.client()).await;
+    cluster.until_metric(index, CHECKPOINTS, |count| count > checkpoints).await;
     cluster.stop(index).await;
     files::flip_content(&bodies, ledger.newest_body()).unwrap();
     ledger

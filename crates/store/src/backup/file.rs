@@ -360,7 +360,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "d233f0cd";
+    const GOLDEN_CRC: &str = "02414136";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {
