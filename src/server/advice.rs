@@ -18,7 +18,7 @@ pub enum DirectoryOwner {
     OnlyMember,
     /// A node that knows other members of its cluster.
     Member,
-    /// A node of a cluster that has lost its identity, and so cannot ask its peers for anything.
+    /// A node of a cluster that its peers no longer know: it was removed, or has lost its identity.
     UnknownMember,
 }
 
@@ -30,6 +30,7 @@ impl DirectoryOwner {
             return Self::Standalone;
         }
         match Membership::load(directory) {
+            Ok(Some(membership)) if membership.is_removed => Self::UnknownMember,
             Ok(Some(membership)) if membership.peers().next().is_some() => Self::Member,
             Ok(Some(_)) => Self::OnlyMember,
             Ok(None) if !bbq_store::has_cluster_config(directory) => Self::Standalone,
