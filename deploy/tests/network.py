@@ -39,8 +39,8 @@ def _until_closed(work, *arguments):
 class Relay:
     """Passes each new connection to one of the ports that `targets` returns. Answers wait while `answering` is clear."""
 
-    def __init__(self, targets):
-        self.port, self._targets = free_port(), targets
+    def __init__(self, targets, port=None):
+        self.port, self._targets = port or free_port(), targets
         self.answering = threading.Event()
         self.answering.set()
         self._tcp = socket.create_server((HOST, self.port))

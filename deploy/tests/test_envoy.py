@@ -164,7 +164,7 @@ def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, t
     one = Release(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
     one.admin.ensure_queue("other")
     for number, (name, grant) in enumerate({mail: "publish:jobs", shop: "publish:jobs", admin: "admin", proxy: "admin"}.items()):
-        one.pods[0].run("bbq", "token", "create", f"token-{number}", "--for", name, "--grant", grant)
+        one.bbq("token", "create", f"token-{number}", "--for", name, "--grant", grant)
 
     named = MutualEnvoy(kind, one, cleanup, authority, proxy)
     assert named.publish_as(mail) == "OK"

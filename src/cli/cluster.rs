@@ -1,4 +1,4 @@
-//! `bbq cluster invite|status|transfer-leader|remove|force-new`.
+//! `bbq cluster invite|status|transfer-leader|remove|rotate-ca|force-new`.
 //!
 //! `force-new` works offline on a stopped node's data directory. The others are calls of `ClusterService`.
 
@@ -54,6 +54,12 @@ pub(super) enum ClusterCommand {
         /// The node's id, as shown by `status`
         node: u64,
     },
+    /// Replace the certificate authority, and print the new root certificate for the clients
+    RotateCa {
+        /// Drop the old authority, once all clients trust the new root
+        #[arg(long)]
+        finish: bool,
+    },
     /// Make a stopped node a one-node cluster, after a majority of the nodes is permanently lost
     ForceNew {
         /// The node's data directory
@@ -98,6 +104,21 @@ impl ClusterCommand {
                     &json!({"removed": node}),
                 )
             }
+            Self::RotateCa { finish: false } => {
+                let ca = client.begin_ca_rotation().await?;
+                print_stderr(
+                    "give this root certificate to every client as its `ca`, then run `bbq cluster rotate-ca \
+                     --finish`; until then, the old root works too:",
+                );
+                output.print_result(ca.trim_end(), &json!({"ca": ca}))
+            }
+            Self::RotateCa { finish: true } => {
+                client.finish_ca_rotation().await?;
+                output.print_result(
+                    "the old CA was dropped; clients must trust the new root",
+                    &json!({"finished": true}),
+                )
+            }
             Self::ForceNew { .. } => Ok(()),
         })
         .await
@@ -129,6 +150,12 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
         print_stderr(describe_tolerance(status));
     } else if status.disk_stalled {
         print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
+    }
+    if status.ca_rotation_in_progress {
+        print_stderr(
+            "a rotation of the CA is in progress; once all clients trust the new root, run `bbq cluster \
+             rotate-ca --finish`",
+        );
     }
     Ok(())
 }

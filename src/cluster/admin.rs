@@ -1,4 +1,4 @@
-//! The cluster administration calls: status, invite, transfer-leader and remove.
+//! The cluster administration calls: status, invite, transfer-leader, remove and rotate-ca.
 //!
 //! They run on the leader. The first invitation turns a standalone server into a cluster of one node.
 //! A new node joins as a learner (see `invitations`); the Raft driver promotes it once it has caught up.
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, invitations, open};
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
-use crate::service::{self, ClusterError, ClusterReply, proto};
+use crate::service::{self, ClusterError, ClusterReply, RotationStep, proto};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
@@ -31,15 +31,7 @@ impl ClusterAdmin {
             return self.update_address(&config).await;
         }
         let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
-        if !cluster.data_dir().join("ca.key").exists() {
-            return Err(ClusterError::NotReady(
-                "this server has no ca.key, so it cannot issue certificates for other nodes. If it was \
-                 restored from a backup, copy ca.key from the old server. Otherwise move ca.pem, server.pem \
-                  and server.key out of the data directory, restart the server, and give clients the new \
-                  ca.pem"
-                    .into(),
-            ));
-        }
+        let ca = cluster.authority()?.to_pem().into();
         let address = cluster.context.advertised_address().map_err(|error| not_ready_error(&error))?;
         // An earlier attempt may have failed after it had saved the identity.
         let membership = match cluster.peers.members.membership() {
@@ -53,7 +45,7 @@ impl ClusterAdmin {
             }
         };
         let (reply, bootstrapped) = oneshot::channel();
-        cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership), reply));
+        cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, ca), reply));
         match bootstrapped.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
@@ -193,6 +185,7 @@ impl service::ClusterControl for ClusterAdmin {
                 nodes,
                 commit_index: status.commit_index,
                 disk_stalled: status.is_disk_stalled,
+                ca_rotation_in_progress: self.0.authority().is_ok_and(|authority| authority.is_rotating()),
             })
         })
     }
@@ -207,5 +200,18 @@ impl service::ClusterControl for ClusterAdmin {
 
     fn remove(&self, node: u64) -> ClusterReply<'_, ()> {
         Box::pin(self.remove_node(node))
+    }
+
+    fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse> {
+        // In a task of its own, so that a cancelled call does not release the lock in the middle of a step.
+        let cluster = Arc::clone(&self.0);
+        let rotation = async move {
+            let _guard = cluster.join_lock.lock().await;
+            Ok(proto::RotateCaResponse { ca: cluster.rotate_ca(step).await?.root_pem() })
+        };
+        Box::pin(async move {
+            let stopped = |_| ClusterError::Unavailable("the server is shutting down".into());
+            tokio::spawn(rotation).await.map_err(stopped)?
+        })
     }
 }

@@ -18,6 +18,7 @@ mod peer_log;
 mod peers;
 mod query;
 mod repair;
+mod rotation;
 mod router;
 mod snapshot;
 mod trust;
@@ -40,6 +41,7 @@ use outage::RepairRequests;
 pub use peers::PeerConnections;
 use repair::Repair;
 pub use repair::{Cause, Startup, start};
+pub use rotation::follow_authority;
 pub use router::{Route, Router, Stack};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -51,6 +53,7 @@ use crate::middleware::auth::Authenticator;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
 use crate::transport::nodes::NodeHandler;
+use crate::transport::tls::GeneratedCertificate;
 
 /// How long a configuration change may take.
 const CONF_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,12 +67,14 @@ pub type BuildStack = Box<dyn Fn(Handle, Arc<Cluster>) -> anyhow::Result<Stack> 
 /// Receives the addresses of all members.
 pub type OnAddresses = Box<dyn Fn(&[String]) + Send + Sync>;
 
-/// Callbacks from the cluster into the rest of the server.
+/// How the cluster reaches into the rest of the server.
 pub struct Hooks {
     /// Builds the service stack whenever this node becomes the leader.
     pub build_stack: BuildStack,
     /// Receives the members' addresses whenever the cluster configuration changes. May block.
     pub on_addresses: OnAddresses,
+    /// Follows the certificate authority in the cluster configuration.
+    pub certificate: Arc<GeneratedCertificate>,
 }
 
 /// The `url` of a client profile for these nodes: a comma-separated list, tried in order.
@@ -92,7 +97,7 @@ pub struct Cluster {
     node: Mutex<Option<NodeHandle>>,
     stopping: CancellationToken,
     repair_requests: RepairRequests,
-    /// Serializes bootstrapping, invitations and joins.
+    /// Serializes bootstrapping, invitations, joins and rotations of the CA.
     join_lock: tokio::sync::Mutex<()>,
 }
 
@@ -354,6 +359,7 @@ impl Cluster {
             if current.cluster_id != 0 {
                 let addresses: Vec<_> = current.nodes.iter().map(|node| node.address.clone()).collect();
                 self.peers.members.set_config(&current);
+                follow_authority(&self.hooks.certificate, &current);
                 self.nodes_header.send_replace(router::nodes_header(&addresses));
             }
             if config.changed().await.is_err() {

@@ -3,17 +3,20 @@
 //! This happens at startup, and again in the same process after a snapshot has been installed.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bbq_store::{self as store, OpenError};
+use bytes::Bytes;
 
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::broker::{NodeError, NodeHandle, NodeTask};
 use crate::config::Config;
 use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions};
+use crate::transport::tls::GeneratedFiles;
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +33,7 @@ pub struct NodeContext {
 
 impl NodeContext {
     /// The `host:port` at which the other nodes reach this one.
-    pub(super) fn advertised_address(&self) -> anyhow::Result<String> {
+    pub(crate) fn advertised_address(&self) -> anyhow::Result<String> {
         if !self.config.advertise.is_empty() {
             return Ok(self.config.advertise.clone());
         }
@@ -45,12 +48,12 @@ impl NodeContext {
     }
 }
 
-/// This node's [`RaftOptions`].
-pub(super) fn raft_options(membership: &Membership) -> RaftOptions {
+/// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.
+pub(super) fn raft_options(membership: &Membership, ca: Bytes) -> RaftOptions {
     let config = ClusterConfig::new(membership.cluster, vec![membership.as_node()]);
     RaftOptions {
         id: membership.node,
-        initial_config: config,
+        initial_config: ClusterConfig { ca, ..config },
         seed: rand::random(),
         feature_version: raft::FEATURE_VERSION,
     }
@@ -65,9 +68,12 @@ pub(super) async fn open(
     let config = Arc::clone(&context.config);
     let mailbox =
         Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
-    let options = membership.as_ref().map(raft_options);
     let opened = tokio::task::spawn_blocking(move || {
-        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), options.is_some())?;
+        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), membership.is_some())?;
+        let options = match &membership {
+            Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
+            None => None,
+        };
         let settings = crate::broker::BrokerSettings {
             quotas: config.quotas.namespaces.clone(),
             ..config.broker.clone()
@@ -75,6 +81,22 @@ pub(super) async fn open(
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)
     });
     opened.await.context("cannot open the data directory")?
+}
+
+/// The authority for a member's first configuration, if a crash has interrupted the creation of its cluster.
+/// `ca.key` is deleted only after that configuration is durable. Blocks.
+fn initial_ca(directory: &Path) -> anyhow::Result<Bytes> {
+    if store::has_cluster_config(directory) {
+        return Ok(Bytes::new());
+    }
+    let ca = std::fs::read(GeneratedFiles::in_directory(directory).ca_key).with_context(|| {
+        format!(
+            "{} has the identity of a cluster's only node, but not the cluster's configuration; restore a \
+             backup into a new directory",
+            directory.display()
+        )
+    })?;
+    Ok(ca.into())
 }
 
 /// Whether [`open`] failed because the node's files do not verify or do not agree.

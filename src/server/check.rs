@@ -10,8 +10,9 @@ use bbq_store::check::{Finding, Report};
 use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
 use crate::cluster::{IDENTITY_ADVICE, Membership};
-use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
+use crate::transport::tls::{AUTHORITY_ADVICE, GeneratedFiles, IdentityError};
 
+const DERIVED_ADVICE: &str = "start the server, which writes that file again from its CA";
 const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";
 
 /// Adds any problems with these files to `report`, and the remedy to the store's findings. Read-only and
@@ -22,12 +23,12 @@ pub fn check(directory: &Path, report: &mut Report) {
         finding.advice = owner.damage_advice();
     }
     check_identity(directory, report);
-    if let Err(error) = verify_generated(directory) {
-        let (file, problem) = match error {
-            IdentityError::Damaged { path, reason } => (path, reason),
-            other => (directory.to_owned(), other.to_string()),
-        };
-        report.add(file_finding(file, problem, GENERATED_ADVICE));
+    if let Err(error) = GeneratedFiles::in_directory(directory).verify() {
+        report.add(match error {
+            IdentityError::Damaged { path, reason } => file_finding(path, reason, DERIVED_ADVICE),
+            IdentityError::Authority { path, reason } => file_finding(path, reason, AUTHORITY_ADVICE),
+            other => file_finding(directory.to_owned(), other.to_string(), AUTHORITY_ADVICE),
+        });
     }
     let profile = directory.join(PROFILE_FILE);
     if profile.exists()

@@ -1,16 +1,17 @@
-//! Creates the certificates on the first start, and keeps the client profile and the web URL current.
+//! Sets up the certificates, and keeps the client profile and the web URL current.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use bbq_client::{Pem, Profile};
 
-use super::{permissions, renewal};
-use crate::cluster;
+use super::permissions;
+use crate::cluster::{self, NodeContext};
 use crate::config::{Config, Tls};
-use crate::transport::tls::{CertificateFiles, ClientAuthConfig, ServerIdentity, generate_if_absent};
+use crate::transport::tls::{CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity};
 
 /// The client profile, which the CLI reads by default.
 pub(super) const PROFILE_FILE: &str = "client.toml";
@@ -18,27 +19,37 @@ pub(super) const PROFILE_FILE: &str = "client.toml";
 /// The file next to the profile that holds the URL of the web page.
 pub const WEB_URL_FILE: &str = "web.url";
 
-/// The private key of the generated certificate.
-const SERVER_KEY_FILE: &str = "server.key";
+/// Opens the generated certificate with `open`. It covers `tls.names` and the server's own address.
+///
+/// It is maintained even if a certificate is configured, so that the setting can be removed at any time.
+pub(super) fn open_generated(
+    context: &NodeContext,
+    open: fn(&Path, &[String]) -> Result<GeneratedCertificate, IdentityError>,
+) -> anyhow::Result<Arc<GeneratedCertificate>> {
+    let config = &context.config;
+    let files = GeneratedFiles::in_directory(&config.data_dir);
+    permissions::restrict_to_owner(&files.key)?;
+    permissions::restrict_to_owner(&files.ca_key)?;
+    let address = context.advertised_address().unwrap_or_default();
+    let host = address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
+    let names: Vec<_> = config.tls.names.iter().cloned().chain(host).collect();
+    Ok(Arc::new(open(&config.data_dir, &names)?))
+}
 
 /// Loads the TLS identity: the configured certificate, or else the generated one. In the second case it
 /// also returns the CA that clients must trust.
-pub(super) fn load_tls_identity(config: &Config) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
-    let Tls { certificate, key, client_ca, client_crl, client_auth, names } = config.tls.clone();
-    permissions::restrict_to_owner(&config.data_dir.join(SERVER_KEY_FILE))?;
-    // Generate a certificate even if one is configured, because cluster nodes use it to connect to each
-    // other.
-    let generated = generate_if_absent(&config.data_dir, &names)?;
-    renewal::renew(config);
-    let (mut identity, mut ca) =
-        (ServerIdentity::load(&generated.server_files())?, Some(Pem::File(generated.ca)));
-    if let (Some(certificate), Some(key)) = (certificate, key) {
+pub(super) fn load_tls_identity(
+    config: &Config,
+    generated: &GeneratedCertificate,
+) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
+    let Tls { certificate, key, client_ca, client_crl, client_auth, .. } = config.tls.clone();
+    let (mut identity, ca) = if let (Some(certificate), Some(key)) = (certificate, key) {
         permissions::verify_key_permissions(&key)?;
-        (identity, ca) = (
-            identity.with_public_certificate(&CertificateFiles { certificate, key, generated_ca: None })?,
-            None,
-        );
-    }
+        (ServerIdentity::load(&CertificateFiles { certificate, key })?, None)
+    } else {
+        let ca = GeneratedFiles::in_directory(&config.data_dir).ca;
+        (ServerIdentity::generated(generated), Some(Pem::File(ca)))
+    };
     if let Some(ca) = client_ca {
         identity = identity.with_client_auth(ClientAuthConfig { ca, crl: client_crl, auth: client_auth })?;
     }

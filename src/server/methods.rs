@@ -20,7 +20,7 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 42] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
@@ -34,7 +34,7 @@ pub(super) const METHODS: [RequiredPermissions; 42] = methods! {
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
-        ADMIN { "GetCluster" "InviteNode" "TransferLeader" "RemoveNode" };
+        ADMIN { "GetCluster" "InviteNode" "TransferLeader" "RemoveNode" "RotateCa" };
     "externalscaler.ExternalScaler":
         NONE { "IsActive" "StreamIsActive" "GetMetricSpec" "GetMetrics" };
     "grpc.health.v1.Health":
@@ -42,7 +42,7 @@ pub(super) const METHODS: [RequiredPermissions; 42] = methods! {
 };
 
 /// The audited RPCs: administrative changes, token listings and backups.
-pub(super) const AUDITED: [&str; 19] = [
+pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -62,6 +62,7 @@ pub(super) const AUDITED: [&str; 19] = [
     "/bbq.v1.ClusterService/InviteNode",
     "/bbq.v1.ClusterService/TransferLeader",
     "/bbq.v1.ClusterService/RemoveNode",
+    "/bbq.v1.ClusterService/RotateCa",
 ];
 
 /// The long-lived RPCs: streams and the long poll. They are aborted when their token becomes invalid.

@@ -49,7 +49,7 @@ use crate::telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
 };
 use crate::transport::h2::{self, PlainListener};
-use crate::transport::tls::ServerIdentity;
+use crate::transport::tls::{GeneratedCertificate, ServerIdentity};
 use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
 use crate::web::{OriginGuard, Web};
 
@@ -110,8 +110,6 @@ pub async fn run(
     let metrics_sources = MetricsSources { recorded: metrics, per_queue };
     let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 
-    // A standalone server opens and locks the data directory before anything else touches it. A cluster
-    // member loads its certificate first, because it may need to fetch a snapshot from its peers.
     let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
     let peers = PeerConnections::new(config.data_dir.clone(), audit);
     if let Some(join_token) = join_token {
@@ -121,21 +119,31 @@ pub async fn run(
         }
     }
     let is_member = join_token.is_some() || membership.is_some();
-    let standalone = if is_member { None } else { Some(cluster::start(&context, &peers).await?) };
-    let tls_file_stamps = renewal::read_file_stamps(&config.tls);
-    let (identity, ca) = first_start::load_tls_identity(&config)?;
-    renewal::record_expiry(&identity);
-    tasks.spawn(renewal::watch_files(config.tls.clone(), tls_file_stamps, identity.clone()));
-    tasks.spawn(renewal::renew_periodically(config.clone(), identity.clone()));
-    // 0 means that there has been no backup since startup.
-    metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
-    let started = match standalone {
-        Some(started) => started,
-        None => tokio::select! {
+    // This locks the data directory, so it comes before anything that writes a certificate.
+    let started = if is_member {
+        tokio::select! {
             started = cluster::start(&context, &peers) => started?,
             () = signals.shutdown() => return Ok(()),
-        },
+        }
+    } else {
+        cluster::start(&context, &peers).await?
     };
+    let certificate = if is_member {
+        first_start::open_generated(&context, |path, names| Ok(GeneratedCertificate::for_member(path, names)))?
+    } else {
+        first_start::open_generated(&context, GeneratedCertificate::for_standalone)?
+    };
+    if is_member && let Startup::Recovered(node) = &started {
+        let recovered = node.1.config.borrow().clone();
+        renewal::derive_from(&recovered, &certificate).await;
+    }
+    let tls_file_stamps = renewal::read_file_stamps(&config.tls);
+    let (identity, ca) = first_start::load_tls_identity(&config, &certificate)?;
+    renewal::record_expiry(&identity);
+    tasks.spawn(renewal::watch_files(config.tls.clone(), tls_file_stamps, identity.clone()));
+    tasks.spawn(renewal::maintain_generated(Arc::clone(&certificate), identity.clone()));
+    // 0 means that there has been no backup since startup.
+    metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
     let is_new_member = matches!(&started, Startup::NeedsRepair(repair) if repair.cause == Cause::NoData);
     permissions::restrict_to_owner(&config.data_dir.join(first_start::PROFILE_FILE))?;
     let tokens = Arc::new(TokenTable::default());
@@ -155,6 +163,7 @@ pub async fn run(
             let config = config.clone();
             Box::new(move |addresses| first_start::update_profile_addresses(&config, addresses))
         },
+        certificate: Arc::clone(&certificate),
     };
     let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
@@ -226,6 +235,7 @@ pub async fn run(
             result = &mut broker_task => return result.context("the broker's task failed")?,
             () = signals.shutdown() => return Ok(()),
         }
+        renewal::derive_from(&cluster.config(), &certificate).await;
     }
     ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
 

@@ -1,24 +1,27 @@
 //! Renews and reloads certificates without a restart.
 //!
-//! The server renews its generated certificate itself. Configured files are polled, because tools such as
+//! The server maintains its generated certificate itself. Configured files are polled, because tools such as
 //! cert-manager replace them without sending a signal.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::config::{Config, Tls};
-use crate::transport::tls::{self, ServerIdentity};
+use crate::cluster::follow_authority;
+use crate::config::Tls;
+use crate::raft::ClusterConfig;
+use crate::transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 
 /// How often the configured files are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the generated certificate's expiry is checked.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the generated files are checked for damage and expiry.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A file's inode, modification time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
 /// stamp changes whenever the file is written or replaced.
@@ -50,26 +53,33 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
     }
 }
 
-/// Renews the generated certificate before it expires. Never returns.
-pub(super) async fn renew_periodically(config: Config, identity: ServerIdentity) {
+/// Keeps the generated certificate and its files intact, unexpired, and signed by the current CA. Never
+/// returns.
+pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>, identity: ServerIdentity) {
+    let (mut last_error, mut last_expiry) = (None, identity.expires_at());
     loop {
-        sleep(RENEWAL_INTERVAL).await;
-        let (config, identity) = (config.clone(), identity.clone());
-        _ = spawn_blocking(move || renew(&config).then(|| reload(&identity))).await;
+        _ = timeout(REFRESH_INTERVAL, certificate.until_authority_changes()).await;
+        let error = refresh(&certificate).await.err().map(|error| error.to_string());
+        if error.is_some() && error != last_error {
+            tracing::error!(error, "cannot update the generated certificate files; retrying");
+        }
+        if identity.expires_at() != last_expiry {
+            record_expiry(&identity);
+        }
+        (last_error, last_expiry) = (error, identity.expires_at());
     }
 }
 
-/// Renews the generated certificate if it is due, and returns whether it did. Blocks.
-pub(super) fn renew(config: &Config) -> bool {
-    let renewed = tls::renew(&config.data_dir, &config.tls.names, UnixTime::now());
-    match &renewed {
-        Ok(true) => tracing::info!("renewed the generated certificate for one year"),
-        Ok(false) => {}
-        Err(error) => {
-            tracing::error!(%error, "cannot renew the generated certificate; retrying in an hour");
-        }
-    }
-    renewed.unwrap_or(false)
+/// Derives a member's certificate from `config` without waiting for [`maintain_generated`], which retries and
+/// reports a failure.
+pub(super) async fn derive_from(config: &ClusterConfig, certificate: &Arc<GeneratedCertificate>) {
+    follow_authority(certificate, config);
+    _ = refresh(certificate).await;
+}
+
+async fn refresh(certificate: &Arc<GeneratedCertificate>) -> Result<(), IdentityError> {
+    let certificate = Arc::clone(certificate);
+    spawn_blocking(move || certificate.refresh(UnixTime::now())).await.unwrap_or(Ok(()))
 }
 
 pub(super) fn reload(identity: &ServerIdentity) {

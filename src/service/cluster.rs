@@ -1,4 +1,4 @@
-//! `ClusterService`: membership and leadership.
+//! `ClusterService`: membership, leadership and the certificate authority.
 //!
 //! The handlers require the ADMIN permission and delegate to a [`ClusterControl`], which `crate::cluster`
 //! implements.
@@ -33,6 +33,15 @@ pub enum ClusterError {
     Unavailable(String),
 }
 
+/// A step in replacing the certificate authority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RotationStep {
+    /// Switches to a new CA that the old one has cross-signed.
+    Begin,
+    /// Drops the old CA.
+    Finish,
+}
+
 pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
 
 /// Cluster operations. A standalone server implements them too, so that it can start a cluster.
@@ -45,6 +54,8 @@ pub trait ClusterControl: Send + Sync + 'static {
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Permanently removes a node, or revokes the join token that reserves its id.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
+    /// Takes a step in replacing the certificate authority.
+    fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse>;
 }
 
 impl From<ClusterError> for Status {
@@ -120,5 +131,18 @@ impl ClusterService for ClusterServer {
         let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
         cluster.remove(request.node).await?;
         Ok(Response::new(proto::RemoveNodeResponse {}))
+    }
+
+    async fn rotate_ca(
+        &self,
+        request: Request<proto::RotateCaRequest>,
+    ) -> Result<Response<proto::RotateCaResponse>, Status> {
+        let (step, name) = if request.get_ref().finish {
+            (RotationStep::Finish, "finish")
+        } else {
+            (RotationStep::Begin, "begin")
+        };
+        let (cluster, _) = self.authorize(request, |_| name.to_owned())?;
+        Ok(Response::new(cluster.rotate_ca(step).await?))
     }
 }

@@ -41,7 +41,7 @@ use std::sync::Arc;
 pub use backup::backup_chunks;
 use bbq_types::FairShare;
 pub use caller::{AuditContext, Caller, Principal, TokenGrant};
-pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer};
+pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
 pub use response::attach_guards;

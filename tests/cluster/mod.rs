@@ -5,6 +5,7 @@
 
 #![allow(dead_code, reason = "each test uses a part")]
 
+mod certificates;
 mod damage;
 mod every_file;
 pub mod files;

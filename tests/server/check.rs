@@ -197,9 +197,7 @@ async fn a_damaged_file_prevents_startup() {
         (only_file(&data.join("state"), "snap."), 7),
         (data.join("state/conf"), 3),
         (data.join("FORMAT"), 5),
-        (data.join("ca.pem"), 300),
-        (data.join("server.pem"), 300),
-        (data.join("server.key"), 100),
+        (data.join("ca.key"), 300),
         (journal.clone(), 20),
         (journal, 2000),
     ];
@@ -219,6 +217,12 @@ async fn a_damaged_file_prevents_startup() {
             assert!(error.contains(advice) && advice.contains("restore it from a backup"), "{error}");
         }
         fs::write(&file, before).unwrap();
+    }
+    // These are derived from `ca.key`, so the next start mends them.
+    for name in ["server.key", "server.pem", "ca.pem"] {
+        flip(&data.join(name), |_| 100);
+        let (findings, _) = records(&check(&data).await);
+        assert!(findings.iter().any(|it| it["file"] == data.join(name).to_str().unwrap()), "{findings:?}");
     }
     let server = server.restart().await;
     assert_eq!(server.client().await.get_queue("ordered").await.unwrap().stats.unwrap().ready, 201);

@@ -291,28 +291,23 @@ async fn sighup_reloads_the_certificate() {
     }
 }
 
-/// A generated certificate is verified against its CA on every reload.
 #[tokio::test(flavor = "multi_thread")]
-async fn sighup_does_not_load_a_damaged_certificate() {
+async fn a_damaged_generated_certificate_is_never_presented_and_is_written_again() {
     let server = Server::start().await;
     let path = server.data().join("server.pem");
-    let good = std::fs::read_to_string(&path).unwrap();
+    let mut damaged = std::fs::read_to_string(&path).unwrap();
     // Damage the signature, so that the certificate still parses and matches its key.
-    let offset = good.find("\n-----END").unwrap() - 10;
-    let other = if good[offset..].starts_with('A') { "B" } else { "A" };
-    let mut damaged = good.clone();
+    let offset = damaged.find("\n-----END").unwrap() - 10;
+    let other = if damaged[offset..].starts_with('A') { "B" } else { "A" };
     damaged.replace_range(offset..=offset, other);
-    std::fs::write(&path, damaged).unwrap();
+    std::fs::write(&path, &damaged).unwrap();
     server.signal(Signal::HUP);
-    server.process.stderr.contains("certificate not reloaded; the old one stays in use").await;
-    server.process.stderr.contains("server.pem: has no valid signature by ca.pem").await;
-    server.process.stderr.contains("the server generated that file: restore it from a backup").await;
+    server.process.stderr.contains("certificate reloaded").await;
     for transport in [Transport::Http3, Transport::Http2] {
         server.client_over(transport).await.all_queues("").await.unwrap();
     }
-    std::fs::write(&path, good).unwrap();
-    server.signal(Signal::HUP);
-    server.process.stderr.contains("certificate reloaded").await;
+    server.process.stderr.contains("server.pem: has no valid signature by the current CA").await;
+    assert_ne!(std::fs::read_to_string(&path).unwrap(), damaged);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -124,8 +124,8 @@ async fn an_unusable_certificate_is_reported() {
 async fn a_lost_key_is_not_regenerated() {
     let mut server = Server::start().await;
     server.stop().await;
-    std::fs::remove_file(server.data().join("server.key")).unwrap();
-    assert_fails(&server.restart_setup().run().await, &["server.key", "ca.pem", "restore"]);
+    std::fs::remove_file(server.data().join("ca.key")).unwrap();
+    assert_fails(&server.restart_setup().run().await, &["ca.key", "ca.pem", "restore"]);
     assert!(server.data().join("ca.pem").exists());
 }
 

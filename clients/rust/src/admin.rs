@@ -522,4 +522,22 @@ impl Client {
     pub async fn remove_node(&self, node: u64) -> Result<(), Error> {
         call!(self.rpc, cluster_service, remove_node, proto::RemoveNodeRequest { node }).await.map(drop)
     }
+
+    /// Begins to replace the server's certificate authority, and returns the new root certificate as PEM.
+    /// Clients may trust either root until [`Self::finish_ca_rotation`].
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn begin_ca_rotation(&self) -> Result<String, Error> {
+        let request = proto::RotateCaRequest { finish: false };
+        call!(self.rpc, cluster_service, rotate_ca, request).await.map(|response| response.ca)
+    }
+
+    /// Drops the old certificate authority. Clients that trust only its root can no longer connect.
+    ///
+    /// # Errors
+    /// [`Error::FailedPrecondition`] if no rotation is in progress, and those of any call.
+    pub async fn finish_ca_rotation(&self) -> Result<(), Error> {
+        call!(self.rpc, cluster_service, rotate_ca, proto::RotateCaRequest { finish: true }).await.map(drop)
+    }
 }

@@ -32,7 +32,7 @@ extraVolumeMounts: []
 # extraVolumes: [{ name: clients, secret: { secretName: client-ca } }]
 # extraVolumeMounts: [{ name: clients, mountPath: /etc/bbq-clients, readOnly: true }]
 
-# Extra names for the certificate. They take effect only on the first start.
+# Extra names for the certificate. A name that was added once stays in it.
 names: []
 
 # A node may need 5 s to leave the Service, then `drain_timeout_ms`, then 60 s for the last checkpoint.

@@ -122,7 +122,7 @@ where
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
-    let acceptor = Acceptor { clients, nodes: node_handler };
+    let acceptor = Acceptor { clients, identity: identity.clone(), nodes: node_handler };
     let identity = identity.clone();
     let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
     let mut state = ListenerState::new(service, settings, alt_svc, drain, observer);
@@ -248,6 +248,7 @@ enum Negotiated {
 #[derive(Clone)]
 struct Acceptor {
     clients: Arc<rustls::ServerConfig>,
+    identity: ServerIdentity,
     nodes: Option<Arc<dyn NodeHandler>>,
 }
 
@@ -264,6 +265,9 @@ async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated>
             Inbound::Frames(serve_frames) => Negotiated::NodeFrames(serve_frames),
             Inbound::Finished => Negotiated::Finished,
         });
+    }
+    if !acceptor.identity.has_certificate() {
+        return Err(io::Error::other("this node has no certificate yet"));
     }
     let tls = hello.into_stream(acceptor.clients).await?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();

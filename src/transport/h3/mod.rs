@@ -137,6 +137,10 @@ where
             incoming = endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { break };
+        if !server.identity.has_certificate() {
+            incoming.refuse();
+            continue;
+        }
         let requires_address_validation =
             server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
         if requires_address_validation && !incoming.remote_address_validated() {

@@ -48,9 +48,6 @@ pub struct ClientAuthConfig {
 #[derive(Debug)]
 pub(super) struct ReloadingClientVerifier {
     config: ClientAuthConfig,
-    /// The certificates of the cluster's CA. That CA must not be trusted for clients, because any client with
-    /// a certificate from it could act as a node.
-    cluster_cas: Vec<CertificateDer<'static>>,
     current: watch::Sender<TrustStore>,
 }
 
@@ -61,16 +58,8 @@ struct TrustStore {
 }
 
 impl TrustStore {
-    fn read(
-        config: &ClientAuthConfig,
-        cluster_cas: &[CertificateDer<'static>],
-    ) -> Result<Self, IdentityError> {
+    fn read(config: &ClientAuthConfig) -> Result<Self, IdentityError> {
         let ca_certificates = pem::read_certificates(&config.ca)?;
-        if ca_certificates.iter().any(|ca| cluster_cas.contains(ca)) {
-            let reason = "contains the server's own CA, so every client certificate would grant the \
-                          permissions of a cluster node; use a separate CA for tls.client_ca";
-            return Err(IdentityError::unusable(&config.ca, &reason));
-        }
         let mut crls = config.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
         // The verifier uses the first revocation list that it finds for a CA, so the newest must come first.
         crls.sort_by_cached_key(|crl| x509::crl_issued_at(crl));
@@ -99,16 +88,13 @@ impl TrustStore {
 }
 
 impl ReloadingClientVerifier {
-    pub(super) fn load(
-        config: ClientAuthConfig,
-        cluster_cas: Vec<CertificateDer<'static>>,
-    ) -> Result<Self, IdentityError> {
-        let current = watch::Sender::new(TrustStore::read(&config, &cluster_cas)?);
-        Ok(Self { config, cluster_cas, current })
+    pub(super) fn load(config: ClientAuthConfig) -> Result<Self, IdentityError> {
+        let current = watch::Sender::new(TrustStore::read(&config)?);
+        Ok(Self { config, current })
     }
 
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
-        let reloaded = TrustStore::read(&self.config, &self.cluster_cas)?;
+        let reloaded = TrustStore::read(&self.config)?;
         // Replace the trust store only if the files have changed, because each replacement costs a signature
         // check per connection.
         if reloaded.contents != self.current.borrow().contents {

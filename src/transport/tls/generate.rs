@@ -1,402 +1,392 @@
-//! Generates a private CA and a server certificate, and renews the certificate, which is valid for a year.
-//! The CA's key is kept, with mode 0600, to sign the certificates of nodes that join the cluster. The two
-//! certificates and their two keys are called a set.
+//! Derives `ca.pem`, `server.pem` and `server.key` from an [`Authority`], and presents that certificate.
+//!
+//! A standalone server keeps its authority in `ca.key`. A member has no such file: it gets the authority from
+//! the cluster's configuration, and until then presents what its files hold, if they verify.
 //!
 //! Invariants:
-//! - Each file appears atomically. The only file that is ever replaced is the server certificate, on renewal.
-//! - The signatures and the key are verified on every read, which detects corruption.
-//! - After a power cut at any point, the next start either completes the same set or generates a new one.
+//! - [`GeneratedCertificate::refresh`] writes a derived file again if it is missing, damaged or outdated. So
+//!   a power cut between two files needs no recovery of its own.
+//! - A CA is generated only for a standalone server without any certificate file. The CA that clients trust
+//!   is never replaced by accident.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
-};
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::UnixTime;
+use rcgen::KeyPair;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
+use tokio::sync::Notify;
 
-use super::{CertificateFiles, IdentityError, pem, x509};
+use super::authority::{ServerKind, VALIDITY_SECS};
+use super::{Authority, CertificateFiles, IdentityError, ReloadingResolver, pem, provider, x509};
 
-const CA_FILE: &str = "ca.pem";
-/// The CA's private key, which is needed only to issue and renew certificates.
-const CA_KEY_FILE: &str = "ca.key";
-const CERTIFICATE_FILE: &str = "server.pem";
-const KEY_FILE: &str = "server.key";
-/// The file that holds the whole set while the individual files are being written. After a crash, the next
-/// start writes the missing files from it.
-const BUNDLE_FILE: &str = "tls.unfinished";
+/// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
+pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore it from a backup, or move ca.key, \
+    ca.pem, server.pem and server.key away so that the next start generates a new CA (clients then need the \
+    new ca.pem)";
 
-/// Tells the operator how to recover if a generated file has changed.
-pub const GENERATED_ADVICE: &str = "the server generated that file: restore it from a backup, or move \
-    ca.pem, server.pem and server.key away so that the next start generates new ones (clients then need \
-    the new ca.pem); to use your own certificate, set tls.certificate and tls.key";
-
-/// How long a server certificate is valid.
-const VALIDITY_SECS: u64 = 365 * 24 * 3600;
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
-/// The `notBefore` of every server certificate: 2020-01-01, in seconds since the Unix epoch. It is fixed in
-/// the past, so that a certificate is valid even if the clock was ahead when it was issued.
-pub(super) const VALID_FROM: u64 = 1_577_836_800;
 
 /// Names that every generated certificate has.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
+const SECRET_MODE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
+
 /// The paths of the generated files.
 #[derive(Clone, Debug)]
 pub struct GeneratedFiles {
-    /// The CA's certificate, for clients to trust.
+    /// The root certificates, for clients to trust. The current one comes first.
     pub ca: PathBuf,
-    /// The CA's private key.
+    /// A standalone server's [`Authority`].
     pub ca_key: PathBuf,
-    /// The server's certificate.
+    /// The server's certificate chain.
     pub certificate: PathBuf,
     /// The server's private key.
     pub key: PathBuf,
 }
 
 impl GeneratedFiles {
+    #[must_use]
+    pub fn in_directory(directory: &Path) -> Self {
+        Self {
+            ca: directory.join("ca.pem"),
+            ca_key: directory.join("ca.key"),
+            certificate: directory.join("server.pem"),
+            key: directory.join("server.key"),
+        }
+    }
+
     /// The files to pass to [`ServerIdentity::load`](super::ServerIdentity::load).
     #[must_use]
     pub fn server_files(&self) -> CertificateFiles {
-        CertificateFiles {
-            certificate: self.certificate.clone(),
-            key: self.key.clone(),
-            generated_ca: Some(self.ca.clone()),
+        CertificateFiles { certificate: self.certificate.clone(), key: self.key.clone() }
+    }
+
+    /// Verifies the files that exist, without changing them.
+    ///
+    /// # Errors
+    /// [`IdentityError::Damaged`] for a derived file, which the next start writes again. Any other error
+    /// concerns `ca.key`.
+    pub fn verify(&self) -> Result<(), IdentityError> {
+        if self.ca_key.exists() {
+            self.read_authority()?;
+        }
+        if self.derived().iter().all(|path| path.exists()) {
+            let certified = self.read_derived()?;
+            if ServerKind::of(&certified.cert[0]) == ServerKind::Standalone {
+                self.read_authority()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn derived(&self) -> [&Path; 3] {
+        [&self.ca, &self.certificate, &self.key]
+    }
+
+    fn read_authority(&self) -> Result<Authority, IdentityError> {
+        let unusable = |reason: String| IdentityError::Authority { path: self.ca_key.clone(), reason };
+        let text = fs::read(&self.ca_key).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => unusable("is missing, but other certificate files exist".to_owned()),
+            _ => io_error(&self.ca_key)(error),
+        })?;
+        let authority = Authority::from_pem(&text).map_err(unusable)?;
+        // After a crash during a rotation, the two files still have a root in common.
+        match self.read_roots() {
+            Ok(roots) if !authority.roots().any(|root| roots.contains(root)) => {
+                Err(unusable("holds another CA than ca.pem".to_owned()))
+            }
+            Ok(_) | Err(_) => Ok(authority),
         }
     }
 
-    /// The generated set that `files` belong to; `None` for an operator's own certificate.
-    pub(super) fn from_server_files(files: &CertificateFiles) -> Option<Self> {
-        let ca = files.generated_ca.clone()?;
-        Some(Self {
-            ca_key: ca.with_file_name(CA_KEY_FILE),
-            ca,
-            certificate: files.certificate.clone(),
-            key: files.key.clone(),
-        })
+    fn read_roots(&self) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+        let roots = pem::read_certificates(&self.ca).map_err(damaged(&self.ca))?;
+        for root in &roots {
+            verify_signature(&self.ca, root, root)?;
+        }
+        Ok(roots)
     }
 
-    fn in_directory(directory: &Path) -> Self {
+    /// Reads the derived files and checks them against each other: the certificates by their signatures, the
+    /// key by matching it with the certificate.
+    fn read_derived(&self) -> Result<Arc<CertifiedKey>, IdentityError> {
+        self.read_certified_key(&self.read_roots()?)
+    }
+
+    /// Reads a chain whose certificates were signed by `roots`, in that order, and its key.
+    fn read_certified_key(
+        &self,
+        roots: &[CertificateDer<'static>],
+    ) -> Result<Arc<CertifiedKey>, IdentityError> {
+        let chain = pem::read_certificates(&self.certificate).map_err(damaged(&self.certificate))?;
+        for (certificate, root) in chain.iter().zip(roots) {
+            verify_signature(&self.certificate, certificate, root)?;
+        }
+        pem::load_certified_key(chain, &self.certificate, &self.key, &provider()).map_err(damaged(&self.key))
+    }
+}
+
+/// The certificate that the server issues to itself, and its files.
+#[derive(Debug)]
+pub struct GeneratedCertificate {
+    files: GeneratedFiles,
+    /// The names that the certificate must have.
+    names: Vec<String>,
+    /// `None` on a member that has not received the cluster's configuration yet. Never locked during I/O.
+    issuer: Mutex<Option<(Authority, ServerKind)>>,
+    issuer_changed: Notify,
+    /// Held while files are written.
+    writing: Mutex<()>,
+    pub(super) resolver: Arc<ReloadingResolver>,
+}
+
+impl GeneratedCertificate {
+    fn new(directory: &Path, names: &[String]) -> Self {
+        let normalized =
+            |name: &str| name.parse().map_or_else(|_| name.to_owned(), |address: IpAddr| address.to_string());
         Self {
-            ca: directory.join(CA_FILE),
-            ca_key: directory.join(CA_KEY_FILE),
-            certificate: directory.join(CERTIFICATE_FILE),
-            key: directory.join(KEY_FILE),
+            files: GeneratedFiles::in_directory(directory),
+            names: LOCAL_NAMES.into_iter().chain(names.iter().map(String::as_str)).map(normalized).collect(),
+            issuer: Mutex::default(),
+            issuer_changed: Notify::new(),
+            writing: Mutex::default(),
+            resolver: Arc::default(),
         }
     }
 
-    /// Reads the CA, the certificate and the key, and checks them for corruption: the certificates by their
-    /// signatures, the key by matching it with the certificate.
-    pub(super) fn read(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, IdentityError> {
-        let damaged = |path: &Path, reason: String| IdentityError::Damaged { path: path.to_owned(), reason };
-        let read_certificates =
-            |path: &Path| pem::read_certificates(path).map_err(|error| damaged(path, error.to_string()));
-        let (ca, certificate) = (read_certificates(&self.ca)?, read_certificates(&self.certificate)?);
-        for (path, chain, signer) in
-            [(&self.ca, &ca, "by itself"), (&self.certificate, &certificate, "by ca.pem")]
+    /// Loads or generates a standalone server's CA, and derives the other files. Blocks.
+    ///
+    /// The certificate is valid for localhost, 127.0.0.1, ::1 and `names` (host names or addresses).
+    ///
+    /// # Errors
+    /// If the directory holds a cluster member's certificate or cannot be written, `ca.key` is unusable, or a
+    /// name is neither a host name nor an address.
+    pub fn for_standalone(directory: &Path, names: &[String]) -> Result<Self, IdentityError> {
+        let generated = Self::new(directory, names);
+        let files = &generated.files;
+        if pem::read_certificates(&files.certificate)
+            .is_ok_and(|chain| ServerKind::of(&chain[0]) == ServerKind::Member)
         {
-            x509::verify_signature(&chain[0], &ca[0]).map_err(|error| {
-                damaged(path, format!("{}: has no valid signature {signer} ({error})", path.display()))
-            })?;
+            return Err(IdentityError::MemberCertificate { path: files.certificate.clone() });
         }
-        pem::load_certified_key(certificate, &self.certificate, &self.key, provider)
-            .map_err(|error| damaged(&self.key, error.to_string()))
+        let authority = if files.ca_key.exists() || files.derived().iter().any(|path| path.exists()) {
+            files.read_authority()?
+        } else {
+            fs::create_dir_all(directory).map_err(io_error(directory))?;
+            Authority::generate()?
+        };
+        *lock(&generated.issuer) = Some((authority, ServerKind::Standalone));
+        generated.refresh(UnixTime::now())?;
+        Ok(generated)
     }
 
-    fn verify(&self) -> Result<(), IdentityError> {
-        self.read(&super::provider()).map(drop)
+    /// The certificate of a cluster member, which needs [`Self::follow_cluster`] to issue one. Blocks.
+    #[must_use]
+    pub fn for_member(directory: &Path, names: &[String]) -> Self {
+        let generated = Self::new(directory, names);
+        match generated.files.read_derived() {
+            Ok(certified) => generated.resolver.present(certified),
+            Err(error) => tracing::info!(
+                %error,
+                "no usable certificate yet; this node issues one when it has the cluster's configuration"
+            ),
+        }
+        generated
     }
 
-    /// Returns the name of one file of the set that exists, and the name of one that is missing. The CA's key
-    /// file is ignored.
-    fn first_present_and_absent(&self) -> (Option<&'static str>, Option<&'static str>) {
-        let files = [(CA_FILE, &self.ca), (CERTIFICATE_FILE, &self.certificate), (KEY_FILE, &self.key)];
-        let first =
-            |exists: bool| files.iter().find(|(_, path)| path.exists() == exists).map(|(name, _)| *name);
-        (first(true), first(false))
+    /// The authority that this server currently uses.
+    #[must_use]
+    pub fn authority(&self) -> Option<Authority> {
+        lock(&self.issuer).as_ref().map(|(authority, _)| authority.clone())
     }
 
-    /// The name, path, text and mode of each file.
-    fn with_contents<'a>(&'a self, set: &'a CertificateSet) -> [(&'static str, &'a Path, &'a str, u32); 4] {
-        [
-            // Written first, because the set counts as complete once the other three exist.
-            (CA_KEY_FILE, &self.ca_key, &set.ca_key, 0o600),
-            (KEY_FILE, &self.key, &set.key, 0o600),
-            (CA_FILE, &self.ca, &set.ca, 0o644),
-            (CERTIFICATE_FILE, &self.certificate, &set.certificate, 0o644),
-        ]
+    /// Adopts the authority in the cluster's configuration, for the next [`Self::refresh`].
+    pub fn follow_cluster(&self, authority: Authority) {
+        let issuer = Some((authority, ServerKind::Member));
+        let mut current = lock(&self.issuer);
+        if *current != issuer {
+            *current = issuer;
+            self.issuer_changed.notify_one();
+        }
+    }
+
+    /// Durably replaces a standalone server's authority, for the next [`Self::refresh`]. Blocks.
+    ///
+    /// # Errors
+    /// If `ca.key` cannot be written. The old authority then stays in use.
+    pub fn replace_authority(&self, authority: Authority) -> Result<(), IdentityError> {
+        let _writing = lock(&self.writing);
+        write_if_different(&self.files.ca_key, &authority.to_pem(), SECRET_MODE)?;
+        *lock(&self.issuer) = Some((authority, ServerKind::Standalone));
+        self.issuer_changed.notify_one();
+        Ok(())
+    }
+
+    /// Waits until the authority has changed. Only one task may wait.
+    pub async fn until_authority_changes(&self) {
+        self.issuer_changed.notified().await;
+    }
+
+    /// Brings the presented certificate and the files in line with the authority. Blocks.
+    ///
+    /// # Errors
+    /// If a file cannot be written, or a name is invalid. A new certificate is presented even if it could not
+    /// be written.
+    pub fn refresh(&self, now: UnixTime) -> Result<(), IdentityError> {
+        let _writing = lock(&self.writing);
+        let Some((authority, kind)) = lock(&self.issuer).clone() else { return Ok(()) };
+        let files = &self.files;
+        // The authority must be durable before anything that it has signed.
+        if kind == ServerKind::Standalone {
+            write_if_different(&files.ca_key, &authority.to_pem(), SECRET_MODE)?;
+        }
+        let stored = files.read_certified_key(std::slice::from_ref(authority.root()));
+        let problem = match &stored {
+            Ok(certified) => self.outdated_part(&certified.cert, (&authority, kind), now).map(str::to_owned),
+            Err(error) => Some(error.to_string()),
+        };
+        match (stored, problem) {
+            (Ok(certified), None) => self.resolver.present(certified),
+            (stored, reason) => {
+                // While the CA stays, so does the key. One rename then replaces the certificate atomically.
+                let key_text = stored.ok().and_then(|_| fs::read_to_string(&files.key).ok());
+                let key = key_text.and_then(|text| KeyPair::from_pem(&text).ok());
+                let key = key.map_or_else(KeyPair::generate, Ok)?;
+                let is_first = files.derived().iter().all(|path| !path.exists());
+                self.issue((&authority, kind), &key, now)?;
+                if !is_first {
+                    tracing::info!(reason, "issued a new certificate, valid for one year");
+                }
+            }
+        }
+        write_if_different(&files.ca, &pem::encode_certificates(authority.roots()), PUBLIC_MODE)?;
+        // With a copy of the cluster's key, a directory without `node.json` could serve alone.
+        if kind == ServerKind::Member && files.ca_key.exists() {
+            fs::remove_file(&files.ca_key).map_err(io_error(&files.ca_key))?;
+        }
+        Ok(())
+    }
+
+    /// Why a chain that the current CA has signed must be replaced; `None` if it can stay.
+    fn outdated_part(
+        &self,
+        chain: &[CertificateDer<'static>],
+        (authority, kind): (&Authority, ServerKind),
+        now: UnixTime,
+    ) -> Option<&'static str> {
+        let names = x509::server_names(&chain[0]);
+        if !chain[1..].iter().eq(authority.cross_certificate()) {
+            Some("the chain does not match the state of the CA's rotation")
+        } else if ServerKind::of(&chain[0]) != kind {
+            Some("the server has become a member of a cluster")
+        } else if !self.names.iter().all(|name| names.contains(name)) {
+            Some("a name is missing")
+        } else if x509::expires_at(&chain[0]).is_none_or(|expiry| expiry <= now.as_secs() + RENEW_BEFORE_SECS) {
+            Some("the certificate expires within four months")
+        } else {
+            None
+        }
+    }
+
+    fn issue(
+        &self,
+        (authority, kind): (&Authority, ServerKind),
+        key: &KeyPair,
+        now: UnixTime,
+    ) -> Result<(), IdentityError> {
+        let files = &self.files;
+        let mut names = self.earlier_names(authority);
+        for name in &self.names {
+            if !names.contains(name) {
+                names.push(name.clone());
+            }
+        }
+        let chain = authority.issue(kind, names, key, now)?;
+        let chain_text = pem::encode_certificates(&chain);
+        let key_der = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let certified = CertifiedKey::from_der(chain, key_der, &provider())
+            .map_err(|error| IdentityError::unusable(&files.key, &error))?;
+        self.resolver.present(Arc::new(certified));
+        write_if_different(&files.key, &key.serialize_pem(), SECRET_MODE)?;
+        write_if_different(&files.certificate, &chain_text, PUBLIC_MODE)
+    }
+
+    /// The names in the last intact certificate. They are kept, because clients may still use them although
+    /// `tls.names` was not passed again.
+    fn earlier_names(&self, authority: &Authority) -> Vec<String> {
+        let stored_roots = self.files.read_roots().unwrap_or_default();
+        let is_intact = |certificate: &CertificateDer<'static>| {
+            authority.roots().chain(&stored_roots).any(|root| x509::verify_signature(certificate, root).is_ok())
+        };
+        let stored = || pem::read_certificates(&self.files.certificate).ok()?.into_iter().next();
+        let presented = self.resolver.current().and_then(|certified| certified.cert.first().cloned());
+        let earlier = presented.or_else(|| stored().filter(is_intact));
+        earlier.map(|certificate| x509::server_names(&certificate)).unwrap_or_default()
     }
 }
 
-/// Generates a CA and a server certificate in `directory` unless they exist, and verifies them.
-///
-/// The certificate is valid for localhost, 127.0.0.1, ::1 and `names` (host names or addresses).
+/// Like [`GeneratedCertificate::for_standalone`], for a caller that needs only the files.
 ///
 /// # Errors
-/// If the directory cannot be written, a name is neither a host name nor an address, or the existing set is
-/// incomplete or damaged.
+/// Those of [`GeneratedCertificate::for_standalone`].
 pub fn generate_if_absent(directory: &Path, names: &[String]) -> Result<GeneratedFiles, IdentityError> {
-    let files = GeneratedFiles::in_directory(directory);
-    generate_or_resume(directory, names, &files)?;
-    files.verify()?;
-    Ok(files)
+    Ok(GeneratedCertificate::for_standalone(directory, names)?.files)
 }
 
-/// Verifies the set in `directory` without changing it. An absent or unfinished set passes, because the next
-/// start completes it.
-///
-/// # Errors
-/// If the set is incomplete or damaged.
-pub fn verify_generated(directory: &Path) -> Result<(), IdentityError> {
-    let files = GeneratedFiles::in_directory(directory);
-    match (files.first_present_and_absent(), directory.join(BUNDLE_FILE).exists()) {
-        ((_, None), false) => files.verify(),
-        ((Some(present), Some(absent)), false) => Err(incomplete_error(directory, present, absent)),
-        ((None, _), _) | (_, true) => Ok(()),
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Generates a set, or finishes an interrupted one.
-fn generate_or_resume(
-    directory: &Path,
-    names: &[String],
-    files: &GeneratedFiles,
+fn verify_signature(
+    path: &Path,
+    certificate: &CertificateDer<'_>,
+    root: &CertificateDer<'_>,
 ) -> Result<(), IdentityError> {
-    match (files.first_present_and_absent(), directory.join(BUNDLE_FILE).exists()) {
-        ((_, None), false) => return Ok(()),
-        ((Some(_), _), true) => return unpack_bundle(directory, files),
-        ((Some(present), Some(absent)), false) => return Err(incomplete_error(directory, present, absent)),
-        // No file was installed yet, so any unfinished set can be discarded.
-        ((None, _), _) => {}
+    x509::verify_signature(certificate, root).map_err(|error| IdentityError::Damaged {
+        path: path.to_owned(),
+        reason: format!("{}: has no valid signature by the current CA ({error})", path.display()),
+    })
+}
+
+fn damaged(path: &Path) -> impl Fn(IdentityError) -> IdentityError {
+    |error| {
+        let reason = match error {
+            IdentityError::Missing { path } => format!("{}: is missing", path.display()),
+            other => other.to_string(),
+        };
+        IdentityError::Damaged { path: path.to_owned(), reason }
     }
-    let set = generate(names)?;
-    write_bundle(directory, &set)?;
-    unpack_bundle(directory, files)
-}
-
-/// Writes the set that the cluster issued for this node into `directory`.
-///
-/// # Errors
-/// If the directory cannot be written, or already has certificate files.
-pub fn install(directory: &Path, set: &CertificateSet) -> Result<(), IdentityError> {
-    let files = GeneratedFiles::in_directory(directory);
-    if let (Some(present), _) = files.first_present_and_absent() {
-        return Err(incomplete_error(directory, present, BUNDLE_FILE));
-    }
-    write_bundle(directory, set)?;
-    unpack_bundle(directory, &files)?;
-    files.verify()
-}
-
-/// Issues a certificate for another node, signed by the CA in `directory`.
-///
-/// # Errors
-/// If the CA's key is missing, or a name is neither a host name nor an address.
-pub fn issue(directory: &Path, names: &[String]) -> Result<CertificateSet, IdentityError> {
-    issue_with_key(&GeneratedFiles::in_directory(directory), names, &KeyPair::generate()?, UnixTime::now())
-}
-
-/// Renews the certificate if it expires within four months or lacks one of `names`, and returns whether it
-/// did. The key is kept, so that one rename replaces the certificate atomically.
-///
-/// # Errors
-/// If the CA's key is missing or wrong, or the directory cannot be written. The old certificate then stays.
-pub fn renew(directory: &Path, names: &[String], now: UnixTime) -> Result<bool, IdentityError> {
-    let files = GeneratedFiles::in_directory(directory);
-    let current = files.read(&super::provider())?;
-    let current_names = x509::server_names(&current.cert[0]);
-    let normalized =
-        |name: &String| name.parse().map_or_else(|_| name.clone(), |address: IpAddr| address.to_string());
-    let missing_names: Vec<_> =
-        names.iter().map(normalized).filter(|name| !current_names.contains(name)).collect();
-    if missing_names.is_empty()
-        && x509::expires_at(&current.cert[0]).is_some_and(|expiry| expiry > now.as_secs() + RENEW_BEFORE_SECS)
-    {
-        return Ok(false);
-    }
-    let set = issue_with_key(
-        &files,
-        &[current_names, missing_names].concat(),
-        &KeyPair::from_pem(&read_text(&files.key)?)?,
-        now,
-    )?;
-    let temporary_path =
-        write_temporary(directory, CERTIFICATE_FILE, &set.certificate, 0o644).map_err(io_error(directory))?;
-    // Verify before the rename: if ca.key does not match ca.pem, the next start would reject the new
-    // certificate.
-    GeneratedFiles { certificate: temporary_path.clone(), ..files.clone() }
-        .verify()
-        .map_err(|_| IdentityError::KeyMismatch { certificate: files.ca, key: files.ca_key })?;
-    fs::rename(temporary_path, &files.certificate)
-        .and_then(|()| sync_directory(directory))
-        .map_err(io_error(directory))?;
-    Ok(true)
-}
-
-fn issue_with_key(
-    files: &GeneratedFiles,
-    names: &[String],
-    key: &KeyPair,
-    now: UnixTime,
-) -> Result<CertificateSet, IdentityError> {
-    let (ca, ca_key) = (read_text(&files.ca)?, read_text(&files.ca_key)?);
-    let certificate = sign_server_certificate(
-        names,
-        key,
-        &Issuer::from_ca_cert_pem(&ca, KeyPair::from_pem(&ca_key)?)?,
-        now,
-    )?;
-    Ok(CertificateSet { ca, ca_key, certificate, key: key.serialize_pem() })
-}
-
-fn read_text(path: &Path) -> Result<String, IdentityError> {
-    fs::read_to_string(path).map_err(io_error(path))
-}
-
-/// Durably writes the whole set to [`BUNDLE_FILE`].
-fn write_bundle(directory: &Path, set: &CertificateSet) -> Result<(), IdentityError> {
-    // Remove any CA key left by an interrupted set whose other files were never installed.
-    let stale_ca_key = directory.join(CA_KEY_FILE);
-    if stale_ca_key.exists() {
-        fs::remove_file(&stale_ca_key).map_err(io_error(&stale_ca_key))?;
-    }
-    let write = || -> io::Result<()> {
-        fs::create_dir_all(directory)?;
-        fs::rename(
-            write_temporary(directory, BUNDLE_FILE, &set.to_bundle(), 0o600)?,
-            directory.join(BUNDLE_FILE),
-        )?;
-        sync_directory(directory)
-    };
-    write().map_err(io_error(directory))
-}
-
-/// Writes the missing files of the set in [`BUNDLE_FILE`], and removes the bundle once they are durable.
-///
-/// Existing files are never overwritten. If one of them is from a different set while others are missing,
-/// this fails rather than mix two sets.
-fn unpack_bundle(directory: &Path, files: &GeneratedFiles) -> Result<(), IdentityError> {
-    let bundle_path = directory.join(BUNDLE_FILE);
-    let (present, absent) = files.first_present_and_absent();
-    if let Some(absent) = absent.or_else(|| (!files.ca_key.exists()).then_some(CA_KEY_FILE)) {
-        let bundle = fs::read_to_string(&bundle_path).map_err(io_error(&bundle_path))?;
-        let mixed_sets_error = incomplete_error(directory, present.unwrap_or(BUNDLE_FILE), absent);
-        let Some(set) = CertificateSet::from_bundle(&bundle) else { return Err(mixed_sets_error) };
-        for (_, path, text, _) in files.with_contents(&set) {
-            if path.exists() && fs::read_to_string(path).map_err(io_error(path))? != text {
-                return Err(mixed_sets_error);
-            }
-        }
-        for (name, path, text, mode) in files.with_contents(&set) {
-            if !path.exists() {
-                let result = write_temporary(directory, name, text, mode)
-                    .and_then(|temporary_path| fs::rename(temporary_path, path));
-                result.map_err(io_error(path))?;
-            }
-        }
-    }
-    sync_directory(directory).map_err(io_error(directory))?;
-    fs::remove_file(&bundle_path).map_err(io_error(&bundle_path))?;
-    sync_directory(directory).map_err(io_error(directory))
-}
-
-fn incomplete_error(directory: &Path, present: &'static str, absent: &'static str) -> IdentityError {
-    IdentityError::Incomplete { directory: directory.to_owned(), present, absent }
 }
 
 fn io_error(path: &Path) -> impl Fn(io::Error) -> IdentityError {
     |source| IdentityError::Io { path: path.to_owned(), source }
 }
 
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
-}
-
-/// A server certificate, its CA and both private keys, as PEM.
-#[derive(Clone)]
-pub struct CertificateSet {
-    pub ca: String,
-    pub ca_key: String,
-    /// The server's certificate.
-    pub certificate: String,
-    pub key: String,
-}
-
-impl CertificateSet {
-    fn to_bundle(&self) -> String {
-        [self.key.as_str(), &self.ca, &self.certificate, &self.ca_key].concat()
+/// Replaces a file atomically and durably, unless it already holds `text`.
+fn write_if_different(path: &Path, text: &str, mode: u32) -> Result<(), IdentityError> {
+    if fs::read(path).is_ok_and(|stored| stored == text.as_bytes()) {
+        return Ok(());
     }
-
-    /// The inverse of `to_bundle`; `None` unless there are exactly four PEM sections.
-    fn from_bundle(bundle: &str) -> Option<Self> {
-        let mut parts = bundle.match_indices("-----BEGIN ").map(|(offset, _)| offset).collect::<Vec<_>>();
-        parts.push(bundle.len());
-        let mut parts = parts.windows(2).map(|pair| bundle[pair[0]..pair[1]].to_owned());
-        let (key, ca) = (parts.next()?, parts.next()?);
-        let set = Self { key, ca, certificate: parts.next()?, ca_key: parts.next()? };
-        parts.next().is_none().then_some(set)
-    }
-}
-
-fn generate(names: &[String]) -> Result<CertificateSet, rcgen::Error> {
-    let mut ca = CertificateParams::new(Vec::new())?;
-    ca.distinguished_name.push(DnType::CommonName, "BBQ local CA");
-    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let ca_key = KeyPair::generate()?;
-    let ca_key_pem = ca_key.serialize_pem();
-    let ca = CertifiedIssuer::self_signed(ca, ca_key)?;
-    let key = KeyPair::generate()?;
-    let (certificate, key) =
-        (sign_server_certificate(names, &key, &ca, UnixTime::now())?, key.serialize_pem());
-    Ok(CertificateSet { ca: ca.pem(), ca_key: ca_key_pem, certificate, key })
-}
-
-/// Signs a server certificate for `names` and the local names. Returns the certificate as PEM.
-fn sign_server_certificate(
-    names: &[String],
-    key: &KeyPair,
-    ca: &Issuer<'_, KeyPair>,
-    now: UnixTime,
-) -> Result<String, rcgen::Error> {
-    let mut all_names: Vec<String> = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).collect();
-    all_names.extend(names.iter().filter(|name| !LOCAL_NAMES.contains(&name.as_str())).cloned());
-    let mut server = CertificateParams::new(all_names)?;
-    server.distinguished_name.push(DnType::CommonName, "BBQ server");
-    server.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Nodes also use it as their client certificate.
-    server.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    server.use_authority_key_identifier_extension = true;
-    let date = |seconds| time::OffsetDateTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    (server.not_before, server.not_after) =
-        (date(VALID_FROM), date(now.as_secs().max(VALID_FROM) + VALIDITY_SECS));
-    // Use a random serial number. The default is derived from the key, so it would repeat after a renewal,
-    // and browsers reject a reused serial number.
-    server.serial_number = Some(rand::random::<u64>().into());
-    Ok(server.signed_by(key, ca)?.pem())
-}
-
-/// Writes and syncs a temporary file, for the caller to rename to `name`.
-fn write_temporary(directory: &Path, name: &str, text: &str, mode: u32) -> io::Result<PathBuf> {
-    let path = directory.join(format!(".{name}.new"));
-    // Remove any file left by a crash, because it may have wider permissions than `mode`.
-    match fs::remove_file(&path) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    Ok(path)
+    let write = || -> io::Result<()> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let temporary_path = path.with_file_name(format!(".{name}.new"));
+        // Remove any file left by a crash, because it may have wider permissions than `mode`.
+        match fs::remove_file(&temporary_path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary_path)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(temporary_path, path)?;
+        File::open(path.with_file_name("."))?.sync_all()
+    };
+    write().map_err(io_error(path))
 }

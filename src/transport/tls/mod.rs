@@ -5,6 +5,7 @@
 //! - After a failed reload, the old certificate stays in use.
 //! - Private keys that the server writes have mode 0600.
 
+mod authority;
 mod clients;
 mod generate;
 mod pem;
@@ -16,13 +17,11 @@ mod x509;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use authority::Authority;
 use clients::ReloadingClientVerifier;
 pub use clients::{ClientAuth, ClientAuthConfig};
-pub use generate::{
-    CertificateSet, GENERATED_ADVICE, GeneratedFiles, generate_if_absent, install, issue, renew,
-    verify_generated,
-};
-pub use resolver::ReloadingResolver;
+pub use generate::{AUTHORITY_ADVICE, GeneratedCertificate, GeneratedFiles, generate_if_absent};
+use resolver::ReloadingResolver;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
@@ -71,14 +70,20 @@ pub enum IdentityError {
         /// The key's file.
         key: PathBuf,
     },
-    /// Some of the generated certificate files are missing, and regenerating them would overwrite the rest.
+    /// A standalone server's `ca.key` is missing or damaged, or belongs to another CA.
+    #[error("{path}: {reason}; {AUTHORITY_ADVICE}")]
+    Authority { path: PathBuf, reason: String },
+    /// A standalone server found a cluster member's certificate in its directory.
     #[error(
-        "{directory}: has {present} but not {absent}; restore the missing file, or move the other \
-         certificate files away so that the server generates new ones"
+        "{path} is the certificate of a cluster node, but this server is not in a cluster. It does not \
+         start, because the cluster's clients would take it for the cluster. If the other nodes are up, let \
+         this one join with an empty data directory (`bbq cluster invite`). If most are lost for good, run \
+         `bbq cluster force-new` on a surviving node's directory. To serve this data alone, move ca.pem, \
+         server.pem, server.key and any ca.key away, and give the clients the new ca.pem"
     )]
-    Incomplete { directory: PathBuf, present: &'static str, absent: &'static str },
-    /// A generated file is corrupt or has been replaced.
-    #[error("{reason}; {GENERATED_ADVICE}")]
+    MemberCertificate { path: PathBuf },
+    /// A file that is derived from the CA does not verify.
+    #[error("{reason}")]
     Damaged {
         path: PathBuf,
         /// The problem, including the file's name.
@@ -101,9 +106,6 @@ pub struct CertificateFiles {
     pub certificate: PathBuf,
     /// The PEM file with the private key of the first certificate.
     pub key: PathBuf,
-    /// The PEM file of the CA, if the server generated this certificate. The signatures are then verified on
-    /// every read.
-    pub generated_ca: Option<PathBuf>,
 }
 
 /// The server's certificates and the CAs trusted for clients. Clones share them, and see each reload.
@@ -111,8 +113,6 @@ pub struct CertificateFiles {
 pub struct ServerIdentity {
     /// The certificate presented to clients.
     resolver: Arc<ReloadingResolver>,
-    /// The certificate presented to other nodes, and the path of the cluster's CA.
-    node: Option<(Arc<ReloadingResolver>, PathBuf)>,
     clients: Option<Arc<ReloadingClientVerifier>>,
 }
 
@@ -122,15 +122,13 @@ impl ServerIdentity {
     /// # Errors
     /// See [`IdentityError`]: it names the file.
     pub fn load(files: &CertificateFiles) -> Result<Self, IdentityError> {
-        let resolver = Arc::new(ReloadingResolver::load(files, provider())?);
-        let node = files.generated_ca.clone().map(|ca| (Arc::clone(&resolver), ca));
-        Ok(Self { resolver, node, clients: None })
+        Ok(Self { resolver: Arc::new(ReloadingResolver::load(files)?), clients: None })
     }
 
-    /// Presents the certificate in `files` to clients. Other nodes still get the certificate from
-    /// [`Self::load`].
-    pub fn with_public_certificate(self, files: &CertificateFiles) -> Result<Self, IdentityError> {
-        Ok(Self { resolver: Self::load(files)?.resolver, ..self })
+    /// Presents the current version of a generated certificate.
+    #[must_use]
+    pub fn generated(certificate: &GeneratedCertificate) -> Self {
+        Self { resolver: Arc::clone(&certificate.resolver), clients: None }
     }
 
     /// Verifies client certificates as `config` specifies, unless `config.auth` is [`ClientAuth::Off`].
@@ -138,22 +136,17 @@ impl ServerIdentity {
         if config.auth == ClientAuth::Off {
             return Ok(self);
         }
-        let cluster_cas = self.node.as_ref().map(|(_, ca)| pem::read_certificates(ca)).transpose()?;
-        Ok(Self {
-            clients: Some(Arc::new(ReloadingClientVerifier::load(config, cluster_cas.unwrap_or_default())?)),
-            ..self
-        })
+        Ok(Self { clients: Some(Arc::new(ReloadingClientVerifier::load(config)?)), ..self })
     }
 
-    /// Reads all files again. New connections get the new certificate.
+    /// Reads the configured files again. New connections get the new certificate.
     ///
     /// # Errors
     /// The first error. A certificate or trust store that cannot be read stays as it was, and the others are
     /// still reloaded.
     pub fn reload(&self) -> Result<(), IdentityError> {
-        let node = self.node.as_ref().map_or(Ok(()), |(node, _)| node.reload());
         let clients = self.clients.as_ref().map_or(Ok(()), |clients| clients.reload());
-        self.resolver.reload().and(node).and(clients)
+        self.resolver.reload().and(clients)
     }
 
     /// Records the client's certificate in `peer`, and evicts the connection if a reload revokes it. The
@@ -167,16 +160,16 @@ impl ServerIdentity {
         self.clients.as_ref()?.watch_certificate(chain, peer, slot.eviction_token())
     }
 
-    /// The resolver of the certificate that clients see.
-    #[must_use]
-    pub fn resolver(&self) -> &Arc<ReloadingResolver> {
-        &self.resolver
+    /// Whether a handshake with a client can succeed. If not, the listeners refuse the connection: clients
+    /// retry after that, but may give up after a TLS alert.
+    pub(super) fn has_certificate(&self) -> bool {
+        self.resolver.current().is_some()
     }
 
     /// The expiry time of the certificate that is presented to clients, in seconds since the Unix epoch.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
-        x509::expires_at(self.resolver.current().cert.first()?)
+        x509::expires_at(self.resolver.current()?.cert.first()?)
     }
 
     /// The TLS configuration for QUIC: TLS 1.3 only, ALPN `h3`.

@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -23,6 +25,23 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
         return Err(IdentityError::NoCertificate { path: path.to_owned() });
     }
     Ok(certificates)
+}
+
+/// Encodes certificates as consecutive PEM sections.
+pub(super) fn encode_certificates<'a>(
+    certificates: impl IntoIterator<Item = &'a CertificateDer<'static>>,
+) -> String {
+    let mut text = String::new();
+    for certificate in certificates {
+        text.push_str("-----BEGIN CERTIFICATE-----\n");
+        // 48 bytes make a line of 64 characters.
+        for line in certificate.chunks(48) {
+            STANDARD.encode_string(line, &mut text);
+            text.push('\n');
+        }
+        text.push_str("-----END CERTIFICATE-----\n");
+    }
+    text
 }
 
 /// Builds a trust store from certificates that were read from `path`.

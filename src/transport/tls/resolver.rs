@@ -1,77 +1,52 @@
 //! Holds the server's current certificate, which can be replaced while the server runs.
 //!
-//! Invariant: a certificate replaces the current one only after it has been read and checked against its key.
+//! Invariant: a certificate replaces the current one only after it has been checked against its key.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use rustls::SignatureScheme;
-use rustls::client::ResolvesClientCert;
-use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::{CertificateFiles, GeneratedFiles, IdentityError, pem};
+use super::{CertificateFiles, IdentityError, pem, provider};
 
-/// Supplies each handshake with the most recently loaded certificate.
-#[derive(Debug)]
+/// Supplies each handshake with the most recent certificate.
+#[derive(Debug, Default)]
 pub struct ReloadingResolver {
-    files: CertificateFiles,
-    provider: Arc<CryptoProvider>,
-    current: RwLock<Arc<CertifiedKey>>,
+    /// The operator's files; `None` for a generated certificate.
+    files: Option<CertificateFiles>,
+    current: RwLock<Option<Arc<CertifiedKey>>>,
 }
 
 impl ReloadingResolver {
     /// Reads both files and checks that they belong together.
-    pub fn load(files: &CertificateFiles, provider: Arc<CryptoProvider>) -> Result<Self, IdentityError> {
-        let current = RwLock::new(read_certified_key(files, &provider)?);
-        Ok(Self { files: files.clone(), provider, current })
+    pub(super) fn load(files: &CertificateFiles) -> Result<Self, IdentityError> {
+        let resolver = Self { files: Some(files.clone()), current: RwLock::default() };
+        resolver.reload().map(|()| resolver)
     }
 
-    /// Reads both files again and uses them from the next handshake on.
-    ///
-    /// # Errors
-    /// See [`IdentityError`]. The current certificate then stays in use.
-    pub fn reload(&self) -> Result<(), IdentityError> {
-        let reloaded = read_certified_key(&self.files, &self.provider)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
+    /// Reads both files again. After an error, the current certificate stays in use.
+    pub(super) fn reload(&self) -> Result<(), IdentityError> {
+        if let Some(CertificateFiles { certificate, key }) = &self.files {
+            let chain = pem::read_certificates(certificate)?;
+            self.present(pem::load_certified_key(chain, certificate, key, &provider())?);
+        }
         Ok(())
     }
 
-    /// The certificate and key in use.
+    /// Uses `certified` from the next handshake on.
+    pub(super) fn present(&self, certified: Arc<CertifiedKey>) {
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Some(certified);
+    }
+
+    /// The certificate and key in use; `None` on a member that has none yet.
     #[must_use]
-    pub fn current(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn current(&self) -> Option<Arc<CertifiedKey>> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl ResolvesServerCert for ReloadingResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
-    }
-}
-
-/// A node presents the same certificate when it connects to another node.
-impl ResolvesClientCert for ReloadingResolver {
-    fn resolve(&self, _issuers: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
-}
-
-fn read_certified_key(
-    files: &CertificateFiles,
-    provider: &CryptoProvider,
-) -> Result<Arc<CertifiedKey>, IdentityError> {
-    match GeneratedFiles::from_server_files(files) {
-        Some(set) => set.read(provider),
-        None => pem::load_certified_key(
-            pem::read_certificates(&files.certificate)?,
-            &files.certificate,
-            &files.key,
-            provider,
-        ),
+        self.current()
     }
 }

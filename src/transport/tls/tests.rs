@@ -3,8 +3,53 @@
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
+use std::time::Duration;
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::UnixTime;
 
 use super::*;
+
+const DERIVED_FILES: [&str; 3] = ["ca.pem", "server.pem", "server.key"];
+
+fn standalone(directory: &Path) -> GeneratedCertificate {
+    GeneratedCertificate::for_standalone(directory, &["queue.example".to_owned()]).unwrap()
+}
+
+fn standalone_error(directory: &Path) -> String {
+    GeneratedCertificate::for_standalone(directory, &[]).unwrap_err().to_string()
+}
+
+/// A member that has started, and has then received its cluster's configuration.
+fn member(directory: &Path, authority: &Authority) -> GeneratedCertificate {
+    let generated = GeneratedCertificate::for_member(directory, &["queue.example".to_owned()]);
+    generated.follow_cluster(authority.clone());
+    generated.refresh(UnixTime::now()).unwrap();
+    generated
+}
+
+fn presented(generated: &GeneratedCertificate) -> Vec<CertificateDer<'static>> {
+    generated.resolver.current().unwrap().cert.clone()
+}
+
+/// Whether a client that trusts only the root of `authority` accepts the presented chain.
+fn is_trusted(generated: &GeneratedCertificate, authority: &Authority) -> bool {
+    let roots = pem::build_root_store(Path::new(""), std::slice::from_ref(authority.root())).unwrap();
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build().unwrap();
+    let (chain, name) = (presented(generated), "queue.example".try_into().unwrap());
+    verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
+}
+
+/// Asserts that the files hold the presented certificate, and that `authority` has signed it.
+fn assert_derived(directory: &Path, generated: &GeneratedCertificate, authority: &Authority) {
+    let files = GeneratedFiles::in_directory(directory);
+    files.verify().unwrap();
+    let stored = ServerIdentity::load(&files.server_files()).unwrap().resolver.current().unwrap();
+    assert_eq!(stored.cert, presented(generated));
+    assert!(pem::read_certificates(&files.ca).unwrap().iter().eq(authority.roots()));
+    assert!(is_trusted(generated, authority));
+}
 
 fn generated(directory: &Path) -> CertificateFiles {
     generate_if_absent(directory, &["queue.example".to_owned()]).unwrap().server_files()
@@ -26,138 +71,142 @@ fn the_generated_set_loads_and_is_made_once() {
 }
 
 #[test]
-fn the_generated_key_is_readable_only_by_its_owner() {
+fn the_generated_keys_are_readable_only_by_their_owner() {
     let directory = tempfile::tempdir().unwrap();
-    let files = generated(directory.path());
-    assert_eq!(fs::metadata(&files.key).unwrap().permissions().mode() & 0o777, 0o600);
+    let left_by_a_crash = directory.path().join(".server.key.new");
+    fs::write(&left_by_a_crash, "half").unwrap();
+    fs::set_permissions(&left_by_a_crash, fs::Permissions::from_mode(0o644)).unwrap();
+    let files = generate_if_absent(directory.path(), &[]).unwrap();
+    for key in [files.key, files.ca_key] {
+        assert_eq!(fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
+    }
 }
 
+/// This covers a power cut between two files, too.
 #[test]
-fn half_a_generated_set_is_refused_and_not_overwritten() {
-    let directory = tempfile::tempdir().unwrap();
-    let files = generated(directory.path());
-    fs::remove_file(&files.certificate).unwrap();
-    let error = generate_if_absent(directory.path(), &[]).unwrap_err().to_string();
-    assert!(error.contains("has ca.pem but not server.pem"), "{error}");
-}
-
-/// A power cut may keep any subset of the renames, and may undo the removal of `tls.unfinished`.
-#[test]
-fn an_interrupted_set_is_completed_with_the_same_contents() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path();
-    let files = generated(path);
-    let all = [path.join("server.key"), path.join("ca.pem"), path.join("server.pem")];
-    let set = all.each_ref().map(|file| fs::read(file).unwrap());
-    let ca_key = fs::read(path.join("ca.key")).unwrap();
-    for remaining in 0..8 {
-        for (bit, (file, bytes)) in all.iter().zip(&set).enumerate() {
-            fs::remove_file(file).unwrap();
-            if remaining >> bit & 1 == 1 {
-                fs::write(file, bytes).unwrap();
+fn any_mix_of_missing_cut_older_and_foreign_files_is_derived_again() {
+    let [directory, older, foreign] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let previous = Authority::generate().unwrap();
+    let authority = previous.begin_rotation().unwrap();
+    member(older.path(), &previous);
+    member(foreign.path(), &Authority::generate().unwrap());
+    member(directory.path(), &authority);
+    for mix in 0..5_usize.pow(3) {
+        for (name, fault) in DERIVED_FILES.into_iter().zip([mix % 5, mix / 5 % 5, mix / 25]) {
+            let path = directory.path().join(name);
+            match fault {
+                0 => {}
+                1 => fs::remove_file(path).unwrap(),
+                2 => fs::write(&path, &fs::read(&path).unwrap()[..100]).unwrap(),
+                3 => _ = fs::copy(older.path().join(name), path).unwrap(),
+                _ => _ = fs::copy(foreign.path().join(name), path).unwrap(),
             }
         }
-        fs::write(path.join("tls.unfinished"), [set.concat(), ca_key.clone()].concat()).unwrap();
-        fs::write(path.join(".server.key.new"), "half").unwrap();
-        fs::set_permissions(path.join(".server.key.new"), fs::Permissions::from_mode(0o644)).unwrap();
-        generated(path);
-        ServerIdentity::load(&files).unwrap();
-        let kept =
-            remaining == 0 || all.iter().zip(&set).all(|(file, bytes)| fs::read(file).unwrap() == *bytes);
-        assert!(kept, "names {remaining:03b}: it is another set");
-        // Unless the test wrote the key itself, with default permissions.
-        let mode = fs::metadata(&files.key).unwrap().permissions().mode() & 0o077;
-        assert!(mode == 0 || remaining & 1 == 1, "names {remaining:03b}: the key has mode {mode:o}");
-        assert!(!path.join("tls.unfinished").exists());
-        assert_eq!(fs::read(path.join("ca.key")).unwrap() == ca_key, remaining > 0, "names {remaining:03b}");
-        fs::write(path.join("ca.key"), &ca_key).unwrap();
-        for (file, bytes) in all.iter().zip(&set) {
-            fs::write(file, bytes).unwrap();
-        }
+        assert_derived(directory.path(), &member(directory.path(), &authority), &authority);
     }
 }
 
-/// An operator added files from another set before this one was finished.
 #[test]
-fn a_foreign_file_is_never_made_part_of_an_unfinished_set() {
+fn a_member_generates_nothing_before_it_has_the_configuration() {
     let directory = tempfile::tempdir().unwrap();
-    let path = directory.path();
-    let files = generated(path);
-    let set = [&files.key, &path.join("ca.pem"), &files.certificate].map(|file| fs::read(file).unwrap());
-    fs::write(path.join("tls.unfinished"), set.concat()).unwrap();
-    let other = tempfile::tempdir().unwrap();
-    generated(other.path());
-    for name in ["server.key", "server.pem", "ca.pem"] {
-        fs::copy(other.path().join(name), path.join(name)).unwrap();
+    let generated = GeneratedCertificate::for_member(directory.path(), &[]);
+    generated.refresh(UnixTime::now()).unwrap();
+    assert!(!ServerIdentity::generated(&generated).has_certificate());
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+
+    // After a restart, intact files serve until the configuration arrives.
+    let issued = presented(&member(directory.path(), &Authority::generate().unwrap()));
+    assert_eq!(presented(&GeneratedCertificate::for_member(directory.path(), &[])), issued);
+}
+
+#[test]
+fn a_former_member_does_not_serve_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (generated, ca_key) = (standalone(directory.path()), directory.path().join("ca.key"));
+    let authority = generated.authority().unwrap();
+    generated.follow_cluster(authority.clone());
+    generated.refresh(UnixTime::now()).unwrap();
+    assert_derived(directory.path(), &generated, &authority);
+    assert!(!ca_key.exists());
+    // Not even with a copy of the key from the time before the cluster.
+    fs::write(ca_key, authority.to_pem()).unwrap();
+    let error = standalone_error(directory.path());
+    assert!(error.contains("server.pem") && error.contains("bbq cluster force-new"), "{error}");
+}
+
+/// Another CA would lock out the clients.
+#[test]
+fn a_missing_cut_or_foreign_ca_key_is_refused_and_changes_nothing() {
+    let [directory, foreign] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let generated = standalone(directory.path());
+    let rotating = generated.authority().unwrap().begin_rotation().unwrap();
+    generated.replace_authority(rotating.clone()).unwrap();
+    let read_derived = || DERIVED_FILES.map(|name| fs::read(directory.path().join(name)).unwrap());
+    let (before, path) = (read_derived(), directory.path().join("ca.key"));
+    let foreign = standalone(foreign.path()).authority().unwrap();
+    for text in [None, Some(rotating.root_pem()), Some(foreign.to_pem())] {
+        text.map_or_else(|| fs::remove_file(&path), |text| fs::write(&path, text)).unwrap();
+        let error = standalone_error(directory.path());
+        assert!(error.contains(path.to_str().unwrap()) && error.contains(AUTHORITY_ADVICE), "{error}");
+        assert_eq!(GeneratedFiles::in_directory(directory.path()).verify().unwrap_err().to_string(), error);
+        assert_eq!(read_derived(), before);
     }
-    fs::remove_file(path.join("ca.pem")).unwrap();
-    let error = generate_if_absent(path, &[]).unwrap_err().to_string();
-    assert!(error.contains("has server.pem but not ca.pem"), "{error}");
-    fs::copy(other.path().join("ca.pem"), path.join("ca.pem")).unwrap();
-    generated(path);
-    assert_eq!(fs::read(&files.key).unwrap(), fs::read(other.path().join("server.key")).unwrap());
-    assert!(!path.join("tls.unfinished").exists());
+    // The files are as after a crash in the middle of the rotation.
+    fs::write(&path, rotating.to_pem()).unwrap();
+    assert_derived(directory.path(), &standalone(directory.path()), &rotating);
 }
 
-/// Loads the files as a server start would, after a test changed a bit in one.
-fn read_again(directory: &Path) -> Result<[Vec<u8>; 3], IdentityError> {
-    let set = generate_if_absent(directory, &[])?;
-    ServerIdentity::load(&set.server_files())?;
-    let [ca, certificate] =
-        [&set.ca, &set.certificate].map(|path| pem::read_certificates(path).unwrap()[0].to_vec());
-    Ok([ca, certificate, pem::read_private_key(&set.key).unwrap().secret_der().to_vec()])
-}
-
-/// Any flipped bit either fails the start with the file's name, or has no effect on what is loaded.
+/// Any flipped bit is either reported with the file's name, or has no effect on what is loaded.
 #[test]
-fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
+fn a_flipped_bit_in_a_generated_file_is_found_or_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    generated(directory.path());
-    let original = read_again(directory.path()).unwrap();
-    for name in ["ca.pem", "server.pem", "server.key"] {
-        let path = directory.path().join(name);
-        let valid = fs::read(&path).unwrap();
-        let file = fs::File::options().write(true).open(&path).unwrap();
-        let (mut refused, mut unchanged) = (0, 0);
+    let files = generate_if_absent(directory.path(), &[]).unwrap();
+    let contents = |path: &Path| {
+        (pem::read_certificates(path).ok(), pem::read_private_key(path).ok().map(|key| key.secret_der().to_vec()))
+    };
+    for path in [&files.ca, &files.ca_key, &files.certificate, &files.key] {
+        let (valid, original) = (fs::read(path).unwrap(), contents(path));
+        let file = fs::File::options().write(true).open(path).unwrap();
+        let (mut found, mut unchanged) = (0, 0);
         for bit in 0..valid.len() * 8 {
             let (offset, byte) = (u64::try_from(bit / 8).unwrap(), valid[bit / 8]);
             file.write_all_at(&[byte ^ 1 << (bit % 8)], offset).unwrap();
-            let result = read_again(directory.path());
-            assert_eq!(verify_generated(directory.path()).is_ok(), result.is_ok(), "{name}, bit {bit}");
-            match result {
-                Ok(read) => {
-                    unchanged += 1;
-                    assert!(read == original, "{name}, bit {bit} went unnoticed");
-                }
-                Err(error) => {
-                    refused += 1;
-                    let text = error.to_string();
-                    assert!(matches!(error, IdentityError::Damaged { .. }), "{name}, bit {bit}: {text}");
-                    assert!(
-                        text.contains(path.to_str().unwrap()) && text.contains(GENERATED_ADVICE),
-                        "{text}"
-                    );
-                }
+            if let Err(error) = files.verify() {
+                found += 1;
+                assert!(error.to_string().contains(path.to_str().unwrap()), "bit {bit}: {error}");
+            } else {
+                unchanged += 1;
+                assert!(contents(path) == original, "{}, bit {bit} went unnoticed", path.display());
             }
             file.write_all_at(&[byte], offset).unwrap();
         }
-        println!("{name}: {refused} refused, {unchanged} unchanged");
-        assert!(read_again(directory.path()).unwrap() == original, "every bit was restored");
-        assert!(refused > 10 * unchanged, "{name}: {refused} refused, {unchanged} unchanged");
+        assert!(found > 10 * unchanged, "{}: {found} found, {unchanged} unchanged", path.display());
     }
 }
 
-/// Clients that trust this server's CA could not connect with it.
 #[test]
-fn a_certificate_of_another_authority_is_refused() {
+fn both_roots_are_trusted_during_a_rotation_and_only_the_new_one_after_it() {
     let directory = tempfile::tempdir().unwrap();
-    let files = generated(directory.path());
-    let other = tempfile::tempdir().unwrap();
-    let other = generated(other.path());
-    fs::copy(&other.certificate, &files.certificate).unwrap();
-    fs::copy(&other.key, &files.key).unwrap();
-    let error = generate_if_absent(directory.path(), &[]).unwrap_err().to_string();
-    assert!(error.contains("server.pem: has no valid signature by ca.pem"), "{error}");
+    let generated = standalone(directory.path());
+    let switch_to = |authority: &Authority| {
+        generated.replace_authority(authority.clone()).unwrap();
+        generated.refresh(UnixTime::now()).unwrap();
+        assert_derived(directory.path(), &generated, authority);
+        assert_eq!(standalone(directory.path()).authority().as_ref(), Some(authority), "after a restart");
+    };
+    // The second round proves that a CA from a rotation can be replaced too.
+    for _ in 0..2 {
+        let (old, old_key) = (generated.authority().unwrap(), fs::read(directory.path().join("server.key")));
+        assert_eq!(old.finish_rotation(), None);
+        let rotating = old.begin_rotation().unwrap();
+        assert!(!is_trusted(&generated, &rotating));
+        switch_to(&rotating);
+        assert!(is_trusted(&generated, &old));
+        assert_ne!(fs::read(directory.path().join("server.key")).unwrap(), old_key.unwrap());
+        assert_eq!(rotating.begin_rotation().unwrap(), rotating);
+        switch_to(&rotating.finish_rotation().unwrap());
+        assert!(!is_trusted(&generated, &old));
+    }
 }
 
 #[test]
@@ -194,65 +243,41 @@ fn errors_name_the_file_and_what_is_wrong() {
 }
 
 #[test]
-fn a_failed_reload_keeps_the_old_certificate() {
-    let directory = tempfile::tempdir().unwrap();
-    let files = generated(directory.path());
+fn a_reload_switches_to_a_new_certificate_once_its_key_is_there() {
+    let [directory, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (files, other) = (generated(directory.path()), generated(other.path()));
     let identity = ServerIdentity::load(&files).unwrap();
-    let old = identity.resolver().current();
+    let current = || identity.resolver.current().unwrap().cert.clone();
+    let old = current();
     fs::write(&files.certificate, "torn").unwrap();
     identity.reload().unwrap_err();
-    assert_eq!(identity.resolver().current().cert, old.cert);
-}
-
-#[test]
-fn a_reload_switches_to_a_new_set_once_it_is_complete() {
-    let directory = tempfile::tempdir().unwrap();
-    let files = generated(directory.path());
-    let identity = ServerIdentity::load(&files).unwrap();
-    let old = identity.resolver().current();
-    let other = tempfile::tempdir().unwrap();
-    let other = generated(other.path());
     fs::copy(&other.certificate, &files.certificate).unwrap();
+    assert!(matches!(identity.reload(), Err(IdentityError::KeyMismatch { .. })));
+    assert_eq!(current(), old);
     fs::copy(&other.key, &files.key).unwrap();
-    let error = identity.reload().unwrap_err().to_string();
-    assert!(error.contains("server.pem: has no valid signature by ca.pem"), "{error}");
-    assert_eq!(identity.resolver().current().cert, old.cert);
-    fs::copy(other.generated_ca.unwrap(), files.generated_ca.unwrap()).unwrap();
     identity.reload().unwrap();
-    assert_ne!(identity.resolver().current().cert, old.cert);
+    assert_ne!(current(), old);
 }
 
 #[test]
 fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     const DAY: u64 = 24 * 3600;
     let directory = tempfile::tempdir().unwrap();
-    let names = ["queue.example.com", "10.0.0.1", "2001:db8:0::1"].map(str::to_owned);
-    let set = generate_if_absent(directory.path(), &names).unwrap();
-    let identity = ServerIdentity::load(&set.server_files()).unwrap();
-    let served_names = || x509::server_names(&identity.resolver().current().cert[0]);
-    let (today, before) = (UnixTime::now().as_secs(), served_names());
-    let days_left = || (identity.expires_at().unwrap() - today).div_ceil(DAY);
-    let renew_after = |days: u64, names: &[String]| {
-        let now = UnixTime::since_unix_epoch(Duration::from_secs(today + days * DAY));
-        renew(directory.path(), names, now).inspect(|_| identity.reload().unwrap())
+    let start = |names: &[&str]| {
+        let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
+        GeneratedCertificate::for_standalone(directory.path(), &names).unwrap()
     };
-    assert_eq!(days_left(), 365);
-    assert!(!renew_after(200, &names).unwrap());
-    assert!(renew_after(300, &[]).unwrap());
-    assert_eq!((days_left(), served_names()), (665, before));
-    assert!(renew_after(300, &["new.example.com".to_owned()]).unwrap());
-    assert_eq!(served_names().last().unwrap(), "new.example.com");
-
-    fs::write(&set.ca_key, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    assert!(matches!(renew_after(600, &[]), Err(IdentityError::KeyMismatch { .. })));
-    verify_generated(directory.path()).unwrap();
-}
-
-#[test]
-fn the_cluster_ca_is_rejected_as_a_client_ca() {
-    let directory = tempfile::tempdir().unwrap();
-    let set = generate_if_absent(directory.path(), &[]).unwrap();
-    let clients = ClientAuthConfig { ca: set.ca.clone(), crl: None, auth: ClientAuth::Optional };
-    let error = ServerIdentity::load(&set.server_files()).unwrap().with_client_auth(clients).unwrap_err();
-    assert!(error.to_string().contains("permissions of a cluster node"), "{error}");
+    let names = ["queue.example.com", "10.0.0.1", "2001:db8:0::1"];
+    let first = presented(&start(&names));
+    assert_eq!(presented(&start(&names)), first);
+    let (today, generated) = (UnixTime::now().as_secs(), start(&[]));
+    let days_left_after = |days: u64| {
+        generated.refresh(UnixTime::since_unix_epoch(Duration::from_secs(today + days * DAY))).unwrap();
+        (ServerIdentity::generated(&generated).expires_at().unwrap() - today).div_ceil(DAY) - days
+    };
+    assert_eq!((days_left_after(200), days_left_after(300)), (165, 365));
+    let mut expected = x509::server_names(&first[0]);
+    assert_eq!(x509::server_names(&presented(&generated)[0]), expected);
+    expected.push("new.example.com".to_owned());
+    assert_eq!(x509::server_names(&presented(&start(&["new.example.com"]))[0]), expected);
 }

@@ -36,6 +36,18 @@ pub(super) fn server_names(certificate: &[u8]) -> Vec<String> {
     alternative_names(certificate).into_iter().flatten().filter_map(name_to_string).collect()
 }
 
+/// The subject's common name.
+pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
+}
+
+/// The subject's public key, without the identifier of its algorithm.
+pub(super) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some(parsed.public_key().subject_public_key.data.to_vec())
+}
+
 /// A revocation list's `thisUpdate`, in seconds since the Unix epoch.
 pub(super) fn crl_issued_at(crl: &[u8]) -> Option<i64> {
     Some(CertificateRevocationList::from_der(crl).ok()?.1.last_update().timestamp())

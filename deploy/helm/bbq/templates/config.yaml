@@ -8,5 +8,5 @@ data:
   bbq.toml: {{ .Values.config | quote }}
   start.sh: |
     {{- .Files.Get "files/start.sh" | nindent 4 }}
-  profile.sh: |
-    {{- .Files.Get "files/profile.sh" | nindent 4 }}
+  restore-identity.sh: |
+    {{- .Files.Get "files/restore-identity.sh" | nindent 4 }}

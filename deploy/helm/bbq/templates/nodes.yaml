@@ -1,5 +1,6 @@
 {{- $name := include "bbq.name" . }}
 {{- $isCluster := gt (int .Values.nodes) 1 }}
+{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -59,10 +60,39 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "bbq.selector" . | nindent 14 }}
+      initContainers:
+        - name: restore-identity
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [sh, /etc/bbq/restore-identity.sh]
+          workingDir: /data
+          env:
+            - name: NODE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: config
+              mountPath: /etc/bbq
+              readOnly: true
+            - name: identities
+              mountPath: /etc/bbq-identities
+              readOnly: true
       {{- end }}
       containers:
         - name: bbq
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ $image | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- if $isCluster }}
           command: [sh, /etc/bbq/start.sh]
@@ -75,12 +105,6 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: SERVICE
-              value: https://{{ $name }}.{{ .Release.Namespace }}.svc:6789
-            {{- if $isCluster }}
-            - name: BBQ_PROFILE
-              value: /etc/bbq-admin/client.toml
-            {{- end }}
             - name: BBQ_CONFIG
               value: /etc/bbq/bbq.toml
             - name: BBQ_LISTEN
@@ -104,7 +128,7 @@ spec:
             - name: operations
               protocol: TCP
               containerPort: 6790
-          # Ten minutes, because a node may have to wait for its secret.
+          # Ten minutes, because a node may have to wait for deploy/helm/setup.
           startupProbe:
             httpGet:
               path: /healthz
@@ -144,11 +168,6 @@ spec:
             - name: config
               mountPath: /etc/bbq
               readOnly: true
-            {{- if $isCluster }}
-            - name: admin
-              mountPath: /etc/bbq-admin
-              readOnly: true
-            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -157,10 +176,10 @@ spec:
           configMap:
             name: {{ $name }}
         {{- if $isCluster }}
-        - name: admin
+        - name: identities
           secret:
-            secretName: {{ $name }}-admin
-            # The Secret holds a token, which can't exist before the first node has started.
+            secretName: {{ $name }}-identities
+            # deploy/helm/setup creates the Secret once the nodes have joined.
             optional: true
             defaultMode: 0440
         {{- end }}
