@@ -4,12 +4,10 @@
 
 use std::path::PathBuf;
 
-use super::Cluster;
-use super::files;
 use super::ledger::Ledger;
+use super::{Cluster, REPAIRS, files};
 use crate::support::eventually;
 
-const REPAIRS: &str = "bbq_cluster_repairs_total";
 const LOST: &str = "bbq_cluster_lost_data_directories";
 
 /// Three nodes that have confirmed messages, acks and tokens. Node 0 leads.

@@ -1,8 +1,9 @@
 //! Damages each file of a stopped node, starts the cluster, and makes that node lead.
 //!
 //! The node must never give a wrong answer, no process may exit, and the node must lead within
-//! [`TIMEOUT`](crate::support::TIMEOUT), unaided. The files are found by listing the directory, so a new
-//! file is covered. Each case starts from a copy of the same stopped cluster.
+//! [`TIMEOUT`](crate::support::TIMEOUT), unaided. In the end, its directory must pass `bbq check`. The files
+//! are found by listing the directory, so a new file is covered. Each case starts from a copy of the same
+//! stopped cluster.
 //!
 //! - `BBQ_CLUSTER_WALK=full`: every kind of damage for each file. By default, the files take turns.
 //! - `BBQ_CLUSTER_SEED`: repeats the choice of kinds and offsets.
@@ -13,14 +14,18 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use super::Cluster;
 use super::files::{self, Damage};
 use super::ledger::Ledger;
-use crate::support::env_number;
+use super::{Cluster, REPAIRS};
+use crate::support::{Cli, env_number};
 
-/// Small segments, and a checkpoint only when a node stops.
-const SETTINGS: [&str; 3] =
-    ["store.segment_bytes=65536", "store.reserve_bytes=1048576", "store.checkpoint_interval_ms=3600000"];
+/// Small segments, a checkpoint only when a node stops, and a fast scrub.
+const SETTINGS: [&str; 4] = [
+    "store.segment_bytes=65536",
+    "store.reserve_bytes=1048576",
+    "store.checkpoint_interval_ms=3600000",
+    "store.scrub_bytes_per_second=1073741824",
+];
 
 /// The first node has the most files, and is the one that could take itself for a standalone server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,25 +141,50 @@ impl Walk {
         let path = self.cluster.data(self.victim).join(name);
         let what = damage.apply(&path, self.older_version(name).as_deref(), rng);
         eprintln!("{} nodes, {}: {what}", self.size, name.display());
-        let started = Instant::now();
-        // The victim starts first, so that it wins the election if it takes part.
-        self.cluster.launch(self.victim);
-        for index in (0..self.size).filter(|&index| index != self.victim) {
+        let (started, mut ledger) = (Instant::now(), self.ledger.clone());
+        self.launch_all();
+        self.lead(&mut ledger).await;
+        if !self.victim_verifies().await {
+            eprintln!("    left for the scrub");
+            self.launch_all();
+            self.cluster.until_listening(self.victim).await;
+            self.cluster.until_metric(self.victim, REPAIRS, |repairs| repairs > 0.0).await;
+            self.lead(&mut ledger).await;
+            assert!(self.victim_verifies().await, "the damage is still there");
+        }
+        let was_repaired = self.cluster.data(self.victim).join("damaged").exists();
+        eprintln!("    {} ms{}", started.elapsed().as_millis(), if was_repaired { ", repaired" } else { "" });
+    }
+
+    /// The victim starts first, so that it wins the election if it takes part.
+    fn launch_all(&mut self) {
+        for index in (0..self.size).cycle().skip(self.victim).take(self.size) {
             self.cluster.launch(index);
         }
-        let mut ledger = self.ledger.clone();
+    }
+
+    /// Makes the victim lead, checks the cluster, and kills all nodes.
+    async fn lead(&mut self, ledger: &mut Ledger) {
         ledger.assert_holds_on(&self.cluster, self.victim).await;
-        let took = started.elapsed();
         // The others must be able to apply what it proposes.
         ledger.publish(&self.cluster.client(), 1, 1).await;
         self.cluster.until_settled().await;
         assert_eq!(self.cluster.status().await.nodes.len(), self.size);
-        let repairs = self.cluster.node(self.victim).metric("bbq_cluster_repairs_total").await;
-        eprintln!("    led after {} ms and {} repairs", took.as_millis(), repairs.unwrap_or(0.0));
         self.kill_all().await;
         for index in 0..self.size {
-            let lost = files::matching(&self.cluster.data(index), "lost-*");
-            assert!(lost.is_empty(), "node index {index} reports a loss: {lost:?}");
+            let data = self.cluster.data(index);
+            assert!(files::matching(&data, "lost*").is_empty(), "node index {index} reports a loss");
+            let is_intact = index == self.victim || files::matching(&data, "damaged*").is_empty();
+            assert!(is_intact, "node index {index} gave up intact data");
         }
+    }
+
+    async fn victim_verifies(&self) -> bool {
+        let data = self.cluster.data(self.victim);
+        let checked = Cli::new(&["check", data.to_str().unwrap()]).run().await;
+        if checked.code != Some(0) {
+            eprintln!("    {}{}", checked.stdout, checked.stderr);
+        }
+        checked.code == Some(0)
     }
 }

@@ -99,7 +99,7 @@ impl Ledger {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 return None;
             }
-            let repairs = async || cluster.node(index).metric("bbq_cluster_repairs_total").await;
+            let repairs = async || cluster.node(index).metric(super::REPAIRS).await;
             let before = repairs().await;
             self.compare(&profile).await.ok()?;
             (cluster.leader().await == index && repairs().await == before).then_some(())

@@ -125,7 +125,7 @@ async fn a_leader_with_a_damaged_old_segment_names_it_and_is_repaired() {
     cluster.restart(lagging).await;
 
     cluster.until_logged(leader, &format!("{} is damaged", oldest.display())).await;
-    cluster.until_metric(leader, "bbq_cluster_repairs_total", |repairs| repairs == 1.0).await;
+    cluster.until_metric(leader, super::REPAIRS, |repairs| repairs == 1.0).await;
     cluster.until_voter(leader).await;
     cluster.until_caught_up(lagging).await;
     assert_eq!(client.get_queue("q").await.unwrap().stats.unwrap().ready, 40);

@@ -26,6 +26,9 @@ use crate::support::ports::non_ephemeral_address;
 use crate::support::server::READY_BANNER;
 use crate::support::{Cli, Output, Server, Setup, eventually};
 
+/// The metric that counts the repairs which a process has begun.
+pub const REPAIRS: &str = "bbq_cluster_repairs_total";
+
 /// Running and stopped nodes. Dropping it kills them.
 pub struct Cluster {
     nodes: Vec<Node>,

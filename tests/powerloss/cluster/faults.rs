@@ -331,7 +331,7 @@ impl Round<'_> {
     async fn damage_a_body(&mut self) {
         let (client, leader) = (self.machines.client(), self.machines.leader().await);
         let server = self.machines.node(leader);
-        let repairs = async || server.metric("bbq_cluster_repairs_total").await.unwrap_or(0.0);
+        let repairs = async || server.metric(crate::cluster::REPAIRS).await.unwrap_or(0.0);
         let before = repairs().await;
         self.ledger.publish(&client, 1, 50).await;
         let (bodies, body) = (server.data().join("bodies"), self.ledger.newest_body());
