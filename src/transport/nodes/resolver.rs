@@ -155,7 +155,7 @@ impl Resolver {
                 "the name look-up of {name} {problem}; using its last known addresses. Check DNS"
             ),
             None => {
-                tracing::warn!("the name look-up of {name} {problem}, and no address is known. Check DNS")
+                tracing::warn!("the name look-up of {name} {problem}, and no address is known. Check DNS");
             }
         }
     }
