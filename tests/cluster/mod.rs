@@ -13,6 +13,7 @@ pub mod ledger;
 mod membership;
 mod scrub;
 mod tokens;
+mod trust;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

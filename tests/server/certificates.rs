@@ -185,8 +185,7 @@ async fn a_cluster_uses_custom_certificates_and_authenticates_clients_on_every_n
     let mut leader = start_strict(&ca).await;
     ca.write("join-token", &(leader.join_token().await + "\n"));
     let joining = strict(&ca).env("BBQ_JOIN_FILE", ca.path("join-token").to_str().unwrap());
-    assert!(joining.clone().run().await.stderr.contains("BBQ_PROFILE"));
-    let follower = joining.env("BBQ_PROFILE", leader.profile_path().to_str().unwrap()).start().await;
+    let follower = joining.start().await;
     ca.issue("me", SENDER, HOUR);
     for transport in TRANSPORTS {
         let admin = Profile { url: format!("https://{}", follower.address), transport, ..leader.profile() };
