@@ -80,6 +80,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} is too full to publish."
           description: "Consuming and purging still work, and make room. Or delete other files on that disk. Publishing continues by itself."
 
+      - alert: BbqDiskStalled
+        expr: bbq_disk_stalled == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not complete writes."
+          description: "Check the device and the file system of the data directory. A standalone server confirms nothing meanwhile; a cluster goes on without this node. It recovers by itself when the disk does."
+
       - alert: BbqSlowDisk
         expr: rate(bbq_commit_seconds_sum[5m]) / rate(bbq_commit_seconds_count[5m]) > 0.1
         for: 10m

@@ -176,7 +176,7 @@ impl service::ClusterControl for ClusterAdmin {
                     disk_low: peer.is_some_and(|node| node.report.disk_low),
                     disk_stalled: peer
                         .is_some_and(|node| node.report.disk_health == raft::DiskHealth::Stalled),
-                    catching_up: peer.is_some_and(|node| node.is_catching_up),
+                    catching_up: peer.is_some_and(|node| node.is_catching_up || node.is_abstaining),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                 }
             };

@@ -98,7 +98,8 @@ fn read_changes(journal: &Journal, committed: u64) -> std::result::Result<BTreeM
         let records = journal.read(committed + 1).map_err(super::RecoveryError::Journal)?;
         for record in records {
             let (id, payload) = record.map_err(read_error)?;
-            changes.extend(Some(to_raft_entry(id, &payload)).filter(is_config_change).map(|it| (id.index, it)));
+            changes
+                .extend(Some(to_raft_entry(id, &payload)).filter(is_config_change).map(|it| (id.index, it)));
         }
     }
     Ok(changes)
@@ -132,7 +133,12 @@ impl Log {
             uncached_changes: read_changes(journal, committed)?,
             durable_index: journal.durable_index(),
             fetcher: RefCell::new(Fetcher::start(spawner, journal.reader(), purged)?),
-            hard_state: HardState { term: vote.term, vote: vote.node, commit: committed, ..HardState::default() },
+            hard_state: HardState {
+                term: vote.term,
+                vote: vote.node,
+                commit: committed,
+                ..HardState::default()
+            },
             conf_state,
         })
     }
@@ -281,5 +287,175 @@ impl Storage for Log {
         (metadata.index, metadata.term) = (purged.index, purged.term);
         metadata.set_conf_state(self.conf_state.clone());
         Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+    use std::sync::Arc;
+
+    use bbq_store::env::FaultyDisk;
+    use bbq_store::{EntryBuilder, NotifyOn, Opened, StoreOptions};
+
+    use super::*;
+
+    const ENTRIES: u64 = 400;
+    const ENTRY_BYTES: usize = 64 << 10;
+    /// The only entry that is a configuration change.
+    const CHANGE_INDEX: u64 = 333;
+
+    fn term_at(index: u64) -> u64 {
+        [1, 2, 3, 128, 129, 300].into_iter().filter(|start| *start <= index).count() as u64 * 2
+    }
+
+    /// A log over a journal of 25 MiB in four segments, none of which is in the cache.
+    struct Fixture {
+        log: Log,
+        spawner: Spawner,
+        disk: FaultyDisk,
+        _opened: Opened,
+        directory: tempfile::TempDir,
+    }
+
+    impl Fixture {
+        async fn new() -> Self {
+            let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+            let options = StoreOptions { segment_bytes: 8 << 20, ..StoreOptions::default() };
+            let mut opened =
+                bbq_store::open_with_disk(Arc::new(disk.clone()), directory.path(), &options).unwrap();
+            for index in 1..=ENTRIES {
+                let tag = if index == CHANGE_INDEX { MEMBERS_TAG } else { COMMANDS_TAG };
+                let entry = EntryBuilder::from_payload(&vec![tag; ENTRY_BYTES]);
+                opened.journal.append(LogId { term: term_at(index), index }, entry, NotifyOn::Durable);
+            }
+            while opened.journal.durable_index() < ENTRIES {
+                opened.journal.handle(&opened.events.recv().await.unwrap());
+            }
+            let spawner = Spawner { threads: opened.store.threads(), wake: Arc::default() };
+            let log =
+                Log::open(&spawner, &opened.journal, Vote::default(), 300, ConfState::default()).unwrap();
+            Self { log, spawner, disk, _opened: opened, directory }
+        }
+
+        /// The entries of one append message, if they are in memory.
+        fn try_entries(&self, from: u64) -> Result<Vec<Entry>> {
+            self.log.entries(from, ENTRIES + 1, 256 << 10, GetEntriesContext::empty(true))
+        }
+
+        /// Like `try_entries`, but waits for the read.
+        async fn entries(&self, from: u64) -> std::result::Result<Vec<Entry>, RaftError> {
+            loop {
+                match self.try_entries(from) {
+                    Err(Error::Store(StorageError::LogTemporarilyUnavailable)) => {}
+                    entries => return Ok(entries?),
+                }
+                self.spawner.wake.notified().await;
+                self.log.collect_reads()?;
+            }
+        }
+
+        fn segments(&self) -> Vec<PathBuf> {
+            let files = std::fs::read_dir(self.directory.path().join("journal")).unwrap();
+            let files = files.map(|file| file.unwrap().path());
+            let mut segments: Vec<_> =
+                files.filter(|path| path.extension().is_some_and(|it| it == "seg")).collect();
+            segments.sort();
+            segments
+        }
+    }
+
+    #[tokio::test]
+    async fn terms_and_configuration_changes_are_known_without_the_disk() {
+        let fixture = Fixture::new().await;
+        let _frozen = fixture.disk.freeze();
+        for index in 0..=ENTRIES {
+            assert_eq!(fixture.log.term(index), Ok(term_at(index)), "entry {index}");
+        }
+        let committed = fixture.log.entries(301, ENTRIES + 1, None, GetEntriesContext::empty(false)).unwrap();
+        let changes: Vec<_> =
+            committed.iter().filter(|entry| !entry.data.is_empty()).map(|it| it.index).collect();
+        assert_eq!((committed.len(), changes), (100, vec![CHANGE_INDEX]));
+        assert_eq!(fixture.try_entries(1), Err(Error::Store(StorageError::LogTemporarilyUnavailable)));
+    }
+
+    #[tokio::test]
+    async fn two_lagging_followers_cost_about_the_bytes_that_they_are_sent() {
+        let fixture = Fixture::new().await;
+        let read_before = fixture.disk.bytes_read();
+        let (mut next_indexes, mut sent) = ([1, 70], 0);
+        while next_indexes.iter().any(|next| *next <= ENTRIES) {
+            for next in next_indexes.iter_mut().filter(|next| **next <= ENTRIES) {
+                for entry in fixture.entries(*next).await.unwrap() {
+                    assert_eq!(entry_id(&entry), LogId { term: term_at(*next), index: *next });
+                    *next += 1;
+                    sent += entry.data.len() as u64;
+                }
+            }
+        }
+        let read = fixture.disk.bytes_read() - read_before;
+        assert!(read < sent + sent / 4, "read {read} bytes to send {sent}");
+    }
+
+    #[tokio::test]
+    async fn a_retransmission_does_not_reread_its_segment_from_the_start() {
+        let fixture = Fixture::new().await;
+        let mut next = 1;
+        while next < 200 {
+            next += fixture.entries(next).await.unwrap().len() as u64;
+        }
+        let read_before = fixture.disk.bytes_read();
+        assert_eq!(fixture.entries(120).await.unwrap()[0].index, 120);
+        let read = fixture.disk.bytes_read() - read_before;
+        assert!((1..5 << 20).contains(&read), "read {read} bytes");
+    }
+
+    #[tokio::test]
+    async fn purged_entries_lead_to_a_snapshot_and_keep_their_terms() {
+        let fixture = Fixture::new().await;
+        std::fs::remove_file(&fixture.segments()[0]).unwrap();
+        let purged = fixture.entries(5).await;
+        assert!(
+            matches!(purged, Err(RaftError::Library(Error::Store(StorageError::Compacted)))),
+            "{purged:?}"
+        );
+        let snapshot = fixture.log.snapshot(0, 2).unwrap();
+        let metadata = snapshot.get_metadata();
+        assert_eq!((metadata.index, metadata.term), (127, term_at(127)));
+        assert_eq!(fixture.log.term(5), Ok(term_at(5)));
+        assert_eq!(fixture.entries(128).await.unwrap()[0].index, 128);
+    }
+
+    #[tokio::test]
+    async fn every_kind_of_damage_to_a_segment_is_reported_as_unreadable() {
+        let fixture = Fixture::new().await;
+        let path = &fixture.segments()[1];
+        let intact = std::fs::read(path).unwrap();
+        let flipped = |at: usize| {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1;
+            Some(bytes)
+        };
+        for damaged in [flipped(20), flipped(45), flipped(1000), Some(intact[..1000].to_vec()), None] {
+            damaged.map_or_else(|| std::fs::remove_file(path), |bytes| std::fs::write(path, bytes)).unwrap();
+            let entries = fixture.entries(128).await.map(drop);
+            assert!(matches!(entries, Err(RaftError::Unreadable(_))), "{entries:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn replaced_entries_are_not_sent_even_if_they_were_being_read() {
+        let mut fixture = Fixture::new().await;
+        assert!(fixture.try_entries(330).is_err());
+        fixture.spawner.wake.notified().await;
+        let replacement = LogId { term: 99, index: 332 };
+        fixture.log.append(&[to_raft_entry(replacement, &Bytes::new())]);
+        assert!(!fixture.log.collect_reads().unwrap());
+        assert_eq!(fixture.entries(330).await.unwrap().len(), 2);
+        assert_eq!(
+            fixture.entries(332).await.unwrap().iter().map(entry_id).collect::<Vec<_>>(),
+            [replacement]
+        );
+        assert_eq!(fixture.log.term(CHANGE_INDEX), Err(Error::Store(StorageError::Unavailable)));
     }
 }

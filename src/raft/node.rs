@@ -275,7 +275,7 @@ impl RaftNode {
                 }
             }
             MessageType::MsgAppend => append = Some((message.index, message.log_term, message.commit)),
-            MessageType::MsgHeartbeat => self.peers.on_heartbeat(),
+            MessageType::MsgHeartbeat if message.commit == log.last_index() => self.peers.on_heartbeat(),
             _ => {}
         }
         self.peers.on_message(message.from, report);
@@ -396,6 +396,10 @@ impl RaftNode {
     #[must_use]
     pub fn id(&self) -> u64 {
         self.raft.raft.id
+    }
+
+    pub(super) fn term(&self) -> u64 {
+        self.raft.raft.term
     }
 
     /// The current term, if this node is the leader.

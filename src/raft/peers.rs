@@ -12,8 +12,6 @@ pub(super) const UNREACHABLE_TICKS: u64 = 5;
 /// The limit that replaces [`UNREACHABLE_TICKS`] on a node that is not the leader. It is longer because such
 /// nodes exchange messages with each other only during elections.
 pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
-/// The maximum number of entries by which a node may lag behind the commit index and count as caught up.
-const CAUGHT_UP_LAG_MAX: u64 = 1000;
 
 /// A node also counts as caught up after more than this many consecutive heartbeats without an append.
 const IDLE_HEARTBEATS_MIN: u32 = 5;
@@ -21,7 +19,7 @@ const IDLE_HEARTBEATS_MIN: u32 = 5;
 /// How far a node is behind the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// The node has all or nearly all committed entries.
+    /// The node has all entries that were committed when the leader last sent it any.
     CaughtUp,
     /// The node is receiving missing entries.
     CatchingUp,
@@ -67,6 +65,7 @@ impl PeerTracker {
         self.last_contact.remove(&node);
     }
 
+    /// Records a heartbeat from a leader that knows this node's whole log to be committed.
     pub(super) fn on_heartbeat(&mut self) {
         self.idle_heartbeats += 1;
         // The leader would have sent any missing entries by now.
@@ -78,7 +77,7 @@ impl PeerTracker {
     /// Records an accepted append, after which the log is `lag` entries short of the leader's commit index.
     pub(super) fn on_append(&mut self, lag: u64) {
         self.idle_heartbeats = 0;
-        self.sync_state = if lag <= CAUGHT_UP_LAG_MAX { SyncState::CaughtUp } else { SyncState::CatchingUp };
+        self.sync_state = if lag == 0 { SyncState::CaughtUp } else { SyncState::CatchingUp };
     }
 
     /// Records that the leader offered a snapshot instead of entries.

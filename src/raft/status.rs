@@ -58,6 +58,7 @@ pub(super) fn record_metrics(raft: &RaftNode) {
     let gauges = [
         ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
         ("bbq_cluster_has_leader", raft.leader().is_some().into()),
+        ("bbq_cluster_term", raft.term()),
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
         ("bbq_cluster_entries_behind", max_lag),
@@ -89,7 +90,14 @@ pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>, disk: D
         };
     };
     let (config, nodes) = (raft.config().clone(), node_statuses(raft).collect());
-    ClusterStatus { leader: raft.leader(), last_index, commit_index: raft.commit_index(), is_disk_stalled, nodes, config }
+    ClusterStatus {
+        leader: raft.leader(),
+        last_index,
+        commit_index: raft.commit_index(),
+        is_disk_stalled,
+        nodes,
+        config,
+    }
 }
 
 fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {

@@ -39,9 +39,13 @@ impl RecentCommits {
     }
 }
 
-/// The other voters whose disks are not stalled.
+/// The other voters that take part in elections.
 fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
-    raft.config().voters.iter().copied().filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node))
+    raft.config()
+        .voters
+        .iter()
+        .copied()
+        .filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node) && !raft.is_abstaining(node))
 }
 
 /// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those with disk space,

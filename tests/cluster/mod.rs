@@ -12,6 +12,7 @@ pub mod files;
 pub mod ledger;
 mod membership;
 mod scrub;
+mod slow;
 mod tokens;
 mod trust;
 

@@ -5,11 +5,11 @@
 //! allows.
 
 mod cluster;
-mod disk;
+pub mod disk;
 mod fault;
 mod file;
-mod mount;
-mod run;
+pub mod mount;
+pub mod run;
 mod sled_sync;
 
 use std::os::unix::fs::FileExt as _;

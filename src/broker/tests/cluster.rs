@@ -6,8 +6,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 use crate::raft::{
-    self, ClusterConfig, ClusterStatus, FEATURE_VERSION, Mailbox, NodeCommand, RaftError, RaftMessage,
-    RaftOptions, SyncState, Transport,
+    self, ClusterConfig, ClusterStatus, DiskHealth, FEATURE_VERSION, Mailbox, NodeCommand, RaftError,
+    RaftMessage, RaftOptions, SyncState, Transport,
 };
 
 type Senders = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
@@ -314,6 +314,131 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
     assert_eq!(rejected, Err(BrokerError::ClusterFull));
     let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
     assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "consuming still works");
+    cluster.stop().await;
+}
+
+fn position(id: u64) -> usize {
+    usize::try_from(id).unwrap() - 1
+}
+
+impl Cluster {
+    /// Publishes on whichever node leads, until that succeeds.
+    async fn publish(&self, queue: &QueueName, bytes: usize) {
+        let content = Content(vec![b'x'; bytes].into());
+        for _ in 0..1000 {
+            if self.leader().await.1.publish(queue.clone(), vec![content.clone()]).await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(StdDuration::from_millis(10)).await;
+        }
+        panic!("no leader accepts a publish");
+    }
+
+    /// Creates a queue, and waits until all nodes have it.
+    async fn create_queue(&self) -> QueueName {
+        let queue: QueueName = "jobs".parse().unwrap();
+        self.leader().await.1.create(queue.clone(), QueueSettings::default()).await.unwrap();
+        self.until_replicated().await;
+        queue
+    }
+
+    /// Waits until the leader's status satisfies `condition`.
+    async fn until_status(&self, condition: impl Fn(&ClusterStatus) -> bool) {
+        for _ in 0..6000 {
+            let status = self.status(self.leader().await.0).await;
+            if !status.nodes.is_empty() && condition(&status) {
+                return;
+            }
+            tokio::time::sleep(StdDuration::from_millis(10)).await;
+        }
+        panic!("timed out: {:?}", self.status(self.leader().await.0).await);
+    }
+
+    async fn until_replicated(&self) {
+        self.until_status(|status| status.nodes.iter().all(|node| node.match_index == status.last_index))
+            .await;
+    }
+
+    async fn until_stalled(&self, id: u64) {
+        let mut is_stalled = self.members[position(id)].as_ref().unwrap().node.is_disk_stalled.clone();
+        let stalled = tokio::time::timeout(StdDuration::from_secs(60), is_stalled.wait_for(|it| *it));
+        stalled.await.expect("the stall is detected").unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_reads_about_as_much_as_a_returning_follower_has_missed() {
+    const MESSAGE_BYTES: usize = 256 << 10;
+    const MISSED_BYTES: u64 = 60 * MESSAGE_BYTES as u64;
+    let mut cluster = Cluster::new(3);
+    let queue = cluster.create_queue().await;
+    cluster.kill(3).await;
+    for _ in 0..60 {
+        cluster.publish(&queue, MESSAGE_BYTES).await;
+    }
+    // A restart empties the entry cache.
+    for id in [1, 2] {
+        cluster.kill(id).await;
+        cluster.start(id, Some(ClusterConfig::default()));
+    }
+    cluster.publish(&queue, 1).await;
+    cluster.until_status(|status| status.node(3).unwrap().is_catching_up).await;
+    let disks = cluster.disks[..2].to_vec();
+    let bytes_read = || disks.iter().map(FaultyDisk::bytes_read).sum::<u64>();
+    let read_before = bytes_read();
+    cluster.start(3, Some(ClusterConfig::default()));
+    cluster.until_replicated().await;
+    let read = bytes_read() - read_before;
+    assert!((MISSED_BYTES..3 * MISSED_BYTES).contains(&read), "read {read} bytes to send {MISSED_BYTES}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_disk_hangs_becomes_a_follower_and_takes_no_entries_until_the_disk_works() {
+    let mut cluster = Cluster::new(3);
+    let queue = cluster.create_queue().await;
+    let (hung, _) = cluster.leader().await;
+    let frozen = cluster.disks[position(hung)].freeze();
+    for _ in 0..10 {
+        cluster.publish(&queue, 1).await;
+    }
+    // It follows the new leader although it cannot save the new term.
+    let mut leadership = cluster.members[position(hung)].as_ref().unwrap().node.leadership.clone();
+    leadership.wait_for(|leadership| matches!(leadership, Leadership::Remote(_))).await.unwrap();
+    cluster.until_status(|status| status.node(hung).unwrap().report.disk_health == DiskHealth::Stalled).await;
+
+    let (leader, _) = cluster.leader().await;
+    let commands = &cluster.members[position(leader)].as_ref().unwrap().node.commands;
+    commands.send(NodeCommand::TransferLeader(Some(hung))).ok().unwrap();
+    let last_index = cluster.status(hung).await.last_index;
+    for _ in 0..10 {
+        cluster.publish(&queue, 1).await;
+    }
+    let status = cluster.status(hung).await;
+    assert!(status.is_disk_stalled && status.leader != Some(hung), "{status:?}");
+    assert_eq!(status.last_index, last_index);
+
+    drop(frozen);
+    cluster.until_replicated().await;
+    assert!(!cluster.status(hung).await.is_disk_stalled);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leadership_stays_where_it_is_when_all_disks_hang_at_once() {
+    let mut cluster = Cluster::new(3);
+    let queue = cluster.create_queue().await;
+    let (_, handle) = cluster.leader().await;
+    let frozen: Vec<_> = cluster.disks.iter().map(FaultyDisk::freeze).collect();
+    let publish = handle.publish(queue, vec![Content(Bytes::from_static(b"a"))]);
+    let thaw = async {
+        for id in 1..=3 {
+            cluster.until_stalled(id).await;
+        }
+        drop(frozen);
+    };
+    // A change of leader would fail the call.
+    tokio::join!(publish, thaw).0.unwrap();
     cluster.stop().await;
 }
 

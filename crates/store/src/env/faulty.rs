@@ -1,13 +1,14 @@
 //! A `Disk` for tests that wraps the real file system.
 //!
 //! It logs every operation, so that tests can assert the order of writes and fsyncs, and it can fail one
-//! chosen operation.
+//! chosen operation, or make all operations hang.
 
 #![allow(clippy::unwrap_used, reason = "test support: a poisoned lock means that the test has failed")]
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use super::{Disk, DiskFile, OsEnv};
 
@@ -48,6 +49,18 @@ struct FaultState {
     fail_with_enospc: bool,
     /// Overrides the reported free space.
     free_bytes_override: Option<u64>,
+    is_frozen: bool,
+    bytes_read: u64,
+}
+
+/// Keeps a [`FaultyDisk`] frozen until it is dropped.
+#[derive(Debug)]
+pub struct Frozen(FaultyDisk);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        self.0.0.lock().unwrap().is_frozen = false;
+    }
 }
 
 impl FaultyDisk {
@@ -79,6 +92,22 @@ impl FaultyDisk {
         self.0.lock().unwrap().free_bytes_override = Some(bytes);
     }
 
+    /// Makes all operations hang.
+    #[must_use]
+    pub fn freeze(&self) -> Frozen {
+        self.0.lock().unwrap().is_frozen = true;
+        Frozen(self.clone())
+    }
+
+    /// The bytes that have been read so far.
+    pub fn bytes_read(&self) -> u64 {
+        self.0.lock().unwrap().bytes_read
+    }
+
+    fn count_read(&self, bytes: usize) {
+        self.0.lock().unwrap().bytes_read += bytes as u64;
+    }
+
     /// The operations so far, in order.
     pub fn operations(&self) -> Vec<(Operation, PathBuf)> {
         self.0.lock().unwrap().operations.clone()
@@ -90,6 +119,9 @@ impl FaultyDisk {
     }
 
     fn intercept(&self, operation: Operation, path: &Path) -> io::Result<()> {
+        while self.0.lock().unwrap().is_frozen {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         let mut state = self.0.lock().unwrap();
         let mut should_fail = state.successes_before_failure == Some(state.operations.len())
             || state.fail_kind == Some(operation);
@@ -123,12 +155,12 @@ impl Disk for FaultyDisk {
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
         self.intercept(Operation::Read, file)?;
-        OsEnv.read(file)
+        OsEnv.read(file).inspect(|bytes| self.count_read(bytes.len()))
     }
 
     fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>> {
         self.intercept(Operation::Read, file)?;
-        OsEnv.reader(file, from)
+        Ok(Box::new(CountingReader { inner: OsEnv.reader(file, from)?, disk: self.clone() }))
     }
 
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -164,6 +196,17 @@ impl Disk for FaultyDisk {
     fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
         let free_bytes_override = self.0.lock().unwrap().free_bytes_override;
         free_bytes_override.map_or_else(|| OsEnv.free_bytes(directory), Ok)
+    }
+}
+
+struct CountingReader {
+    inner: Box<dyn Read + Send>,
+    disk: FaultyDisk,
+}
+
+impl Read for CountingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.inner.read(buffer).inspect(|bytes| self.disk.count_read(*bytes))
     }
 }
 

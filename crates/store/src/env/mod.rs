@@ -20,7 +20,7 @@ use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 
 #[cfg(any(test, feature = "test-util"))]
-pub use faulty::{FaultyDisk, Operation};
+pub use faulty::{FaultyDisk, Frozen, Operation};
 use rustix::fs::FallocateFlags;
 
 /// A background task of the store.
