@@ -273,7 +273,7 @@ fn finding_json(kind: &str, Finding { file, location, problem, advice }: &Findin
 }
 
 fn summary_text(report: &Report, directory: &str) -> String {
-    let Report { applied, last, queues, messages, chunks, entries, damage, leftovers } = report;
+    let Report { applied, last, queues, messages, chunks, entries, damage, leftovers, .. } = report;
     let verdict = if damage.count == 0 { "no damage" } else { "DAMAGED" };
     format!(
         "{directory}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_types::LogId;
+use bytes::Bytes;
 
 use crate::directory::{self, Directory};
 use crate::env::OsEnv;
@@ -53,6 +54,10 @@ pub struct Report {
     pub applied: LogId,
     /// The last entry of the journal.
     pub last: LogId,
+    /// See [`Snapshot::config_index`](crate::Snapshot::config_index).
+    pub config_index: u64,
+    /// A cluster node's encoded configuration, which only the Raft layer can compare with `config_index`.
+    pub cluster_config: Option<Bytes>,
     /// Queues in the checkpoint.
     pub queues: u64,
     /// Live messages in the checkpoint.
@@ -197,6 +202,7 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         let file = state.path().join("db");
         let result = catch_panic(|| {
             rows::check(state, &file, &mut report, &mut progress)?;
+            report.config_index = state.config_index()?;
             check_blob_files(state, &mut report)
         });
         match result {
@@ -299,6 +305,7 @@ fn check_journal(
 
 /// Reports what a cluster node mends or gets back by itself: bad copies and a doubtful tail.
 fn check_raft_state(directory: &Path, state: &RaftState, report: &mut Report) {
+    report.cluster_config.clone_from(&state.config);
     for copy in &state.bad_copies {
         report.add_bad_copy(copy);
     }

@@ -206,6 +206,8 @@ pub(crate) struct RaftState {
     /// See `Mark::doubt`. Includes any doubt that the current state of the files raises.
     pub(crate) doubt: Option<LogId>,
     pub(crate) bad_copies: Vec<BadCopy>,
+    /// The encoded cluster configuration.
+    pub(crate) config: Option<Bytes>,
 }
 
 impl RaftState {
@@ -274,5 +276,5 @@ pub(super) fn verify(
     let is_suspect = scan.torn.is_some() || mark.is_none();
     let doubt = claimed.doubt.max(is_short.then_some(claimed.durable)).max(is_suspect.then(LogId::default));
     let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).collect();
-    Ok(Some(RaftState { mark, doubt, bad_copies }))
+    Ok(Some(RaftState { mark, doubt, bad_copies, config: config.value }))
 }

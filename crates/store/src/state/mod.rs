@@ -315,6 +315,11 @@ impl StateDb {
         self.meta_number(blobs::LAST_FILE_KEY)
     }
 
+    /// See `Snapshot::config_index`.
+    pub(crate) fn config_index(&self) -> Result<u64, ReadError> {
+        self.meta_number(rows::CONFIG_INDEX_KEY)
+    }
+
     /// The u64 in a row of `meta`, or 0 if there is no such row.
     fn meta_number(&self, key: &[u8]) -> Result<u64, ReadError> {
         let number = self.meta.get(key)?.map_or(Ok(0), |row| Input::new(&row).u64());

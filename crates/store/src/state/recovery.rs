@@ -97,7 +97,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let tokens = decode_rows(&state.tokens, "tokens", token::decode)?.into_iter().collect();
     Ok(Snapshot {
         applied,
-        config_index: state.meta_number(rows::CONFIG_INDEX_KEY)?,
+        config_index: state.config_index()?,
         engine,
         queues,
         tracked,

@@ -32,7 +32,7 @@ pub(super) fn begin(harness: &mut Harness) -> Backup {
 }
 
 /// Writes a backup to `file`, calling `between` after each read.
-fn read(mut backup: Backup, file: &Path, mut between: impl FnMut()) {
+pub(super) fn read(mut backup: Backup, file: &Path, mut between: impl FnMut()) {
     let mut bytes = Vec::new();
     while let Some(piece) = backup.next_bytes().unwrap() {
         bytes.extend_from_slice(&piece);

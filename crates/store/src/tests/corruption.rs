@@ -24,7 +24,7 @@ const SEED: u64 = 7;
 
 /// The result of opening and reading a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Outcome {
+pub(super) enum Outcome {
     /// Opening or a read failed with this error.
     Rejected(String),
     /// A live message was not found, which stops the broker.
@@ -73,7 +73,7 @@ fn outcome(path: &Path, entries: u64) -> Outcome {
 }
 
 /// Reads every message that is live in the model.
-fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
+pub(super) fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
     for (&id, Queue { record, tracked }) in &model.queues {
         let untracked = (cursor(record).0..record.next_sequence.0).map(Sequence);
         for sequence in tracked.keys().copied().chain(untracked) {
@@ -115,13 +115,8 @@ fn offsets(bytes: &[u8], count: u64) -> Vec<usize> {
     (0..count).map(offset).chain([0, end - 1, behind]).collect()
 }
 
-/// Runs `check`. Returns an empty report if the flip changed the format version.
 fn run_check(path: &Path) -> Report {
-    match check(path, |_, _| {}) {
-        Ok(report) => report,
-        Err(OpenError::UnsupportedFormat { .. }) => Report::default(),
-        Err(error) => panic!("{error}"),
-    }
+    check(path, |_, _| {}).unwrap()
 }
 
 /// Flips one bit. Returns the kind of outcome and the expectations that it violates.
@@ -152,11 +147,10 @@ fn try_flip(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'sta
                 "parts",
                 ".bodies",
                 "db is damaged",
-                "has format",
             ];
             expect(named.iter().any(|name| message.contains(name)), "the error names the location");
             expect(!message.contains("backup"), "the store leaves the remedy for damage to the server");
-            expect(report.damage.count > 0 || message.contains("has format"), "the check finds damage");
+            expect(report.damage.count > 0, "the check finds damage");
             "refused"
         }
         Outcome::Missing => {

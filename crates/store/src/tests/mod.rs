@@ -9,4 +9,5 @@ mod faults;
 mod lifecycle;
 mod model;
 mod removal;
+mod replicated;
 mod scrub;
