@@ -129,7 +129,7 @@ impl MemoryStore {
             .with_topics(existing(topics), existing(bindings))
             .with_transactions(existing(transactions))
             .with_producers(existing(producers))
-            .with_tokens(existing(tokens).into_iter().collect());
+            .with_tokens(existing(tokens).collect());
         for (&(queue, sequence), &(id, at)) in &self.deduplication_ids {
             if self.rows.queues[&queue].deduplication_start <= sequence {
                 engine.restore_deduplication_id(queue, sequence, at, id);
