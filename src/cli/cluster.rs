@@ -107,8 +107,8 @@ impl ClusterCommand {
             Self::RotateCa { finish: false } => {
                 let ca = client.begin_ca_rotation().await?;
                 print_stderr(
-                    "give this root certificate to every client as its `ca`, then run `bbq cluster rotate-ca \
-                     --finish`; until then, the old root works too:",
+                    "give this root certificate to every client as its `ca`, then run \
+                     `bbq cluster rotate-ca --finish`; until then, the old root works too:",
                 );
                 output.print_result(ca.trim_end(), &json!({"ca": ca}))
             }
@@ -143,7 +143,8 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
     let rows =
         status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
-    let columns = ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
+    let columns =
+        ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
     output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
     if !rows.is_empty() {
         status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
@@ -311,7 +312,8 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
 fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
-    let (total, healthy) = (voters.clone().count(), voters.filter(|node| describe_problem(node).is_none()).count());
+    let (total, healthy) =
+        (voters.clone().count(), voters.filter(|node| describe_problem(node).is_none()).count());
     (healthy.saturating_sub(total / 2 + 1), total, healthy)
 }
 
@@ -345,7 +347,14 @@ mod tests {
                 _ => NodeRole::Learner,
             };
             let address = "a".to_owned();
-            proto::ClusterNode { id, address, role: role.into(), reachable: true, match_index: 50, ..Default::default() }
+            proto::ClusterNode {
+                id,
+                address,
+                role: role.into(),
+                reachable: true,
+                match_index: 50,
+                ..Default::default()
+            }
         };
         let nodes = (1..=voters + learners).map(node).collect();
         proto::GetClusterResponse { nodes, commit_index: 50, ..Default::default() }

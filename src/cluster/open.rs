@@ -69,7 +69,8 @@ pub(super) async fn open(
     let mailbox =
         Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
     let opened = tokio::task::spawn_blocking(move || {
-        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), membership.is_some())?;
+        let opened =
+            retry_while_locked(|| store::open(&config.data_dir, &config.store), membership.is_some())?;
         let options = match &membership {
             Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
             None => None,

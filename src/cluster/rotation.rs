@@ -70,8 +70,12 @@ impl Cluster {
             stored.await.map_err(|_| ClusterError::Unavailable("the server is shutting down".into()))?;
         stored.map_err(not_ready)?;
         match step {
-            RotationStep::Begin => tracing::info!("began a rotation of the CA; clients may trust either root"),
-            RotationStep::Finish => tracing::info!("finished the rotation of the CA; clients need the new root"),
+            RotationStep::Begin => {
+                tracing::info!("began a rotation of the CA; clients may trust either root")
+            }
+            RotationStep::Finish => {
+                tracing::info!("finished the rotation of the CA; clients need the new root")
+            }
         }
         Ok(next)
     }

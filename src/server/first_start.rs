@@ -11,7 +11,9 @@ use bbq_client::{Pem, Profile};
 use super::permissions;
 use crate::cluster::{self, NodeContext};
 use crate::config::{Config, Tls};
-use crate::transport::tls::{CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity};
+use crate::transport::tls::{
+    CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity,
+};
 
 /// The client profile, which the CLI reads by default.
 pub(super) const PROFILE_FILE: &str = "client.toml";

@@ -129,7 +129,9 @@ pub async fn run(
         cluster::start(&context, &peers).await?
     };
     let certificate = if is_member {
-        first_start::open_generated(&context, |path, names| Ok(GeneratedCertificate::for_member(path, names)))?
+        first_start::open_generated(&context, |path, names| {
+            Ok(GeneratedCertificate::for_member(path, names))
+        })?
     } else {
         first_start::open_generated(&context, GeneratedCertificate::for_standalone)?
     };

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
 use crate::service::{ClusterServer, Services, proto};
+use crate::transport::tls::GeneratedCertificate;
 use crate::transport::{PeerInfo, Transport};
 
 struct Rig {
@@ -48,6 +49,7 @@ impl Rig {
         let hooks = Hooks {
             build_stack: Box::new(|_, _| unreachable!("the test never starts the cluster")),
             on_addresses: Box::new(|_| ()),
+            certificate: Arc::new(GeneratedCertificate::for_member(dir, &[])),
         };
         let cluster = ClusterServer::new(Arc::new(ClusterAdmin(Cluster::new(
             home,

@@ -50,7 +50,8 @@ async fn a_rotation_fails_no_call_and_reaches_a_node_that_was_down() {
             let count = *published.borrow();
             let transport = [Transport::Http2, Transport::Http3][count / 2 % 2];
             let ca = Some(Pem::File(ca_file.clone()));
-            let fresh = Client::connect(Profile { ca, transport, ..cluster.profile_of(count % 2) }).await.unwrap();
+            let fresh =
+                Client::connect(Profile { ca, transport, ..cluster.profile_of(count % 2) }).await.unwrap();
             for client in [&fresh, &admin] {
                 client.publish("jobs", Message::new("job")).await.unwrap();
             }
@@ -119,7 +120,8 @@ async fn a_standalone_server_rotates_its_ca_across_a_restart_and_audits_it() {
     assert!(is_trusted(trusting(&new, server.profile())).await && is_trusted(server.profile()).await);
     eventually("both steps are in the audit log", async || {
         let text = fs::read_to_string(&audit).ok()?;
-        let has_line = |step| text.contains(&format!(r#""call":"RotateCa","object":"{step}","outcome":"OK""#));
+        let has_line =
+            |step| text.contains(&format!(r#""call":"RotateCa","object":"{step}","outcome":"OK""#));
         (has_line("begin") && has_line("finish")).then_some(())
     })
     .await;

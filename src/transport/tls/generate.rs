@@ -25,9 +25,9 @@ use super::authority::{ServerKind, VALIDITY_SECS};
 use super::{Authority, CertificateFiles, IdentityError, ReloadingResolver, pem, provider, x509};
 
 /// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
-pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore it from a backup, or move ca.key, \
-    ca.pem, server.pem and server.key away so that the next start generates a new CA (clients then need the \
-    new ca.pem)";
+pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore it from a backup, or move \
+    ca.key, ca.pem, server.pem and server.key away so that the next start generates a new CA (clients then \
+    need the new ca.pem)";
 
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
@@ -288,7 +288,8 @@ impl GeneratedCertificate {
             Some("the server has become a member of a cluster")
         } else if !self.names.iter().all(|name| names.contains(name)) {
             Some("a name is missing")
-        } else if x509::expires_at(&chain[0]).is_none_or(|expiry| expiry <= now.as_secs() + RENEW_BEFORE_SECS) {
+        } else if x509::expires_at(&chain[0]).is_none_or(|expiry| expiry <= now.as_secs() + RENEW_BEFORE_SECS)
+        {
             Some("the certificate expires within four months")
         } else {
             None
@@ -323,7 +324,10 @@ impl GeneratedCertificate {
     fn earlier_names(&self, authority: &Authority) -> Vec<String> {
         let stored_roots = self.files.read_roots().unwrap_or_default();
         let is_intact = |certificate: &CertificateDer<'static>| {
-            authority.roots().chain(&stored_roots).any(|root| x509::verify_signature(certificate, root).is_ok())
+            authority
+                .roots()
+                .chain(&stored_roots)
+                .any(|root| x509::verify_signature(certificate, root).is_ok())
         };
         let stored = || pem::read_certificates(&self.files.certificate).ok()?.into_iter().next();
         let presented = self.resolver.current().and_then(|certified| certified.cert.first().cloned());

@@ -162,7 +162,10 @@ fn a_flipped_bit_in_a_generated_file_is_found_or_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let files = generate_if_absent(directory.path(), &[]).unwrap();
     let contents = |path: &Path| {
-        (pem::read_certificates(path).ok(), pem::read_private_key(path).ok().map(|key| key.secret_der().to_vec()))
+        (
+            pem::read_certificates(path).ok(),
+            pem::read_private_key(path).ok().map(|key| key.secret_der().to_vec()),
+        )
     };
     for path in [&files.ca, &files.ca_key, &files.certificate, &files.key] {
         let (valid, original) = (fs::read(path).unwrap(), contents(path));
