@@ -30,7 +30,9 @@ pub fn check(directory: &Path, report: &mut Report) {
         report.add(match error {
             IdentityError::Damaged { path, reason } => file_finding(path, reason, DERIVED_ADVICE),
             IdentityError::Authority { path, reason } => file_finding(path, reason, AUTHORITY_ADVICE),
-            other => file_finding(directory.to_owned(), other.to_string(), AUTHORITY_ADVICE),
+            other => {
+                file_finding(directory.to_owned(), other.to_string(), "check the disk and the permissions")
+            }
         });
     }
     let profile = directory.join(PROFILE_FILE);

@@ -207,6 +207,32 @@ async fn a_token_change_that_a_new_leader_overwrites_is_never_published() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_backup_finds_damage_ends_like_a_deposed_one_and_unlocks_its_directory() {
+    let mut cluster = Cluster::new(3);
+    let (leader, handle) = cluster.leader().await;
+    let (jobs, idle): (QueueName, QueueName) = ("jobs".parse().unwrap(), "idle".parse().unwrap());
+    for queue in [&jobs, &idle] {
+        handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+    }
+    handle.publish(jobs.clone(), vec![Content(Bytes::from(vec![7; 100_000]))]).await.unwrap();
+    let mut stream = handle.subscribe(idle, consumer_options(1)).await.unwrap();
+    let mut backup = handle.backup().await.unwrap();
+    let directory = cluster.directory.path().join(leader.to_string());
+    std::fs::write(directory.join("bodies/00000000000000000001.bodies"), "").unwrap();
+    let error = std::iter::from_fn(|| backup.next_bytes().transpose()).find_map(Result::err).unwrap();
+
+    assert_eq!(stream.next().await.unwrap().err(), Some(BrokerError::LeaderChanged));
+    assert_eq!(handle.show(jobs.clone()).await.err(), Some(BrokerError::LeaderChanged));
+    let member = cluster.members[usize::try_from(leader).unwrap() - 1].take().unwrap();
+    assert_eq!(member.task.await.unwrap(), Err(Stopped::Damaged(error.to_string().into())));
+    assert!(matches!(*member.node.leadership.borrow(), Leadership::Unknown));
+    store::lock_directory(&directory).expect("neither the handle nor the backup holds the lock");
+    let (_, handle) = cluster.leader().await;
+    assert_eq!(handle.show(jobs).await.unwrap().depth.messages(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     let mut cluster = Cluster::new(0);
     *cluster.senders.lock().unwrap() = vec![None];
