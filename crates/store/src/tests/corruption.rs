@@ -18,7 +18,7 @@ use crate::directory::Directory;
 use crate::env::OsEnv;
 use crate::env::tree::Tree;
 use crate::state::StateDb;
-use crate::{Lookup, OpenError, open};
+use crate::{Lookup, open};
 
 const SEED: u64 = 7;
 
