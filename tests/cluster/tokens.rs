@@ -1,4 +1,4 @@
-//! Tokens in a cluster: every node has the same ones, also after a repair, and a lost admin token is replaced.
+//! Tokens in a cluster: all nodes have the same ones, also after a repair, and a lost one is replaced.
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Profile};
