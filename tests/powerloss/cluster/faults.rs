@@ -27,6 +27,8 @@ const CATCH_UP_MEBIBYTES: usize = 80;
 pub enum ClusterFault {
     LeaderTransfer,
     RollingRestart,
+    /// Both steps of `bbq cluster rotate-ca`.
+    CaRotated,
     /// The node's clock is set an hour or a day off, and it becomes the leader.
     ClockJumped,
     /// One node of three, or one or two of five.
@@ -77,6 +79,7 @@ impl ClusterFault {
             Self::AllKilled,
             Self::LeaderTransfer,
             Self::RollingRestart,
+            Self::CaRotated,
             Self::ClockJumped,
             Self::DamagedFile,
             Self::BadBody,
@@ -97,7 +100,7 @@ impl ClusterFault {
 
     /// Whether this is maintenance, which an application must not notice.
     pub fn is_planned(self) -> bool {
-        matches!(self, Self::LeaderTransfer | Self::RollingRestart)
+        matches!(self, Self::LeaderTransfer | Self::RollingRestart | Self::CaRotated)
     }
 
     /// The fault's row in the table of docs/reliability.md.
@@ -107,6 +110,7 @@ impl ClusterFault {
             Self::Paused => "one node hung (SIGSTOP)",
             Self::LeaderTransfer => "leadership was transferred",
             Self::RollingRestart => "all nodes were restarted, one at a time",
+            Self::CaRotated => "the certificate authority was replaced",
             Self::ClockJumped => "a node's clock jumped, and it became leader",
             Self::DamagedFile => "a node was killed, and one of its files was damaged",
             Self::BadBody => "a body was damaged on the running leader",
@@ -184,6 +188,7 @@ impl Round<'_> {
                 self.hold().await;
                 self.machines.set_clock_offset(node, 0);
             }
+            ClusterFault::CaRotated => self.rotate_ca().await,
             ClusterFault::DamagedFile => self.damage_a_file().await,
             ClusterFault::BadBody => self.damage_a_body().await,
             ClusterFault::LostTail => self.lose_a_tail().await,
@@ -287,6 +292,18 @@ impl Round<'_> {
         let log = self.machines.node(self.node).log();
         assert!(log.contains("removed from its cluster"), "{log}");
         self.machines.replace(self.node).await;
+    }
+
+    async fn rotate_ca(&mut self) {
+        let new = self.machines.run(&["cluster", "rotate-ca"]).await.ok();
+        for index in self.machines.indexes() {
+            let roots = self.machines.data(index).join("ca.pem");
+            let read = async || std::fs::read_to_string(&roots).ok().filter(|roots| roots.contains(&new));
+            eventually("the node has the new CA", read).await;
+        }
+        self.machines.give_clients_ca(&new);
+        self.hold().await;
+        self.machines.run(&["cluster", "rotate-ca", "--finish"]).await.ok();
     }
 
     async fn fail_disk(&mut self, calls: &'static [Call], error: Errno) {

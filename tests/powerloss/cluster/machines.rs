@@ -7,6 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use bbq_client::Pem;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
@@ -88,13 +89,13 @@ impl Site {
             .advertise(&format!("{host}:{}", address.port()))
             .args(&["--set", &format!("tls.names=[\"{}\", \"{host}\"]", address.ip())])
     }
+}
 
-    /// Renames the file into place, so that the server never reads a part of it.
-    fn write_control_file(&self, index: usize, extension: &str, content: &str) {
-        let new = self.root(index).with_extension("new");
-        std::fs::write(&new, content).expect("a small file");
-        std::fs::rename(&new, new.with_extension(extension)).expect("the same directory");
-    }
+/// Renames the file into place, so that nobody reads a part of it.
+fn write_atomically(path: &Path, content: &str) {
+    let new = path.with_extension("new");
+    std::fs::write(&new, content).expect("a small file");
+    std::fs::rename(new, path).expect("the same directory");
 }
 
 impl Machines {
@@ -113,7 +114,16 @@ impl Machines {
         let setups: Vec<_> = (0..count).map(|index| site.setup(index)).collect();
         let mount = |index| Mounted::new(Disk::default(), &site.root(index)).expect("root may mount");
         let disks = (0..count).filter(|_| is_isolated).map(mount).collect();
-        Self { cluster: Cluster::start_from(setups, settings).await, disks, site }
+        let mut machines = Self { cluster: Cluster::start_from(setups, settings).await, disks, site };
+        let ca_file = Pem::File(machines.scratch().join("ca.pem"));
+        let ca = machines.profile.ca.replace(ca_file).expect("the first node made a CA");
+        machines.give_clients_ca(&ca.text("ca").expect("it is inline"));
+        machines
+    }
+
+    /// Replaces the CA that the clients of [`Cluster::profile`] trust, also those that exist already.
+    pub fn give_clients_ca(&self, pem: &str) {
+        write_atomically(&self.scratch().join("ca.pem"), pem);
     }
 
     pub fn namespaces(&self) -> Option<&Namespaces> {
@@ -129,14 +139,15 @@ impl Machines {
     }
 
     pub fn set_clock_offset(&self, index: usize, seconds: i64) {
-        self.site.write_control_file(index, "offset", &seconds.to_string());
+        write_atomically(&self.site.root(index).with_extension("offset"), &seconds.to_string());
     }
 
     pub fn set_lookups(&self, index: usize, lookups: Lookups) {
+        let path = self.site.root(index).with_extension("lookups");
         match lookups {
-            Lookups::Working => files::remove(&self.site.root(index).with_extension("lookups")),
-            Lookups::Slow => self.site.write_control_file(index, "lookups", "slow"),
-            Lookups::Failing => self.site.write_control_file(index, "lookups", "failing"),
+            Lookups::Working => files::remove(&path),
+            Lookups::Slow => write_atomically(&path, "slow"),
+            Lookups::Failing => write_atomically(&path, "failing"),
         }
     }
 
