@@ -71,10 +71,10 @@ impl Cluster {
         stored.map_err(not_ready)?;
         match step {
             RotationStep::Begin => {
-                tracing::info!("began a rotation of the CA; clients may trust either root")
+                tracing::info!("began a rotation of the CA; clients may trust either root");
             }
             RotationStep::Finish => {
-                tracing::info!("finished the rotation of the CA; clients need the new root")
+                tracing::info!("finished the rotation of the CA; clients need the new root");
             }
         }
         Ok(next)
