@@ -226,8 +226,7 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
     for number in state.blobs.list()?.into_iter().filter(|&number| number <= newest) {
         match state.blobs.read_index(number) {
             Err(ReadError::BlobFile { file, reason, .. }) => {
-                let advice = "no message is lost, but its disk space cannot be reclaimed; check the disk";
-                report.add_leftover(&file, "the index".to_owned(), reason, advice);
+                report.add_damage(&file, "the index".to_owned(), reason);
             }
             result => _ = result?,
         }

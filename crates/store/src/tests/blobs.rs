@@ -13,7 +13,7 @@ use crate::check::check;
 use crate::encoding::rows::ChunkKey;
 use crate::env::FaultyDisk;
 use crate::store::open_with_disk;
-use crate::{StoreOptions, open};
+use crate::{StoreEvent, StoreOptions, open};
 
 const QUEUE: QueueId = QueueId(0);
 /// Too large for a chunk, so it is not compressed.
@@ -206,7 +206,7 @@ fn startup_removes_torn_and_resurrected_files() {
 }
 
 #[test]
-fn file_with_a_corrupt_index_is_not_collected() {
+fn file_with_a_corrupt_index_is_reported_and_not_collected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     drop(filled(path));
@@ -214,8 +214,14 @@ fn file_with_a_corrupt_index_is_not_collected() {
     let mut bytes = fs::read(&newest).unwrap();
     bytes[..100].fill(0);
     fs::write(&newest, bytes).unwrap();
-    assert!(check(path, |_, _| ()).unwrap().leftovers.items.iter().any(|finding| finding.file == newest));
+    assert!(check(path, |_, _| ()).unwrap().damage.items.iter().any(|finding| finding.file == newest));
     let mut harness = opened(path);
+    let error = loop {
+        if let StoreEvent::Damaged { error } = harness.events.blocking_recv().unwrap() {
+            break error;
+        }
+    };
+    assert!(error.contains(newest.to_str().unwrap()), "{error}");
     consume(&mut harness, 1, &[]);
     assert!((1..=100).all(|sequence| has(&harness, sequence)));
 }
