@@ -25,7 +25,7 @@ pub(super) fn wait_until_idle(harness: &mut Harness) -> Option<String> {
     let last = harness.last.index;
     while harness.journal.durable_index() < last || harness.store.checkpoint_running() {
         let event = harness.events.blocking_recv()?;
-        if let StoreEvent::Failed { error: message } = event {
+        if let StoreEvent::Failed { error: message } | StoreEvent::Damaged { error: message } = event {
             return Some(message);
         }
         harness.handle(&event);
@@ -62,7 +62,7 @@ fn run(disk: &FaultyDisk, path: &Path) -> Outcome {
         let Harness { journal, store, mut events, .. } = harness;
         drop((journal, store));
         while let Ok(event) = events.try_recv() {
-            if let StoreEvent::Failed { error: message } = event {
+            if let StoreEvent::Failed { error: message } | StoreEvent::Damaged { error: message } = event {
                 return Outcome { durable, error: Some(message) };
             }
         }
@@ -115,7 +115,9 @@ fn any_failed_operation_is_reported_and_loses_nothing() {
         let error = error.unwrap_or_else(|| {
             panic!("operation {at}, {operation:?} of {}: no failure was reported", file.display())
         });
-        assert!(error.contains("Input/output error"), "{operation:?}: {error}");
+        // A blob file that the disk cannot read is damage.
+        let is_unreadable = operation == Operation::Read && error.contains("the disk cannot read it");
+        assert!(error.contains("Input/output error") || is_unreadable, "{operation:?}: {error}");
         let path_in_error =
             if operation == Operation::SyncDirectory { &file } else { file.parent().unwrap() };
         assert!(
