@@ -158,7 +158,8 @@ async fn a_restored_backup_with_a_members_certificate_does_not_serve_but_force_n
     cluster.stop(0).await;
 
     let target = restored.data();
-    Cli::new(&["restore", backup.to_str().unwrap(), "--data-dir", target.to_str().unwrap()]).run().await.ok();
+    let restore = Cli::new(&["restore", "--force-new-cluster", backup.to_str().unwrap()]);
+    restore.args(&["--data-dir", target.to_str().unwrap()]).run().await.ok();
     for name in DERIVED_FILES {
         fs::copy(cluster.data(1).join(name), target.join(name)).unwrap();
         fs::remove_file(cluster.data(1).join(name)).unwrap();

@@ -250,6 +250,7 @@ impl GeneratedCertificate {
         let stored = files.read_certified_key(std::slice::from_ref(authority.root()));
         let problem = match &stored {
             Ok(certified) => self.outdated_part(&certified.cert, (&authority, kind), now).map(str::to_owned),
+            Err(_) if files.read_derived().is_ok() => Some("the CA has changed".to_owned()),
             Err(error) => Some(error.to_string()),
         };
         match (stored, problem) {
