@@ -144,7 +144,8 @@ impl Walk {
         let (started, mut ledger) = (Instant::now(), self.ledger.clone());
         self.launch_all();
         self.lead(&mut ledger).await;
-        if !self.victim_verifies().await {
+        // The profile holds the admin's secret, of which the cluster has no copy. The node does not need it.
+        if name != Path::new("client.toml") && !self.victim_verifies().await {
             eprintln!("    left for the scrub");
             self.launch_all();
             self.cluster.until_listening(self.victim).await;

@@ -9,7 +9,7 @@ use std::process::Command;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-const SEGMENT_HEADER_BYTES: usize = 44;
+const SEGMENT_HEADER_BYTES: usize = 60;
 /// A record's `length` and `crc`, which `length` does not count.
 const RECORD_PREFIX_BYTES: usize = 8;
 
