@@ -13,7 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq::raft::replica::Replica;
-use bbq::raft::{self, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions};
+use bbq::raft::{
+    self, ClusterConfig, ConfChange, FEATURE_VERSION, RaftError, RaftMessage, RaftNode, RaftOptions,
+};
 use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
@@ -90,6 +92,8 @@ struct Model {
     inboxes: Vec<VecDeque<RaftMessage>>,
     /// Each node's last entry, if it is committed.
     last_committed: Vec<Option<LogId>>,
+    /// The index of each node's last entry.
+    last_indexes: BTreeMap<u64, u64>,
     /// The nodes that were damaged and are not yet voters without doubt again.
     repairs: BTreeMap<u64, Repair>,
     /// The nodes that abstain from elections.
@@ -135,7 +139,9 @@ impl Model {
                 *repair = Repair::Requested;
                 Ok(())
             }
-            (Failure::Damage(reason) | Failure::Violation(reason), _) => Err(format!("node {node}: {reason}")),
+            (Failure::Damage(reason) | Failure::Violation(reason), _) => {
+                Err(format!("node {node}: {reason}"))
+            }
         }
     }
 }
@@ -267,11 +273,26 @@ impl World {
                         Poll::Ready(())
                     })
                     .await;
-                    let needs_repair = matches!(self.repair(node), Some(Repair::Requested | Repair::Granted(_)));
+                    let needs_repair =
+                        matches!(self.repair(node), Some(Repair::Requested | Repair::Granted(_)));
                     if incarnation.disk.has_crashed() || needs_repair {
                         self.end(node, incarnations[node].take());
                     } else if !healed && self.rng.random_ratio(1, 1_500) {
-                        self.crash(node, &mut incarnations);
+                        // After a power cut, the mark may be too old to reveal entries that leave no trace.
+                        let kinds = match incarnation.crash {
+                            Crash::PowerCut => &[Damage::FlipInTail, Damage::Flip, Damage::Wipe][..],
+                            Crash::Kill => &[Damage::Flip, Damage::ZeroTail, Damage::Cut, Damage::Remove],
+                        };
+                        self.end(node, incarnations[node].take());
+                        if self.rng.random_bool(0.6) {
+                            self.damage(node, kinds);
+                        }
+                    } else if let Some(leader) =
+                        self.leader().filter(|_| !healed && self.lags(self.partition.1))
+                        && ![leader, self.partition.1].contains(&(node as u64 + 1))
+                        && self.rng.random_ratio(1, 100)
+                    {
+                        self.kill_with_leader(node, leader, turn, &mut incarnations);
                     }
                 }
             }
@@ -291,7 +312,9 @@ impl World {
         Err(format!(
             "the nodes did not converge: {:?}, with {} committed entries; repairs {:?}, abstaining {:?}",
             model.last_committed,
-            model.committed.len(), model.repairs, model.abstaining
+            model.committed.len(),
+            model.repairs,
+            model.abstaining
         ))
     }
 
@@ -312,7 +335,7 @@ impl World {
 
     /// Picks a new partition, which isolates one node in one or both directions, and may pause that node.
     fn repartition(&mut self, turn: u64) {
-        let leader = self.model.lock().unwrap().leaders.last_key_value().map(|(_, leader)| *leader);
+        let leader = self.leader();
         let any = self.rng.random_range(0..=self.images.len()) as u64;
         let node = leader.filter(|_| self.rng.random_bool(0.5)).unwrap_or(any);
         self.partition = match self.rng.random_range(0..6) {
@@ -330,29 +353,50 @@ impl World {
         self.model.lock().unwrap().repairs.get(&(node as u64 + 1)).cloned()
     }
 
-    /// Crashes `node`, and may damage its disk. The leader often crashes at the same moment, because then only
-    /// the nodes that are down may have the last committed entries.
-    fn crash(&mut self, node: usize, incarnations: &mut [Option<Incarnation>]) {
-        let was_killed = incarnations[node].as_ref().is_some_and(|incarnation| incarnation.crash == Crash::Kill);
-        self.end(node, incarnations[node].take());
-        let model = Arc::clone(&self.model);
-        let mut model = model.lock().unwrap();
-        if model.committed.len() < 10 || model.repairs.len() >= self.images.len() / 2 || self.rng.random_bool(0.3) {
+    fn leader(&self) -> Option<u64> {
+        self.model.lock().unwrap().leaders.last_key_value().map(|(_, leader)| *leader)
+    }
+
+    /// Damages the disk of `node`, which is down, unless a majority would then be damaged.
+    fn damage(&mut self, node: usize, kinds: &[Damage]) {
+        let mut model = self.model.lock().unwrap();
+        if model.committed.len() < 10 || model.repairs.len() >= self.images.len() / 2 {
             return;
         }
-        // After a power cut, the mark may be too old to reveal a tail that disappears without a trace.
-        let kinds = [Damage::FlipInTail, Damage::Wipe, Damage::Flip, Damage::ZeroTail, Damage::ZeroTail, Damage::Cut, Damage::Remove];
-        let damage = kinds[self.rng.random_range(0..if was_killed { kinds.len() } else { 3 })];
         let image = self.images[node].as_mut().expect("the node is down");
-        image.damage(damage, &mut self.rng);
+        image.damage(kinds[self.rng.random_range(0..kinds.len())], &mut self.rng);
         let repair = if image.is_empty() { Repair::Requested } else { Repair::Unnoticed };
         model.repairs.insert(node as u64 + 1, repair);
         self.damaged += 1;
-        let leader = model.leaders.last_key_value().map(|(_, leader)| position(*leader));
-        drop(model);
-        if let Some(leader) = leader.filter(|_| self.rng.random_bool(0.5)) {
-            self.end(leader, incarnations[leader].take());
+    }
+
+    /// Whether the leader has committed several entries that `node`, which is cut off from it, lacks.
+    fn lags(&self, node: u64) -> bool {
+        let model = self.model.lock().unwrap();
+        model.last_indexes.get(&node).is_some_and(|last| last + 5 < model.committed.len() as u64)
+    }
+
+    /// The worst case for a lost tail: the leader and `node` are killed while another node lags, `node` is
+    /// damaged, and the leader returns last.
+    fn kill_with_leader(
+        &mut self,
+        node: usize,
+        leader: u64,
+        turn: u64,
+        incarnations: &mut [Option<Incarnation>],
+    ) {
+        for killed in [node, position(leader)] {
+            let incarnation = incarnations[killed].take();
+            self.end(
+                killed,
+                incarnation.map(|incarnation| Incarnation { crash: Crash::Kill, ..incarnation }),
+            );
         }
+        self.damage(
+            node,
+            &[Damage::ZeroTail, Damage::ZeroTail, Damage::FlipInTail, Damage::Cut, Damage::Wipe],
+        );
+        (self.partition, self.paused) = ((0, 0), (leader, turn + 700));
     }
 
     fn start(&mut self, node: usize, healed: bool) -> Result<Option<Incarnation<'static>>, String> {
@@ -445,7 +489,12 @@ impl World {
 }
 
 impl Node {
-    fn start(node_id: u64, world: &mut World, disk: &SimDisk, scheduler: &Scheduler) -> Result<Self, Failure> {
+    fn start(
+        node_id: u64,
+        world: &mut World,
+        disk: &SimDisk,
+        scheduler: &Scheduler,
+    ) -> Result<Self, Failure> {
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
         let opened = store::open_with_env(&host(disk, scheduler), &options);
         let Opened { mut journal, store, snapshot, replay, events } =
@@ -582,7 +631,9 @@ impl Node {
             model.abstaining.insert(self.node_id);
         } else {
             model.abstaining.remove(&self.node_id);
-            if config.voters.contains(&self.node_id) && self.raft.commit_index() >= model.committed.len() as u64 {
+            if config.voters.contains(&self.node_id)
+                && self.raft.commit_index() >= model.committed.len() as u64
+            {
                 model.repairs.remove(&self.node_id);
             }
         }
@@ -594,6 +645,7 @@ impl Node {
         let mut model = model.lock().unwrap();
         model.outbox.extend(self.raft.take_messages());
         self.report_repairs(&mut model);
+        model.last_indexes.insert(self.node_id, self.raft.last_index());
         let committed = self.raft.commit_index();
         for index in model.committed.len() as u64 + 1..=committed {
             let id = self.raft.log_id(index).ok_or("a committed entry is missing")?;
