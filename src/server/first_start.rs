@@ -85,7 +85,11 @@ pub(super) fn write_web_url(config: &Config, url: Option<&str>) -> anyhow::Resul
 }
 
 pub(super) fn save_profile(profile: &Profile, path: &Path) -> anyhow::Result<()> {
-    profile.save(path).with_context(|| format!("cannot write the profile {}", path.display()))
+    let context = || format!("cannot write the profile {}", path.display());
+    profile.save(path).with_context(context)?;
+    // Otherwise a power loss could keep the token, which is in the journal, and lose its secret.
+    let directory = std::fs::File::open(path.with_file_name("."));
+    directory.and_then(|directory| directory.sync_all()).with_context(context)
 }
 
 pub(super) fn https_url(address: SocketAddr) -> String {

@@ -192,9 +192,8 @@ async fn a_directory_of_another_format_is_left_alone() {
     server.stop().await;
     let format = server.data().join("FORMAT");
     let text = std::fs::read_to_string(&format).unwrap();
-    let other = text.replacen("format 4 ", "format 99 ", 1);
-    assert_ne!(other, text);
-    std::fs::write(&format, &other).unwrap();
+    let other = "bbq format 99 shards 3\n";
+    std::fs::write(&format, other).unwrap();
     assert_fails(
         &server.restart_setup().run().await,
         &["format 99", "the version of bbq that wrote it", server.data().to_str().unwrap()],

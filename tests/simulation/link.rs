@@ -186,7 +186,12 @@ impl Link for Client {
         };
         self.backup_may_run.store(false, Ordering::Relaxed);
         let mut bytes = Vec::new();
-        while let Some(piece) = backup.next_bytes().map_err(|_| self.backup_failed())? {
+        let failure = |error: bbq_store::ReadError| match error.to_string() {
+            // The broker has stopped, as it does after a disk error.
+            reason if reason.contains("closed during the backup") => Failure::Unknown(reason),
+            _ => self.backup_failed(),
+        };
+        while let Some(piece) = backup.next_bytes().map_err(failure)? {
             bytes.extend_from_slice(&piece);
             self.sleep_up_to(100).await;
             if self.draw(|rng| rng.random_ratio(1, 20)) {

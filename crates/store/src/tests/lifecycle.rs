@@ -78,6 +78,12 @@ fn foreign_directory_or_unsupported_format_is_rejected() {
         };
         assert_eq!(found, other);
     }
+    fs::write(
+        path.join("FORMAT"),
+        format!("bbq format 99 crc32 {:08x}\n", crc32fast::hash(b"bbq format 99")),
+    )
+    .unwrap();
+    assert!(matches!(open(path, &options()), Err(OpenError::UnsupportedFormat { found: 99, .. })));
     fs::write(path.join("FORMAT"), "something\n").unwrap();
     let Err(OpenError::Corrupt { .. }) = open(path, &options()) else { panic!("opened") };
     assert!(!path.join("state").exists(), "nothing was created");
