@@ -78,7 +78,7 @@ impl Walk {
 
     async fn work(&mut self) {
         self.cluster.make_leader(self.victim).await;
-        let client = self.cluster.client();
+        let client = self.cluster.admin();
         self.ledger.publish(&client, 6, 10).await;
         self.ledger.ack(&client, 10).await;
         self.ledger.replace_token(&client).await;
@@ -168,7 +168,7 @@ impl Walk {
     async fn lead(&mut self, ledger: &mut Ledger) {
         ledger.assert_holds_on(&self.cluster, self.victim).await;
         // The others must be able to apply what it proposes.
-        ledger.publish(&self.cluster.client(), 1, 1).await;
+        ledger.publish(&self.cluster.admin(), 1, 1).await;
         self.cluster.until_settled().await;
         assert_eq!(self.cluster.status().await.nodes.len(), self.size);
         self.kill_all().await;

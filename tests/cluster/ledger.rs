@@ -29,7 +29,7 @@ pub struct Ledger {
 impl Ledger {
     /// Creates the queue.
     pub async fn new(cluster: &Cluster) -> Self {
-        let client = cluster.client();
+        let client = cluster.admin();
         eventually("the queue is created", async || {
             let created = client.create_queue(QUEUE, QueueSettings::default()).await;
             matches!(created, Ok(_) | Err(Error::AlreadyExists(_))).then_some(())
@@ -91,7 +91,7 @@ impl Ledger {
     /// A node that finds damage only by reading steps down, so this starts over until the node still leads at
     /// the end. It must never give a wrong answer meanwhile.
     pub async fn assert_holds_on(&self, cluster: &Cluster, index: usize) {
-        let (client, profile) = (cluster.client(), cluster.profile_of(index));
+        let (client, profile) = (cluster.admin(), cluster.profile_of(index));
         eventually(&format!("node index {index} leads and serves all messages"), async || {
             let node_id = cluster.find(&client.cluster().await.ok()?, index)?.id;
             if client.transfer_leader(node_id).await.is_err() {

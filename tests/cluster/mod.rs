@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 use bbq_client::proto::{ClusterNode, GetClusterResponse, NodeRole};
-use bbq_client::{Client, Pem, Profile};
+use bbq_client::{Client, Pem, Profile, Transport};
 use tempfile::TempDir;
 
 use crate::support::ports::non_ephemeral_address;
@@ -160,6 +160,12 @@ impl Cluster {
         Client::connect_lazily(&self.profile).expect("the profile is valid")
     }
 
+    /// Like [`Self::client`], over HTTP/2, which notices at once that a node is down.
+    pub fn admin(&self) -> Client {
+        let profile = Profile { transport: Transport::Http2, ..self.profile.clone() };
+        Client::connect_lazily(&profile).expect("the profile is valid")
+    }
+
     /// An admin's client that starts with one node. It learns the others from its first response.
     pub fn client_of(&self, index: usize) -> Client {
         Client::connect_lazily(&self.profile_of(index)).expect("the profile is valid")
@@ -223,7 +229,7 @@ impl Cluster {
 
     /// Creates a join token.
     pub async fn invite(&self) -> String {
-        let client = self.client();
+        let client = self.admin();
         eventually("a join token", async || client.invite_node().await.ok()).await.join_token
     }
 
@@ -244,7 +250,7 @@ impl Cluster {
 
     /// Removes a node from the cluster. If it leads, leadership is transferred first.
     pub async fn remove(&self, index: usize) {
-        let client = self.client();
+        let client = self.admin();
         eventually("the node is removed", async || match self.find(&client.cluster().await.ok()?, index) {
             Some(node) if node.role() == NodeRole::Leader => {
                 _ = client.transfer_leader(0).await;
@@ -281,7 +287,7 @@ impl Cluster {
 
     /// Polls the cluster's status until `check` returns `Some`.
     pub async fn until_status<T>(&self, what: &str, check: impl Fn(&GetClusterResponse) -> Option<T>) -> T {
-        let client = self.client();
+        let client = self.admin();
         eventually(what, async || check(&client.cluster().await.ok()?)).await
     }
 
@@ -306,7 +312,7 @@ impl Cluster {
 
     /// Makes a node the leader. Retries, because a stalled machine can cause another election.
     pub async fn make_leader(&self, index: usize) {
-        let (client, node_id) = (self.client(), self.node_id(index).await);
+        let (client, node_id) = (self.admin(), self.node_id(index).await);
         eventually(&format!("node index {index} leads"), async || {
             client.transfer_leader(node_id).await.ok()?;
             (self.leader().await == index).then_some(())

@@ -173,7 +173,7 @@ impl Round<'_> {
                 self.kill(&all).await;
                 self.restart(&all).await;
             }
-            ClusterFault::LeaderTransfer => _ = self.machines.client().transfer_leader(0).await,
+            ClusterFault::LeaderTransfer => _ = self.machines.admin().transfer_leader(0).await,
             ClusterFault::RollingRestart => {
                 for index in self.nodes_from(node, size) {
                     self.machines.stop(index).await;
@@ -184,7 +184,7 @@ impl Round<'_> {
             ClusterFault::ClockJumped => {
                 self.machines
                     .set_clock_offset(node, *[-86_400, -3600, 3600, 86_400].choose(self.rng).unwrap());
-                _ = self.machines.client().transfer_leader(self.machines.node_id(node).await).await;
+                _ = self.machines.admin().transfer_leader(self.machines.node_id(node).await).await;
                 self.hold().await;
                 self.machines.set_clock_offset(node, 0);
             }
@@ -346,7 +346,7 @@ impl Round<'_> {
     }
 
     async fn damage_a_body(&mut self) {
-        let (client, leader) = (self.machines.client(), self.machines.leader().await);
+        let (client, leader) = (self.machines.admin(), self.machines.leader().await);
         let server = self.machines.node(leader);
         let repairs = async || server.metric(crate::cluster::REPAIRS).await.unwrap_or(0.0);
         let before = repairs().await;
@@ -372,7 +372,7 @@ impl Round<'_> {
         let intact = self.nodes_from(self.node + 1 + size / 2, size / 2);
         self.kill(&lagging).await;
         self.hold().await;
-        self.ledger.publish(&self.machines.client(), 1, 1).await;
+        self.ledger.publish(&self.machines.admin(), 1, 1).await;
         self.kill(&[self.node]).await;
         self.kill(&intact).await;
         if self.rng.random() {
@@ -411,7 +411,7 @@ impl Round<'_> {
     }
 
     async fn fall_far_behind(&mut self) {
-        let client = self.machines.client();
+        let client = self.machines.admin();
         client.create_queue("large", QueueSettings::default()).await.unwrap();
         self.machines.kill(self.node).await;
         self.probe.until_confirmed().await;
