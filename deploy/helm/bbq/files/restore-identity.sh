@@ -4,10 +4,12 @@
 #
 # This runs in an init container, so that the server never sees the other nodes' keys.
 #
-#   NODE  the pod's name, which is also its key in the Secret
+#   restore-identity.sh FILE
+#
+# FILE is this pod's entry in the Secret. It is missing until deploy/helm/setup has run.
 set -eu
 
-saved=/etc/bbq-identities/$NODE
+saved=$1
 if [ -e "$saved" ] && [ ! -e bbq-data/identity-0 ] && [ ! -e bbq-data/identity-1 ] && [ ! -e bbq-data/ca.key ]; then
     umask 077
     mkdir -p bbq-data
@@ -15,5 +17,5 @@ if [ -e "$saved" ] && [ ! -e bbq-data/identity-0 ] && [ ! -e bbq-data/identity-1
     sync identity.new
     # The server writes the second copy.
     mv identity.new bbq-data/identity-0
-    echo "restored the identity of $NODE"
+    echo "restored the identity from $saved"
 fi

@@ -64,7 +64,7 @@ spec:
         - name: restore-identity
           image: {{ $image | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [sh, /etc/bbq/restore-identity.sh]
+          command: [sh, /etc/bbq/restore-identity.sh, "/etc/bbq-identities/$(NODE)"]
           workingDir: /data
           env:
             - name: NODE
