@@ -60,7 +60,7 @@ enum Repair {
     /// The node waits for a leader to commit its [`ConfChange::Reset`].
     Requested,
     /// The entry is committed. The node may start with an empty disk and this configuration.
-    Granted(ClusterConfig),
+    Granted(Box<ClusterConfig>),
 }
 
 /// Counts of what happened in a run.
@@ -114,7 +114,7 @@ enum Failure {
 }
 
 impl Failure {
-    fn new(is_damage: bool, error: impl ToString) -> Self {
+    fn new(is_damage: bool, error: &impl ToString) -> Self {
         if is_damage { Self::Damage(error.to_string()) } else { Self::Violation(error.to_string()) }
     }
 }
@@ -127,7 +127,7 @@ impl From<String> for Failure {
 
 impl From<RaftError> for Failure {
     fn from(error: RaftError) -> Self {
-        Self::new(error.is_damage(), error)
+        Self::new(error.is_damage(), &error)
     }
 }
 
@@ -406,7 +406,7 @@ impl World {
                 Some(self.initial_configs[node].clone())
             }
             Some(Repair::Requested) => return Ok(None),
-            Some(Repair::Granted(config)) => Some(config),
+            Some(Repair::Granted(config)) => Some(*config),
             Some(Repair::Unnoticed) | None => None,
         };
         if let Some(config) = granted {
@@ -498,16 +498,16 @@ impl Node {
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
         let opened = store::open_with_env(&host(disk, scheduler), &options);
         let Opened { mut journal, store, snapshot, replay, events } =
-            opened.map_err(|error| Failure::new(error.is_damage(), error))?;
+            opened.map_err(|error| Failure::new(error.is_damage(), &error))?;
         if world.bugs.repair == Some(RepairBug::TrustsTail) {
             journal.clear_doubt();
         }
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
-            .map_err(|error| Failure::new(error.is_damage(), error))?;
+            .map_err(|error| Failure::new(error.is_damage(), &error))?;
         if world.repair(position(node_id)).is_some() && replica.last_id().index > 0 {
             // This stands in for the scrub, which reads the segments that the checkpoint covers.
-            let records = replica.journal.read(1).map_err(|error| Failure::new(true, error))?;
+            let records = replica.journal.read(1).map_err(|error| Failure::new(true, &error))?;
             let count = records.take_while(Result::is_ok).count() as u64;
             if count < replica.last_id().index {
                 return Err(Failure::Damage(format!("entry {} is unreadable", count + 1)));
@@ -625,7 +625,7 @@ impl Node {
             && self.raft.log_id(id.index) == Some(id)
             && let Some(repair @ Repair::Requested) = model.repairs.get_mut(&node)
         {
-            *repair = Repair::Granted(config.clone());
+            *repair = Repair::Granted(Box::new(config.clone()));
         }
         if self.raft.is_abstaining(self.node_id) {
             model.abstaining.insert(self.node_id);

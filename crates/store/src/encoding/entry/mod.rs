@@ -123,7 +123,7 @@ impl EntryBuilder {
 
 /// Whether an encoded entry changes the cluster's members or feature version.
 pub(crate) fn is_config(payload: &[u8]) -> bool {
-    matches!(payload.first(), Some(2 | 4))
+    matches!(payload.first(), Some(2 | 4..=6))
 }
 
 /// Decodes an entry. Message contents are zero-copy slices of `payload`.
