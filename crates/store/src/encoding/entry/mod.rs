@@ -121,7 +121,7 @@ impl EntryBuilder {
     }
 }
 
-/// Whether an encoded entry changes the cluster's members or feature version.
+/// Whether an encoded entry changes the cluster configuration: members, feature version, CA or invitations.
 pub(crate) fn is_config(payload: &[u8]) -> bool {
     matches!(payload.first(), Some(2 | 4..=6))
 }
