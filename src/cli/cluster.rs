@@ -98,7 +98,7 @@ impl ClusterCommand {
                 output.print_result(format_args!("node {leader} is the leader"), &json!({"leader": leader}))
             }
             Self::Remove { node } => {
-                client.remove_node(node).await?;
+                remove(&client, node).await?;
                 output.print_result(
                     format_args!("node {node} was removed from the cluster"),
                     &json!({"removed": node}),
@@ -122,6 +122,20 @@ impl ClusterCommand {
             Self::ForceNew { .. } => Ok(()),
         })
         .await
+    }
+}
+
+/// Removes a node. If the call entered through that very node, the removal cuts off its own response.
+/// The call is then repeated through another node.
+async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client::Error> {
+    use bbq_client::Error::{NotFound, Unavailable};
+
+    match client.remove_node(node).await {
+        Err(error @ Unavailable(_)) if !error.is_unprocessed() => match client.remove_node(node).await {
+            Err(NotFound(_)) => Ok(()),
+            repeated => repeated,
+        },
+        result => result,
     }
 }
 
