@@ -142,8 +142,8 @@ async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client
 async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> {
     let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
     print_stderr(format_args!(
-        "run this on the new node within an hour; the join token lets one node join and read all data, so keep \
-         it secret (`bbq cluster remove {node}` revokes it):"
+        "run this on the new node within an hour; the join token lets one node join and read all data, so \
+         keep it secret (`bbq cluster remove {node}` revokes it):"
     ));
     let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
     let json = json_object([

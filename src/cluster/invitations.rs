@@ -7,9 +7,6 @@
 //!   after a crash.
 
 use std::sync::Arc;
-use std::time::Duration;
-
-use sha2::{Digest as _, Sha256};
 
 use super::query::{JoinReply, JoinRequest};
 use super::trust::MemberList;
@@ -41,17 +38,18 @@ pub(super) async fn create(cluster: &Cluster) -> Result<proto::InviteNodeRespons
             config.invitations.last().map_or(0, |invitation| invitation.node)
         )));
     }
-    let (node, secret) = (config.next_node_id, rand::random::<[u8; 32]>().to_vec());
+    let node = config.next_node_id;
+    let join_token = JoinToken::generate(config.cluster_id, node);
     let expires_at_ms = now.saturating_add(JOIN_TOKEN_TTL_MS);
-    let invitation = Invitation { node, secret_hash: Sha256::digest(&secret).to_vec(), expires_at_ms };
+    let invitation = Invitation { node, public_key: join_token.public_key(), expires_at_ms };
     let change = InvitationChange { add: Some(invitation.clone()), delete };
     cluster.commit_conf_change(&ConfChange::Invitations(change)).await?;
     let config = cluster.config();
     if !config.invitations.contains(&invitation) {
         return Err(ClusterError::Unavailable(format!("node id {node} was just given out; try again")));
     }
-    let join_token = JoinToken { cluster: config.cluster_id, node, members: config.nodes, secret };
-    let seconds = i64::try_from(Duration::from_millis(expires_at_ms).as_secs()).unwrap_or(i64::MAX);
+    let join_token = JoinToken { members: config.nodes, ..join_token };
+    let seconds = i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX);
     let expires_at = Some(prost_types::Timestamp { seconds, nanos: 0 });
     Ok(proto::InviteNodeResponse { join_token: join_token.to_string(), expires_at, node })
 }
@@ -77,7 +75,7 @@ pub(super) async fn redeem(cluster: Arc<Cluster>, remote: RemoteNode, request: J
     let result = add_node(&cluster, &remote, &request).await;
     let config = cluster.config();
     // With the members, the holder of a valid token can find a leader that joined after it was invited.
-    let may_see_members = result.is_ok() || find_invitation(&config, &request).is_some();
+    let may_see_members = result.is_ok() || find_invitation(&config, &remote.public_key, &request).is_some();
     let members = may_see_members.then_some(MemberList { index: config.index, nodes: config.nodes });
     match result {
         Ok(()) => JoinReply { members, ..JoinReply::default() },
@@ -90,9 +88,14 @@ pub(super) async fn redeem(cluster: Arc<Cluster>, remote: RemoteNode, request: J
     }
 }
 
-fn find_invitation<'a>(config: &'a ClusterConfig, request: &JoinRequest) -> Option<&'a Invitation> {
-    let hash = Sha256::digest(&request.secret).to_vec();
-    config.invitations.iter().find(|it| it.node == request.node && it.secret_hash == hash)
+/// The invitation whose token has signed `request` for the node with `public_key`.
+fn find_invitation<'a>(
+    config: &'a ClusterConfig,
+    public_key: &[u8],
+    request: &JoinRequest,
+) -> Option<&'a Invitation> {
+    let invitation = config.invitations.iter().find(|invitation| invitation.node == request.node)?;
+    JoinToken::verify(&invitation.public_key, public_key, &request.signature).then_some(invitation)
 }
 
 async fn add_node(cluster: &Cluster, remote: &RemoteNode, request: &JoinRequest) -> Result<(), ClusterError> {
@@ -134,7 +137,7 @@ fn check_request(
     if config.nodes.iter().any(|node| node.public_key == public_key) {
         return Ok(None);
     }
-    let invitation = find_invitation(config, request);
+    let invitation = find_invitation(config, public_key, request);
     // A follower may not have applied the invitation yet. If it has seen the id, it has.
     if role == Role::Follower && (invitation.is_some() || request.node >= config.next_node_id) {
         return Err(ClusterError::Unavailable("it is not the leader".into()));
@@ -166,16 +169,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_leader_redeems_a_token_and_only_for_its_id_with_its_secret_in_time() {
+    fn only_the_leader_redeems_a_token_and_only_in_time_for_its_id_and_the_signed_key() {
         let first = Node { id: 1, address: "a:1".into(), public_key: vec![1] };
-        let invitation =
-            Invitation { node: 2, secret_hash: Sha256::digest(b"s").to_vec(), expires_at_ms: 100 };
+        let token = JoinToken::generate(7, 2);
+        let invitation = Invitation { node: 2, public_key: token.public_key(), expires_at_ms: 100 };
         let config = ClusterConfig {
             invitations: vec![invitation],
             next_node_id: 3,
             ..ClusterConfig::new(7, vec![first])
         };
-        let valid = || JoinRequest { node: 2, secret: b"s".to_vec(), address: "b:1".into(), clock_ms: 0 };
+        let valid =
+            || JoinRequest { node: 2, signature: token.sign(&[2]), address: "b:1".into(), clock_ms: 0 };
         let check = |role, request, now_ms| check_request(&config, role, &[2], &request, now_ms);
         let invalid = Err(ClusterError::NotReady(INVALID_TOKEN.into()));
 
@@ -184,7 +188,13 @@ mod tests {
         assert_eq!(check(Role::Leader, JoinRequest { node: 1, ..valid() }, 0), invalid);
         assert_eq!(check(Role::Leader, JoinRequest { node: 3, ..valid() }, 0), invalid);
         for role in [Role::Leader, Role::Follower] {
-            assert_eq!(check(role, JoinRequest { secret: b"guess".to_vec(), ..valid() }, 0), invalid);
+            let signature = JoinToken::generate(7, 2).sign(&[2]);
+            assert_eq!(check(role, JoinRequest { signature, ..valid() }, 0), invalid);
+            assert_eq!(
+                check_request(&config, role, &[66], &valid(), 0),
+                invalid,
+                "replayed with another key"
+            );
             assert_eq!(check_request(&config, role, &[1], &JoinRequest::default(), 0), Ok(None));
         }
         for request in [valid(), JoinRequest { node: 3, ..valid() }] {

@@ -105,8 +105,8 @@ async fn request_join(
     loop {
         let mut failures = Vec::new();
         for member in known.nodes.clone() {
-            let (secret, address) = (token.secret.clone(), own.address.clone());
-            let request = JoinRequest { node: token.node, secret, address, clock_ms: wall_clock().0 };
+            let (signature, address) = (token.sign(&public_key), own.address.clone());
+            let request = JoinRequest { node: token.node, signature, address, clock_ms: wall_clock().0 };
             let query = Query { cluster: token.cluster, index: 0, join: Some(request) };
             let query = Bytes::from(query.encode_to_vec());
             let reply = dialer.query(target(&member), query, CONF_CHANGE_TIMEOUT * 2).await;
@@ -123,8 +123,8 @@ async fn request_join(
         }
         if started.elapsed() >= JOIN_TIMEOUT {
             bail!(
-                "cannot join the cluster, because no leader answered within {} s ({}); check that a majority of \
-                 its nodes is up and reachable, and run the same command again",
+                "cannot join the cluster, because no leader answered within {} s ({}); check that a \
+                 majority of its nodes is up and reachable, and run the same command again",
                 JOIN_TIMEOUT.as_secs(),
                 failures.join("; ")
             );

@@ -2,6 +2,9 @@
 //!
 //! The format is `bbq-join-` followed by unpadded base64url of the protobuf encoding of [`JoinToken`] and
 //! its big-endian CRC-32. The checksum catches tokens that were copied incompletely.
+//!
+//! The secret is an Ed25519 private key, and is never sent: the new node signs its own public key with it. A
+//! member that was removed after the invitation therefore cannot use what the new node tells it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,6 +12,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message as _;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::raft::Node;
 
@@ -23,10 +27,10 @@ pub struct JoinToken {
     /// The id that is reserved for the new node.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The members when the token was created. The new node reveals the secret only to their keys.
+    /// The members when the token was created. The new node authenticates them by their keys.
     #[prost(message, repeated, tag = "3")]
     pub members: Vec<Node>,
-    /// The secret, whose hash is in the cluster configuration.
+    /// The 32 bytes of the secret.
     #[prost(bytes = "vec", tag = "4")]
     pub secret: Vec<u8>,
 }
@@ -38,6 +42,33 @@ pub struct JoinToken {
      `bbq cluster invite` prints a new one"
 )]
 pub struct InvalidJoinToken;
+
+impl JoinToken {
+    /// A token with a new secret, and no members yet.
+    pub(super) fn generate(cluster: u64, node: u64) -> Self {
+        Self { cluster, node, members: Vec::new(), secret: rand::random::<[u8; 32]>().to_vec() }
+    }
+
+    /// `None` if the secret has the wrong length.
+    fn key_pair(&self) -> Option<Ed25519KeyPair> {
+        Ed25519KeyPair::from_seed_unchecked(&self.secret).ok()
+    }
+
+    /// The key with which the cluster verifies [`Self::sign`].
+    pub(super) fn public_key(&self) -> Vec<u8> {
+        self.key_pair().map(|pair| pair.public_key().as_ref().to_vec()).unwrap_or_default()
+    }
+
+    /// The proof that the token's holder wants `node_key` to join.
+    pub(super) fn sign(&self, node_key: &[u8]) -> Vec<u8> {
+        self.key_pair().map(|pair| pair.sign(node_key).as_ref().to_vec()).unwrap_or_default()
+    }
+
+    /// Whether the token with `public_key` made `signature` for `node_key`.
+    pub(super) fn verify(public_key: &[u8], node_key: &[u8], signature: &[u8]) -> bool {
+        UnparsedPublicKey::new(&ED25519, public_key).verify(node_key, signature).is_ok()
+    }
+}
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,7 +90,7 @@ impl FromStr for JoinToken {
         }
         let join_token = Self::decode(bytes).map_err(|_| InvalidJoinToken)?;
         let is_complete =
-            join_token.node != 0 && !join_token.members.is_empty() && !join_token.secret.is_empty();
+            join_token.node != 0 && !join_token.members.is_empty() && join_token.secret.len() == 32;
         is_complete.then_some(join_token).ok_or(InvalidJoinToken)
     }
 }

@@ -262,8 +262,8 @@ impl Members {
         connected
     }
 
-    /// The reply to `remote`, which knows the members as of `index` and asks for this node's list. A node that
-    /// is not a member learns only the index, from which it can tell whether it was removed.
+    /// The reply to `remote`, which knows the members as of `index` and asks for this node's list. A node
+    /// that is not a member learns only the index, from which it can tell whether it was removed.
     pub(super) fn answer(&self, remote: &RemoteNode, index: u64) -> Option<MemberList> {
         let (mut list, is_member) = self.read(|trust| {
             let Membership { members, members_index, .. } = trust.membership();
@@ -320,14 +320,15 @@ impl Members {
         if let Some((a, b)) = trust.contradiction() {
             self.log.warn_rarely(&format!(
                 "nodes {a} and {b} each report that the other was removed, so one of them lies. If this node \
-                 does not catch up, stop the one that `bbq cluster status` does not list, and restart this node"
+                 does not catch up, stop the one that `bbq cluster status` does not list, and restart this \
+                 node"
             ));
         }
         let reporters = trust.removal_reports();
         if !reporters.is_empty() {
             self.log.warn_rarely(&format!(
-                "nodes {reporters:?} report that this node was removed; it exits once a majority of the other \
-                 nodes says so"
+                "nodes {reporters:?} report that this node was removed; it exits once a majority of the \
+                 other nodes says so"
             ));
         }
     }

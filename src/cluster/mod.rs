@@ -368,7 +368,7 @@ impl Cluster {
         }
     }
 
-    /// Passes the members' addresses to the hook that stores them. Nothing waits for this, as the disk may hang.
+    /// Has the hook store the members' addresses. Nothing waits for this, as the disk may hang.
     async fn save_addresses(self: &Arc<Self>, mut config: watch::Receiver<ClusterConfig>) {
         loop {
             let addresses: Vec<_> =

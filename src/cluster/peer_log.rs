@@ -1,4 +1,4 @@
-//! Writes what other nodes do to the log and the audit log: joins, snapshots, refusals, and being unreachable.
+//! Writes what other nodes do to the log and the audit log: joins, snapshots, refusals and outages.
 //!
 //! Invariant: strangers can cause only a bounded number of lines per minute in the log, and per second in the
 //! audit log.

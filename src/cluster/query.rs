@@ -31,9 +31,9 @@ pub(super) struct JoinRequest {
     /// The id that the join token reserves.
     #[prost(uint64, tag = "1")]
     pub(super) node: u64,
-    /// The join token's secret.
+    /// The sender's public key, signed with the join token's secret.
     #[prost(bytes = "vec", tag = "2")]
-    pub(super) secret: Vec<u8>,
+    pub(super) signature: Vec<u8>,
     /// The `host:port` at which the other nodes reach the sender.
     #[prost(string, tag = "3")]
     pub(super) address: String,

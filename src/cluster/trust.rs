@@ -1,7 +1,7 @@
 //! Decides which nodes this node trusts as members. No I/O.
 //!
-//! Normally these are the members in its own committed configuration. That list is out of date if the node was
-//! away, so the node also asks the members that it knows for theirs. One of them may have been removed
+//! Normally these are the members in its own committed configuration. That list is out of date if the node
+//! was away, so the node also asks the members that it knows for theirs. One of them may have been removed
 //! meanwhile, and may lie. Therefore:
 //! - A reported list is used only until the node's own log has caught up with it. It is neither stored nor
 //!   passed on.

@@ -77,9 +77,9 @@ pub struct Invitation {
     /// The id that is reserved for the new node.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// The SHA-256 of the token's secret.
+    /// The Ed25519 public key of the token's secret. It verifies a join, but cannot make one.
     #[prost(bytes = "vec", tag = "2")]
-    pub secret_hash: Vec<u8>,
+    pub public_key: Vec<u8>,
     /// When the token expires, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,

@@ -11,18 +11,11 @@ use tonic::{Request, Response, Status};
 use super::caller::Caller;
 use super::proto;
 use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
-use super::status::InvalidField;
 use crate::reason::Reason;
 
 /// The reason a cluster operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    #[error("{field}: {problem}")]
-    Invalid {
-        /// The protobuf field name.
-        field: &'static str,
-        problem: String,
-    },
     #[error("the cluster has no node {0}; `bbq cluster status` lists the nodes")]
     NoNode(u64),
     /// A precondition is not met. The message names it.
@@ -62,7 +55,6 @@ impl From<ClusterError> for Status {
     fn from(error: ClusterError) -> Self {
         let message = error.to_string();
         match error {
-            ClusterError::Invalid { field, problem } => InvalidField::new(field, problem).into(),
             ClusterError::NoNode(node) => Reason::NodeNotFound.error(message).with("node", node).into(),
             ClusterError::NotReady(_) => Reason::ClusterNotReady.status(message),
             ClusterError::Unavailable(_) => Reason::ClusterBusy.status(message),

@@ -268,7 +268,7 @@ impl GeneratedCertificate {
             }
         }
         write_if_different(&files.ca, &pem::encode_certificates(authority.roots()), PUBLIC_MODE)?;
-        // With a copy of the cluster's key, a directory without `node.json` could serve alone.
+        // With a copy of the cluster's key, a directory without its identity could serve alone.
         if kind == ServerKind::Member && files.ca_key.exists() {
             fs::remove_file(&files.ca_key).map_err(io_error(&files.ca_key))?;
         }
