@@ -37,7 +37,7 @@ pub(super) enum ClusterCommand {
     Invite,
     /// Show the nodes, and how many failures the cluster tolerates
     Status {
-        /// Wait until all nodes are healthy and have what is committed now, and the cluster tolerates a failure
+        /// Wait until all nodes are healthy and have what is committed now, and one of them may fail
         #[arg(long)]
         wait: bool,
         /// Stop waiting after this time [default: never]

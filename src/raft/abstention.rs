@@ -33,8 +33,8 @@ impl Abstention {
     }
 
     pub(super) fn floor(&self) -> LogId {
- self.floor
-}
+        self.floor
+    }
 
     pub(super) fn nonce(&self) -> u64 {
         self.nonce

@@ -101,7 +101,11 @@ pub(crate) struct StatePublishers {
 
 impl Default for StatePublishers {
     fn default() -> Self {
-        Self { config: watch::Sender::default(), sync_state: watch::Sender::new(SyncState::CaughtUp), is_disk_stalled: watch::Sender::default() }
+        Self {
+            config: watch::Sender::default(),
+            sync_state: watch::Sender::new(SyncState::CaughtUp),
+            is_disk_stalled: watch::Sender::default(),
+        }
     }
 }
 
@@ -245,7 +249,9 @@ impl RaftDriver {
         self.stall_detector.tick(self.disk_progress(replica));
         let disk_health = self.stall_detector.health();
         let is_stalled = disk_health == DiskHealth::Stalled;
-        self.publishers.is_disk_stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);
+        self.publishers
+            .is_disk_stalled
+            .send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);
         if self.node.is_some() {
             // A busy node must not time out on heartbeats that have arrived.
             self.step_waiting_messages();

@@ -71,7 +71,10 @@ impl Fetcher {
         // A request for the entry after a batch means that the batch has been sent.
         self.batches.retain(|batch| offset_in(batch) != Some(batch.len()));
         let found = self.batches.iter().find_map(|batch| batch.get(offset_in(batch)?..));
-        if found.is_none() && !range.is_empty() && self.reading.len() < BATCHES_MAX && self.reading.insert(from)
+        if found.is_none()
+            && !range.is_empty()
+            && self.reading.len() < BATCHES_MAX
+            && self.reading.insert(from)
         {
             let generation = self.generation;
             self.worker.submit(move |reader| {

@@ -1,7 +1,7 @@
 //! The raft-rs [`Storage`]. It answers from memory and never waits for the disk.
 //!
-//! raft-rs panics on most storage errors, and its calls run on the task that sends heartbeats. So the terms of
-//! all entries are kept in memory, and so are recent entries. Older entries are needed in two cases:
+//! raft-rs panics on most storage errors, and its calls run on the task that sends heartbeats. So the terms
+//! of all entries are kept in memory, and so are recent entries. Older entries are needed in two cases:
 //! - To send them to a follower. They are read in the background, and raft-rs is told to try again later.
 //! - To find configuration changes among the committed entries. Those changes stay in memory until they are
 //!   applied, and the entries between them are returned without their commands, which were applied on append.

@@ -19,8 +19,11 @@ impl Version {
     /// The version of this binary.
     #[must_use]
     pub fn current() -> Self {
-        let parts =
-            [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
+        let parts = [
+            env!("CARGO_PKG_VERSION_MAJOR"),
+            env!("CARGO_PKG_VERSION_MINOR"),
+            env!("CARGO_PKG_VERSION_PATCH"),
+        ];
         Self(parts.map(|part| part.parse().unwrap_or(u16::MAX)))
     }
 
@@ -266,8 +269,8 @@ impl RaftMessage {
         let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
         if wire.probe.is_none() {
- message.set_msg_type(peer_message_type(wire.kind)?);
-}
+            message.set_msg_type(peer_message_type(wire.kind)?);
+        }
         (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
         (message.log_term, message.index) = (wire.log_term, wire.index);
         (message.commit, message.commit_term) = (wire.commit, wire.commit_term);
@@ -293,7 +296,12 @@ impl RaftMessage {
             version: Version::from_wire(wire.version),
         };
         let is_valid = wire.probe.is_some() || is_well_formed(&message);
-        is_valid.then_some(Self { message, report, leader_time: Timestamp(wire.leader_time), probe: wire.probe })
+        is_valid.then_some(Self {
+            message,
+            report,
+            leader_time: Timestamp(wire.leader_time),
+            probe: wire.probe,
+        })
     }
 }
 
@@ -350,16 +358,29 @@ mod tests {
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
-        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9, disk_health: DiskHealth::Stalled, version: Version([1, 20, 300]) };
+        let report = NodeReport {
+            feature_version: 3,
+            disk_low: true,
+            disk_free: 9,
+            disk_health: DiskHealth::Stalled,
+            version: Version([1, 20, 300]),
+        };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
 
-        let mut message = Message { to: 1, from: 2, term: 3, reject: true, reject_hint: 4, ..Message::default() };
+        let mut message =
+            Message { to: 1, from: 2, term: 3, reject: true, reject_hint: 4, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
-        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9, disk_health: DiskHealth::Stalled, version: Version([1, 20, 300]) };
+        let report = NodeReport {
+            feature_version: 3,
+            disk_low: true,
+            disk_free: 9,
+            disk_health: DiskHealth::Stalled,
+            version: Version([1, 20, 300]),
+        };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
     }
@@ -369,7 +390,8 @@ mod tests {
         let decodes = |ids: &[(u64, u64)]| {
             let mut message = Message { term: 3, log_term: 2, index: 7, ..Message::default() };
             message.set_msg_type(MessageType::MsgAppend);
-            message.entries = ids.iter().map(|&(term, index)| Entry { term, index, ..Entry::default() }).collect();
+            message.entries =
+                ids.iter().map(|&(term, index)| Entry { term, index, ..Entry::default() }).collect();
             RaftMessage::decode(RaftMessage::new(message, NodeReport::default()).encode().into()).is_some()
         };
         assert!(decodes(&[(2, 8), (3, 9)]));

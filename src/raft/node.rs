@@ -296,19 +296,26 @@ impl RaftNode {
             MessageType::MsgUnreachable => false,
             // The node must learn of a new leader, to forward calls to it.
             MessageType::MsgHeartbeat => {
-                is_stalled && (message.term, message.from) == (raft.term, raft.leader_id)
+                let is_news =
+                    message.term > raft.term || message.term == raft.term && message.from != raft.leader_id;
+                is_stalled && !is_news
             }
             MessageType::MsgAppend => is_stalled || self.raft.store().is_full(),
             _ => is_stalled,
         }
     }
 
-    /// Answers a heartbeat that was shed, so that the leader receives this node's report. Raft recovers from the
-    /// loss of any other message.
+    /// Answers a heartbeat that was shed, so that the leader receives this node's report. Raft recovers from
+    /// the loss of any other message.
     fn answer_without_disk(&mut self, mut message: Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
-            let (from, to, term, context) = (self.id(), message.from, message.term, message.take_context());
-            let mut response = Message { from, to, term, context, ..Message::default() };
+            // A later term deposes the leader, which is pointless unless it is durable.
+            let term = if self.state_writer.is_saving_vote() { message.term } else { self.term() };
+            let mut response = Message { from: self.id(), to: message.from, term, ..Message::default() };
+            // The context confirms a read, which only the leader of the latest term may serve.
+            if message.term == self.term() {
+                response.context = message.take_context();
+            }
             response.set_msg_type(MessageType::MsgHeartbeatResponse);
             self.outgoing.push_sendable(vec![response]);
         }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
 use bbq_store::{
-    EntryBuilder, Journal, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
-    drop_in_background,
+    EntryBuilder, Journal, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry, Snapshot, Store,
+    StoreEvent, drop_in_background,
 };
 use bbq_types::{Change, LogId, Timestamp, TokenRows};
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Detects a stalled disk: one that has had writes pending for a while, and has finished none of them.
 //!
-//! Time is counted in ticks. A process that was paused gets one tick for the whole pause, so it does not blame
-//! its disk. A disk that nothing is written to is never found stalled.
+//! Time is counted in ticks. A process that was paused gets one tick for the whole pause, so it does not
+//! blame its disk. A disk that nothing is written to is never found stalled.
 
 /// The journal, the vote or the configuration has stalled after this many ticks without progress.
 const STALL_TICKS: u32 = 25;
@@ -67,8 +67,11 @@ impl StallDetector {
 
     /// Updates the health, and logs when a stall begins or ends.
     pub(super) fn tick(&mut self, progress: DiskProgress) {
-        let checkpoint_ticks_max =
-            if progress.is_checkpoint_blocking { BLOCKING_CHECKPOINT_STALL_TICKS } else { CHECKPOINT_STALL_TICKS };
+        let checkpoint_ticks_max = if progress.is_checkpoint_blocking {
+            BLOCKING_CHECKPOINT_STALL_TICKS
+        } else {
+            CHECKPOINT_STALL_TICKS
+        };
         let writes = [
             ("journal", self.journal.tick(progress.journal) >= STALL_TICKS),
             ("vote or configuration", self.raft_state.tick(progress.raft_state) >= STALL_TICKS),
@@ -84,7 +87,8 @@ impl StallDetector {
                 );
                 record_metric(DiskHealth::Stalled);
             }
-            (self.stalled_ticks, self.recovery_ticks) = (self.stalled_ticks.saturating_add(1), RECOVERY_TICKS);
+            (self.stalled_ticks, self.recovery_ticks) =
+                (self.stalled_ticks.saturating_add(1), RECOVERY_TICKS);
         } else {
             if self.stalled_ticks > 0 {
                 tracing::info!("the disk completes writes again");

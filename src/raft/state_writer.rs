@@ -98,7 +98,9 @@ impl StateWriter {
     /// Whether `message` promises nothing that a pending write has yet to make durable.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         match message.get_msg_type() {
-            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse | MessageType::MsgTimeoutNow => true,
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse | MessageType::MsgTimeoutNow => {
+                true
+            }
             // A leader that forgot its term in a crash could send other entries in the same term.
             MessageType::MsgAppend => !self.is_saving_vote(),
             _ => self.is_idle(),

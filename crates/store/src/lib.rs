@@ -41,8 +41,8 @@ pub use encoding::entry::EntryBuilder;
 pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use journal::{
-    CatchUpReader, EntryBatch, ClusterConfigFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote,
-    VoteFile,
+    CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,
+    ReplayEntry, TornTail, Vote, VoteFile,
 };
 pub use memtable::drop_in_background;
 pub use mirrored::{BadCopy, MirroredFile, MirroredValue};

@@ -450,6 +450,24 @@ async fn a_leader_whose_disk_hangs_becomes_a_follower_and_takes_no_entries_until
     cluster.stop().await;
 }
 
+/// Its disk had nothing to write, so nobody knew. It begins a new term that it cannot save.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_a_node_whose_disk_hangs_fails_and_reveals_the_stall() {
+    let mut cluster = Cluster::new(3);
+    let queue = cluster.create_queue().await;
+    let (leader, _) = cluster.leader().await;
+    let hung = leader % 3 + 1;
+    let frozen = cluster.disks[position(hung)].freeze();
+    let commands = &cluster.members[position(leader)].as_ref().unwrap().node.commands;
+    commands.send(NodeCommand::TransferLeader(Some(hung))).ok().unwrap();
+    cluster.publish(&queue, 1).await;
+    cluster.until_status(|status| status.node(hung).unwrap().report.disk_health == DiskHealth::Stalled).await;
+    cluster.publish(&queue, 1).await;
+    drop(frozen);
+    cluster.until_replicated().await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_stays_where_it_is_when_all_disks_hang_at_once() {
     let mut cluster = Cluster::new(3);

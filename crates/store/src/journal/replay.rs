@@ -22,7 +22,7 @@ use crate::error::Context as _;
 /// The size of the read buffer, and so the most that is read beyond the last record that is needed.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Where a record starts. Records are never overwritten, so a position is valid as long as its segment exists.
+/// Where a record starts. Records are never overwritten, so a position lasts as long as its segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     segment: segment::SegmentName,
@@ -247,7 +247,11 @@ impl fmt::Debug for SegmentReader {
 }
 
 /// Reads the header of a segment that holds durable entries, or is the oldest.
-fn read_header(disk: &dyn Disk, name: segment::SegmentName, path: &Path) -> io::Result<segment::SegmentHeader> {
+fn read_header(
+    disk: &dyn Disk,
+    name: segment::SegmentName,
+    path: &Path,
+) -> io::Result<segment::SegmentHeader> {
     let header = segment::SegmentHeader::read(disk, path)?.filter(|header| header.name == name);
     let reason = || format!("the header of {} is damaged", path.display());
     header.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, reason()))
