@@ -147,6 +147,14 @@ impl Cluster {
         }
     }
 
+    /// The error message for calls while this node is being repaired.
+    fn repair_message(&self, cause: Cause) -> String {
+        let Some(membership) = self.peers.members.membership() else {
+            return "this node is reloading its data; try again in a moment".into();
+        };
+        outage::explain_repair(cause, &membership, &self.repair_requests.recent())
+    }
+
     /// Subscribes to changes of the route, which says where calls are handled.
     #[must_use]
     pub fn route(&self) -> watch::Receiver<Route> {
@@ -224,7 +232,7 @@ impl Cluster {
 
     /// Repairs the node, and refuses calls meanwhile. Returns `None` if the server is stopping.
     async fn run_repair(&self, repair: Repair) -> anyhow::Result<Option<Startup>> {
-        self.set_route(Route::Repairing(outage::explain_repair(&repair).into()));
+        self.set_route(Route::Repairing(repair.cause));
         raft::record_absence();
         let repaired = self.stopping.run_until_cancelled(repair.run(&self.context, &self.peers)).await;
         repaired.transpose()

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::repair::{Cause, Repair};
-use crate::raft::ClusterStatus;
+use super::membership::Membership;
+use super::repair::Cause;
+use crate::raft::{ClusterStatus, Node};
 
 /// How long a node counts as waiting for a repair after it last asked for a snapshot.
 const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
@@ -59,15 +60,22 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
 }
 
 /// Why a node that is being repaired refuses calls. Callers are not authenticated yet, so the text names no
-/// files.
-pub(super) fn explain_repair(repair: &Repair) -> String {
-    let problem = match repair.cause {
+/// files. `repairing` lists the other members that are waiting for a repair.
+pub(super) fn explain_repair(cause: Cause, membership: &Membership, repairing: &[u64]) -> String {
+    let problem = match cause {
         Cause::NoData => "has no data yet",
         Cause::Damage => "found its data damaged (see its log)",
         Cause::Divergence => "has confirmed entries that the leader lacks (see its log)",
     };
+    let describe = |node: &Node| {
+        let state = if repairing.contains(&node.id) { ", which has no usable data either" } else { "" };
+        format!("node {} ({}){state}", node.id, node.address)
+    };
     format!(
-        "this node {problem}, and is waiting for a snapshot; try another node. The repair needs a majority of \
-         the nodes without this one, so start those that are down. {FORCE_NEW_ADVICE}"
+        "node {} ({}) {problem}, and is waiting for a snapshot; try another node. The repair needs a \
+         majority without this node. The others are: {}. Start those that are down. {FORCE_NEW_ADVICE}",
+        membership.node,
+        membership.address,
+        membership.peers().map(describe).collect::<Vec<_>>().join("; ")
     )
 }

@@ -16,9 +16,9 @@ use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
-use super::Cluster;
 use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
+use super::{Cause, Cluster};
 use crate::body::Guarded;
 use crate::service::status::no_leader;
 use crate::transport::{PeerInfo, Transport, origin};
@@ -44,8 +44,8 @@ pub enum Route {
     NoLeader,
     /// This node was the leader, and does not know its successor yet.
     Deposed,
-    /// This node has no usable data. The text says so to callers.
-    Repairing(Arc<str>),
+    /// This node has no usable data.
+    Repairing(Cause),
     /// Another node is the leader.
     Forward(Arc<Forwarder>),
     /// This node is the leader.
@@ -88,7 +88,9 @@ impl Router {
                 Route::Forward(forwarder) if !is_forwarded => {
                     return forwarder.send(&self.cluster.authenticator, request).await;
                 }
-                Route::Repairing(message) => return retry_elsewhere_response(&no_leader(&message)),
+                Route::Repairing(cause) => {
+                    return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
+                }
                 // Another node forwarded the call here by mistake. It is about to learn of the new leader, so
                 // the client's retry succeeds.
                 Route::Forward(_) => {

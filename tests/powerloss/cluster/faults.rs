@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::machines::{Lookups, Machines};
 use super::probe::Probe;
@@ -165,7 +165,8 @@ impl Round<'_> {
                 self.kill(&majority).await;
                 self.pause(1500).await;
                 self.restart(&majority[..1]).await;
-                self.hold().await;
+                self.until_confirmed_unless_torn().await;
+                self.pause(1000).await;
                 self.restart(&majority[1..]).await;
             }
             ClusterFault::AllKilled => {
@@ -269,6 +270,13 @@ impl Round<'_> {
         self.probe.until_confirmed().await;
         let max_ms = if self.rng.random_ratio(1, 4) { 4000 } else { 1000 };
         self.pause(max_ms).await;
+    }
+
+    /// A kill can tear the node's last write. It then waits for all other nodes, not just for a majority.
+    async fn until_confirmed_unless_torn(&self) {
+        let (now, server) = (Instant::now(), self.machines.node(self.node));
+        let is_over = || self.probe.has_confirmed_since(now) || server.log().contains("incomplete tail");
+        eventually("a publish is confirmed", async || is_over().then_some(())).await;
     }
 
     fn partition(&self, fault: ClusterFault) {

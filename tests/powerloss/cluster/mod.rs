@@ -102,7 +102,7 @@ fn settings(seed: u64) -> Vec<&'static str> {
     let journal = if (seed / 2).is_multiple_of(2) {
         ["store.segment_bytes=65536", "store.journal_keep_bytes=0"]
     } else {
-        ["store.segment_bytes=8388608", "store.journal_keep_bytes=134217728"]
+        ["store.segment_bytes=2097152", "store.journal_keep_bytes=134217728"]
     };
     [&["store.checkpoint_interval_ms=200", "store.reserve_bytes=1048576"], &journal[..]].concat()
 }
