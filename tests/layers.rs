@@ -33,7 +33,10 @@ const LAYERS: [(&str, &[&str]); 15] = [
             "transport",
         ],
     ),
-    ("server", &["broker", "cluster", "config", "middleware", "service", "telemetry", "transport", "web"]),
+    (
+        "server",
+        &["broker", "cluster", "config", "middleware", "raft", "service", "telemetry", "transport", "web"],
+    ),
     ("cli", &["config", "server"]),
 ];
 

@@ -442,8 +442,8 @@ pub(super) fn handle_store_event(
         gauges::record_damage();
         tracing::error!(
             "{error}. No other node has this data. The server keeps running, but stops when it needs the \
-             data, and may not start again. Check the disk, and try `bbq backup` now; if that fails, move the \
-             messages to another server, or go back to the last backup"
+             data, and may not start again. Check the disk, and try `bbq backup` now; if that fails, move \
+             the messages to another server, or go back to the last backup"
         );
     }
     gauges::record_store_event(event);

@@ -208,8 +208,8 @@ impl Cluster {
         self.send_command(NodeCommand::Stop);
     }
 
-    /// Runs the node until [`Cluster::stop`]. Restarts it from a snapshot whenever it is too far behind, or its
-    /// data is damaged.
+    /// Runs the node until [`Cluster::stop`]. Restarts it from a snapshot whenever it is too far behind, or
+    /// its data is damaged.
     ///
     /// # Errors
     /// If the store or Raft fails, or the node was removed from the cluster.

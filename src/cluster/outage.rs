@@ -14,8 +14,8 @@ use crate::raft::{ClusterStatus, Node};
 const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
 
 /// The command that ends a wait for nodes that will never return.
-const FORCE_NEW_ADVICE: &str = "If they are lost for good, `bbq cluster force-new DIR` makes a stopped node a \
-    one-node cluster, at the risk of losing confirmed messages";
+const FORCE_NEW_ADVICE: &str = "If they are lost for good, `bbq cluster force-new DIR` makes a stopped node \
+    a one-node cluster, at the risk of losing confirmed messages";
 
 /// When each member last said that it has no usable data. Such a member sends no Raft messages.
 #[derive(Default)]

@@ -297,21 +297,22 @@ fn count_lost_directories(root: &Path) {
     metrics::gauge!("bbq_cluster_lost_data_directories").set(lost as f64);
 }
 
+fn review_old_files(root: &Path) {
+    count_lost_directories(root);
+    let damaged = root.join(DAMAGED_DIRECTORY);
+    let free = rustix::fs::statvfs(root).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+    if free.is_ok_and(|free| disk_usage(&damaged) > free) && fs::remove_dir_all(&damaged).is_ok() {
+        tracing::warn!(directory = %damaged.display(), "deleted old damaged files to free disk space");
+    }
+}
+
 /// Keeps the alert about lost entries current, and deletes damaged files once they take more space than is
 /// free. Never returns. Must not run during a repair.
 pub(super) async fn watch_old_files(root: PathBuf) {
     metrics::counter!("bbq_cluster_repairs_total").increment(0);
     loop {
         let root = root.clone();
-        _ = spawn_blocking(move || {
-            count_lost_directories(&root);
-            let damaged = root.join(DAMAGED_DIRECTORY);
-            let free = rustix::fs::statvfs(&root).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-            if disk_usage(&damaged) > free && fs::remove_dir_all(&damaged).is_ok() {
-                tracing::warn!(directory = %damaged.display(), "deleted old damaged files to free disk space");
-            }
-        })
-        .await;
+        _ = spawn_blocking(move || review_old_files(&root)).await;
         sleep(UPKEEP_INTERVAL).await;
     }
 }

@@ -241,8 +241,8 @@ impl Snapshot {
         Ok(Installed(leader_connection))
     }
 
-    /// Installs the snapshot unless the journal, which ends at `last_index`, already reaches it. The node would
-    /// then lose entries that it has acknowledged.
+    /// Installs the snapshot unless the journal, which ends at `last_index`, already reaches it. The node
+    /// would then lose entries that it has acknowledged.
     pub(super) async fn install_if_after(
         self,
         last_index: u64,
@@ -267,7 +267,8 @@ impl Installed {
         if let Startup::Recovered(started) = &startup {
             let mut sync_state = started.1.sync_state.clone();
             tokio::spawn(async move {
-                // The wait also ends if the node stops. Closing the connection lets the leader purge its journal.
+                // The wait also ends if the node stops. Closing the connection lets the leader purge its
+                // journal.
                 _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
                 drop(self.0);
             });

@@ -2,9 +2,9 @@
 //!
 //! A torn last write and a damaged last record look the same, but only the second may have been acknowledged
 //! (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, section 3.3). Raft's
-//! election restriction (§5.4.1) relies on every voter knowing what it has acknowledged. Such a node therefore
-//! asks its peers where their logs end, and takes part in an election only if no voter has a better log than
-//! the candidate. After a power cut of all nodes, that is so as soon as all are back.
+//! election restriction (§5.4.1) relies on every voter knowing what it has acknowledged. Such a node
+//! therefore asks its peers where their logs end, and takes part in an election only if no voter has a better
+//! log than the candidate. After a power cut of all nodes, that is so as soon as all are back.
 //!
 //! The doubt ends when the node has everything that a leader had after the node's start.
 

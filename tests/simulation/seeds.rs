@@ -147,8 +147,9 @@ fn raft_keeps_acknowledged_entries_under_faults() {
             sum.repaired += stats.repaired;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
-        let enough =
-            sum.acknowledged.min(sum.read) > 100 * rounds && sum.elections.min(sum.rebuilt) > 2 * rounds && sum.repaired > 0;
+        let enough = sum.acknowledged.min(sum.read) > 100 * rounds
+            && sum.elections.min(sum.rebuilt) > 2 * rounds
+            && sum.repaired > 0;
         assert!(rounds < 5 || enough, "too little happened: {sum:?}");
     }
 }
@@ -158,7 +159,8 @@ fn planted_raft_bugs_are_caught() {
     let early_acks = RaftBugs { early_acks: true, ..RaftBugs::default() };
     let no_sync = RaftBugs { bug: Some(Bug::NoJournalSync), ..RaftBugs::default() };
     let skip_read_index = RaftBugs { skip_read_index: true, ..RaftBugs::default() };
-    let [trusts_tail, skips_reset] = [RepairBug::TrustsTail, RepairBug::SkipsReset].map(|bug| RaftBugs { repair: Some(bug), ..RaftBugs::default() });
+    let [trusts_tail, skips_reset] = [RepairBug::TrustsTail, RepairBug::SkipsReset]
+        .map(|bug| RaftBugs { repair: Some(bug), ..RaftBugs::default() });
     for bugs in [early_acks, no_sync, skip_read_index, trusts_tail, skips_reset] {
         let is_caught = |seed: &u64| {
             // An assertion in raft-rs counts too.

@@ -41,7 +41,8 @@ impl Image {
     pub fn damage(&mut self, damage: Damage, rng: &mut SmallRng) {
         let in_tail = matches!(damage, Damage::FlipInTail | Damage::ZeroTail);
         let is_target = |path: &&PathBuf| {
-            path.starts_with(JOURNAL) && (!in_tail || path.extension().is_some_and(|extension| extension == "seg"))
+            path.starts_with(JOURNAL)
+                && (!in_tail || path.extension().is_some_and(|extension| extension == "seg"))
         };
         let paths: Vec<_> = self.names.keys().filter(is_target).cloned().collect();
         let Some(last) = paths.len().checked_sub(1) else { return };

@@ -1,7 +1,7 @@
 //! Scrubs `FORMAT` and the mirrored files, such as the vote and the node's identity.
 //!
-//! A mirrored file is recognized by having been valid once, so an operator's own files raise no alarm. One bad
-//! copy is not damage: the next write or the next start rewrites it.
+//! A mirrored file is recognized by having been valid once, so an operator's own files raise no alarm. One
+//! bad copy is not damage: the next write or the next start rewrites it.
 
 use std::collections::BTreeSet;
 use std::fs;

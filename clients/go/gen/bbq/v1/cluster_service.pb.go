@@ -120,9 +120,13 @@ type GetClusterResponse struct {
 	// All nodes, ordered by ID. Empty for a standalone server.
 	Nodes []*ClusterNode `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// The Raft commit index: the last journal entry stored on a majority.
-	CommitIndex   uint64 `protobuf:"varint,2,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CommitIndex uint64 `protobuf:"varint,2,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
+	// True if the disk of the leader, or of the standalone server, has stopped completing writes.
+	DiskStalled bool `protobuf:"varint,3,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
+	// True between the two steps of RotateCa.
+	CaRotationInProgress bool `protobuf:"varint,4,opt,name=ca_rotation_in_progress,json=caRotationInProgress,proto3" json:"ca_rotation_in_progress,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
@@ -169,6 +173,20 @@ func (x *GetClusterResponse) GetCommitIndex() uint64 {
 	return 0
 }
 
+func (x *GetClusterResponse) GetDiskStalled() bool {
+	if x != nil {
+		return x.DiskStalled
+	}
+	return false
+}
+
+func (x *GetClusterResponse) GetCaRotationInProgress() bool {
+	if x != nil {
+		return x.CaRotationInProgress
+	}
+	return false
+}
+
 // A member of the cluster.
 type ClusterNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -185,7 +203,13 @@ type ClusterNode struct {
 	// The free disk space that the node last reported, in bytes. 0 if unknown.
 	DiskFreeBytes uint64 `protobuf:"varint,6,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
 	// True if the node's disk is nearly full.
-	DiskLow       bool `protobuf:"varint,7,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
+	DiskLow bool `protobuf:"varint,7,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
+	// True if the node last reported that its disk has stopped completing writes.
+	DiskStalled bool `protobuf:"varint,8,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
+	// True if the node lacks entries that were committed more than about a second ago.
+	CatchingUp bool `protobuf:"varint,9,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`
+	// The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node.
+	Version       string `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -269,6 +293,27 @@ func (x *ClusterNode) GetDiskLow() bool {
 	return false
 }
 
+func (x *ClusterNode) GetDiskStalled() bool {
+	if x != nil {
+		return x.DiskStalled
+	}
+	return false
+}
+
+func (x *ClusterNode) GetCatchingUp() bool {
+	if x != nil {
+		return x.CatchingUp
+	}
+	return false
+}
+
+func (x *ClusterNode) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
 type InviteNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -307,11 +352,11 @@ func (*InviteNodeRequest) Descriptor() ([]byte, []int) {
 
 type InviteNodeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret.
+	// The argument for `bbq serve --join`. It lets one node join and read all data, so keep it secret.
 	JoinToken string `protobuf:"bytes,1,opt,name=join_token,json=joinToken,proto3" json:"join_token,omitempty"`
 	// When the join token expires: one hour after its creation.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// The ID that the new node will receive, unless another node joins first.
+	// The ID that is reserved for the new node.
 	Node          uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -530,32 +575,28 @@ func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{8}
 }
 
-type JoinClusterRequest struct {
+type RotateCaRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The `host:port` at which clients and other nodes reach the new node.
-	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
-	// Additional subject alternative names for the node's certificate.
-	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
-	// The new node's current time, which the leader uses to detect clock skew.
-	Clock         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=clock,proto3" json:"clock,omitempty"`
+	// False begins a rotation, and true finishes it.
+	Finish        bool `protobuf:"varint,1,opt,name=finish,proto3" json:"finish,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *JoinClusterRequest) Reset() {
-	*x = JoinClusterRequest{}
+func (x *RotateCaRequest) Reset() {
+	*x = RotateCaRequest{}
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *JoinClusterRequest) String() string {
+func (x *RotateCaRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*JoinClusterRequest) ProtoMessage() {}
+func (*RotateCaRequest) ProtoMessage() {}
 
-func (x *JoinClusterRequest) ProtoReflect() protoreflect.Message {
+func (x *RotateCaRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -567,66 +608,40 @@ func (x *JoinClusterRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use JoinClusterRequest.ProtoReflect.Descriptor instead.
-func (*JoinClusterRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use RotateCaRequest.ProtoReflect.Descriptor instead.
+func (*RotateCaRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *JoinClusterRequest) GetAddress() string {
+func (x *RotateCaRequest) GetFinish() bool {
 	if x != nil {
-		return x.Address
+		return x.Finish
 	}
-	return ""
+	return false
 }
 
-func (x *JoinClusterRequest) GetNames() []string {
-	if x != nil {
-		return x.Names
-	}
-	return nil
-}
-
-func (x *JoinClusterRequest) GetClock() *timestamppb.Timestamp {
-	if x != nil {
-		return x.Clock
-	}
-	return nil
-}
-
-type JoinClusterResponse struct {
+type RotateCaResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster ID.
-	Cluster uint64 `protobuf:"varint,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// The ID assigned to the new node.
-	Node uint64 `protobuf:"varint,2,opt,name=node,proto3" json:"node,omitempty"`
-	// The addresses of the other nodes.
-	Addresses []string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	// The certificate of the cluster's CA, which signs all node certificates, in PEM format.
-	Ca string `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`
-	// The CA's private key, in PEM format.
-	CaKey string `protobuf:"bytes,5,opt,name=ca_key,json=caKey,proto3" json:"ca_key,omitempty"`
-	// The new node's certificate, in PEM format.
-	Certificate string `protobuf:"bytes,6,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// The new node's private key, in PEM format.
-	Key           string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
+	// The new root certificate, which clients must trust, in PEM format.
+	Ca            string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *JoinClusterResponse) Reset() {
-	*x = JoinClusterResponse{}
+func (x *RotateCaResponse) Reset() {
+	*x = RotateCaResponse{}
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *JoinClusterResponse) String() string {
+func (x *RotateCaResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*JoinClusterResponse) ProtoMessage() {}
+func (*RotateCaResponse) ProtoMessage() {}
 
-func (x *JoinClusterResponse) ProtoReflect() protoreflect.Message {
+func (x *RotateCaResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -638,56 +653,14 @@ func (x *JoinClusterResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use JoinClusterResponse.ProtoReflect.Descriptor instead.
-func (*JoinClusterResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use RotateCaResponse.ProtoReflect.Descriptor instead.
+func (*RotateCaResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *JoinClusterResponse) GetCluster() uint64 {
-	if x != nil {
-		return x.Cluster
-	}
-	return 0
-}
-
-func (x *JoinClusterResponse) GetNode() uint64 {
-	if x != nil {
-		return x.Node
-	}
-	return 0
-}
-
-func (x *JoinClusterResponse) GetAddresses() []string {
-	if x != nil {
-		return x.Addresses
-	}
-	return nil
-}
-
-func (x *JoinClusterResponse) GetCa() string {
+func (x *RotateCaResponse) GetCa() string {
 	if x != nil {
 		return x.Ca
-	}
-	return ""
-}
-
-func (x *JoinClusterResponse) GetCaKey() string {
-	if x != nil {
-		return x.CaKey
-	}
-	return ""
-}
-
-func (x *JoinClusterResponse) GetCertificate() string {
-	if x != nil {
-		return x.Certificate
-	}
-	return ""
-}
-
-func (x *JoinClusterResponse) GetKey() string {
-	if x != nil {
-		return x.Key
 	}
 	return ""
 }
@@ -697,10 +670,12 @@ var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x13\n" +
-	"\x11GetClusterRequest\"b\n" +
+	"\x11GetClusterRequest\"\xbc\x01\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
-	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\"\xdf\x01\n" +
+	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
+	"\fdisk_stalled\x18\x03 \x01(\bR\vdiskStalled\x125\n" +
+	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xbd\x02\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -709,7 +684,12 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\vmatch_index\x18\x05 \x01(\x04R\n" +
 	"matchIndex\x12&\n" +
 	"\x0fdisk_free_bytes\x18\x06 \x01(\x04R\rdiskFreeBytes\x12\x19\n" +
-	"\bdisk_low\x18\a \x01(\bR\adiskLow\"\x13\n" +
+	"\bdisk_low\x18\a \x01(\bR\adiskLow\x12!\n" +
+	"\fdisk_stalled\x18\b \x01(\bR\vdiskStalled\x12\x1f\n" +
+	"\vcatching_up\x18\t \x01(\bR\n" +
+	"catchingUp\x12\x18\n" +
+	"\aversion\x18\n" +
+	" \x01(\tR\aversion\"\x13\n" +
 	"\x11InviteNodeRequest\"\x82\x01\n" +
 	"\x12InviteNodeResponse\x12\x1d\n" +
 	"\n" +
@@ -722,24 +702,16 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x16TransferLeaderResponse\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
-	"\x12RemoveNodeResponse\"v\n" +
-	"\x12JoinClusterRequest\x12\x18\n" +
-	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x14\n" +
-	"\x05names\x18\x02 \x03(\tR\x05names\x120\n" +
-	"\x05clock\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\"\xbc\x01\n" +
-	"\x13JoinClusterResponse\x12\x18\n" +
-	"\acluster\x18\x01 \x01(\x04R\acluster\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\x04R\x04node\x12\x1c\n" +
-	"\taddresses\x18\x03 \x03(\tR\taddresses\x12\x0e\n" +
-	"\x02ca\x18\x04 \x01(\tR\x02ca\x12\x15\n" +
-	"\x06ca_key\x18\x05 \x01(\tR\x05caKey\x12 \n" +
-	"\vcertificate\x18\x06 \x01(\tR\vcertificate\x12\x10\n" +
-	"\x03key\x18\a \x01(\tR\x03key*j\n" +
+	"\x12RemoveNodeResponse\")\n" +
+	"\x0fRotateCaRequest\x12\x16\n" +
+	"\x06finish\x18\x01 \x01(\bR\x06finish\"\"\n" +
+	"\x10RotateCaResponse\x12\x0e\n" +
+	"\x02ca\x18\x01 \x01(\tR\x02ca*j\n" +
 	"\bNodeRole\x12\x19\n" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +
 	"\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n" +
-	"\x11NODE_ROLE_LEARNER\x10\x032\xfd\x02\n" +
+	"\x11NODE_ROLE_LEARNER\x10\x032\xf4\x02\n" +
 	"\x0eClusterService\x12H\n" +
 	"\n" +
 	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12C\n" +
@@ -747,8 +719,8 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"InviteNode\x12\x19.bbq.v1.InviteNodeRequest\x1a\x1a.bbq.v1.InviteNodeResponse\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
-	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12F\n" +
-	"\vJoinCluster\x12\x1a.bbq.v1.JoinClusterRequest\x1a\x1b.bbq.v1.JoinClusterResponseBE\n" +
+	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12=\n" +
+	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponseBE\n" +
 	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
@@ -776,30 +748,29 @@ var file_bbq_v1_cluster_service_proto_goTypes = []any{
 	(*TransferLeaderResponse)(nil), // 7: bbq.v1.TransferLeaderResponse
 	(*RemoveNodeRequest)(nil),      // 8: bbq.v1.RemoveNodeRequest
 	(*RemoveNodeResponse)(nil),     // 9: bbq.v1.RemoveNodeResponse
-	(*JoinClusterRequest)(nil),     // 10: bbq.v1.JoinClusterRequest
-	(*JoinClusterResponse)(nil),    // 11: bbq.v1.JoinClusterResponse
+	(*RotateCaRequest)(nil),        // 10: bbq.v1.RotateCaRequest
+	(*RotateCaResponse)(nil),       // 11: bbq.v1.RotateCaResponse
 	(*timestamppb.Timestamp)(nil),  // 12: google.protobuf.Timestamp
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
 	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
 	0,  // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
 	12, // 2: bbq.v1.InviteNodeResponse.expires_at:type_name -> google.protobuf.Timestamp
-	12, // 3: bbq.v1.JoinClusterRequest.clock:type_name -> google.protobuf.Timestamp
-	1,  // 4: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
-	4,  // 5: bbq.v1.ClusterService.InviteNode:input_type -> bbq.v1.InviteNodeRequest
-	6,  // 6: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
-	8,  // 7: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
-	10, // 8: bbq.v1.ClusterService.JoinCluster:input_type -> bbq.v1.JoinClusterRequest
-	2,  // 9: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
-	5,  // 10: bbq.v1.ClusterService.InviteNode:output_type -> bbq.v1.InviteNodeResponse
-	7,  // 11: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
-	9,  // 12: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
-	11, // 13: bbq.v1.ClusterService.JoinCluster:output_type -> bbq.v1.JoinClusterResponse
-	9,  // [9:14] is the sub-list for method output_type
-	4,  // [4:9] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	1,  // 3: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
+	4,  // 4: bbq.v1.ClusterService.InviteNode:input_type -> bbq.v1.InviteNodeRequest
+	6,  // 5: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
+	8,  // 6: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
+	10, // 7: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
+	2,  // 8: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
+	5,  // 9: bbq.v1.ClusterService.InviteNode:output_type -> bbq.v1.InviteNodeResponse
+	7,  // 10: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
+	9,  // 11: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
+	11, // 12: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
+	8,  // [8:13] is the sub-list for method output_type
+	3,  // [3:8] is the sub-list for method input_type
+	3,  // [3:3] is the sub-list for extension type_name
+	3,  // [3:3] is the sub-list for extension extendee
+	0,  // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_cluster_service_proto_init() }

@@ -1149,11 +1149,17 @@ class GetClusterResponse(_Message):
     """All nodes, ordered by ID. Empty for a standalone server."""
     commit_index: int
     """The Raft commit index: the last journal entry stored on a majority."""
+    disk_stalled: bool
+    """True if the disk of the leader, or of the standalone server, has stopped completing writes."""
+    ca_rotation_in_progress: bool
+    """True between the two steps of RotateCa."""
     def __init__(
         self,
         *,
         nodes: Iterable[ClusterNode] = ...,
         commit_index: int = ...,
+        disk_stalled: bool = ...,
+        ca_rotation_in_progress: bool = ...,
     ) -> None: ...
 
 class ClusterNode(_Message):
@@ -1172,6 +1178,12 @@ class ClusterNode(_Message):
     """The free disk space that the node last reported, in bytes. 0 if unknown."""
     disk_low: bool
     """True if the node's disk is nearly full."""
+    disk_stalled: bool
+    """True if the node last reported that its disk has stopped completing writes."""
+    catching_up: bool
+    """True if the node lacks entries that were committed more than about a second ago."""
+    version: str
+    """The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node."""
     def __init__(
         self,
         *,
@@ -1182,6 +1194,9 @@ class ClusterNode(_Message):
         match_index: int = ...,
         disk_free_bytes: int = ...,
         disk_low: bool = ...,
+        disk_stalled: bool = ...,
+        catching_up: bool = ...,
+        version: str = ...,
     ) -> None: ...
 
 class InviteNodeRequest(_Request[InviteNodeResponse]):
@@ -1189,11 +1204,11 @@ class InviteNodeRequest(_Request[InviteNodeResponse]):
 
 class InviteNodeResponse(_Message):
     join_token: str
-    """The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret."""
+    """The argument for `bbq serve --join`. It lets one node join and read all data, so keep it secret."""
     expires_at: Timestamp
     """When the join token expires: one hour after its creation."""
     node: int
-    """The ID that the new node will receive, unless another node joins first."""
+    """The ID that is reserved for the new node."""
     def __init__(
         self,
         *,
@@ -1226,46 +1241,22 @@ class RemoveNodeRequest(_Request[RemoveNodeResponse]):
 class RemoveNodeResponse(_Message):
     def __init__(self) -> None: ...
 
-class JoinClusterRequest(_Request[JoinClusterResponse]):
-    address: str
-    """The `host:port` at which clients and other nodes reach the new node."""
-    names: RepeatedScalarFieldContainer[str]
-    """Additional subject alternative names for the node's certificate."""
-    clock: Timestamp
-    """The new node's current time, which the leader uses to detect clock skew."""
+class RotateCaRequest(_Request[RotateCaResponse]):
+    finish: bool
+    """False begins a rotation, and true finishes it."""
     def __init__(
         self,
         *,
-        address: str = ...,
-        names: Iterable[str] = ...,
-        clock: Timestamp | None = ...,
+        finish: bool = ...,
     ) -> None: ...
 
-class JoinClusterResponse(_Message):
-    cluster: int
-    """The cluster ID."""
-    node: int
-    """The ID assigned to the new node."""
-    addresses: RepeatedScalarFieldContainer[str]
-    """The addresses of the other nodes."""
+class RotateCaResponse(_Message):
     ca: str
-    """The certificate of the cluster's CA, which signs all node certificates, in PEM format."""
-    ca_key: str
-    """The CA's private key, in PEM format."""
-    certificate: str
-    """The new node's certificate, in PEM format."""
-    key: str
-    """The new node's private key, in PEM format."""
+    """The new root certificate, which clients must trust, in PEM format."""
     def __init__(
         self,
         *,
-        cluster: int = ...,
-        node: int = ...,
-        addresses: Iterable[str] = ...,
         ca: str = ...,
-        ca_key: str = ...,
-        certificate: str = ...,
-        key: str = ...,
     ) -> None: ...
 
 class PublishRequest(_Request[PublishResponse]):

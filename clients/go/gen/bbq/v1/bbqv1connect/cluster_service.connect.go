@@ -45,9 +45,8 @@ const (
 	// ClusterServiceRemoveNodeProcedure is the fully-qualified name of the ClusterService's RemoveNode
 	// RPC.
 	ClusterServiceRemoveNodeProcedure = "/bbq.v1.ClusterService/RemoveNode"
-	// ClusterServiceJoinClusterProcedure is the fully-qualified name of the ClusterService's
-	// JoinCluster RPC.
-	ClusterServiceJoinClusterProcedure = "/bbq.v1.ClusterService/JoinCluster"
+	// ClusterServiceRotateCaProcedure is the fully-qualified name of the ClusterService's RotateCa RPC.
+	ClusterServiceRotateCaProcedure = "/bbq.v1.ClusterService/RotateCa"
 )
 
 // ClusterServiceClient is a client for the bbq.v1.ClusterService service.
@@ -58,12 +57,15 @@ type ClusterServiceClient interface {
 	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
-	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
-	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
+	// Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
+	// NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
+	// leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
-	// token.
-	JoinCluster(context.Context, *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error)
+	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
+	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
+	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
+	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
 }
 
 // NewClusterServiceClient constructs a client for the bbq.v1.ClusterService service. By default, it
@@ -102,10 +104,10 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 			connect.WithSchema(clusterServiceMethods.ByName("RemoveNode")),
 			connect.WithClientOptions(opts...),
 		),
-		joinCluster: connect.NewClient[v1.JoinClusterRequest, v1.JoinClusterResponse](
+		rotateCa: connect.NewClient[v1.RotateCaRequest, v1.RotateCaResponse](
 			httpClient,
-			baseURL+ClusterServiceJoinClusterProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("JoinCluster")),
+			baseURL+ClusterServiceRotateCaProcedure,
+			connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
 			connect.WithClientOptions(opts...),
 		),
 	}
@@ -117,7 +119,7 @@ type clusterServiceClient struct {
 	inviteNode     *connect.Client[v1.InviteNodeRequest, v1.InviteNodeResponse]
 	transferLeader *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
 	removeNode     *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
-	joinCluster    *connect.Client[v1.JoinClusterRequest, v1.JoinClusterResponse]
+	rotateCa       *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
 }
 
 // GetCluster calls bbq.v1.ClusterService.GetCluster.
@@ -156,9 +158,9 @@ func (c *clusterServiceClient) RemoveNode(ctx context.Context, req *v1.RemoveNod
 	return nil, err
 }
 
-// JoinCluster calls bbq.v1.ClusterService.JoinCluster.
-func (c *clusterServiceClient) JoinCluster(ctx context.Context, req *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error) {
-	response, err := c.joinCluster.CallUnary(ctx, connect.NewRequest(req))
+// RotateCa calls bbq.v1.ClusterService.RotateCa.
+func (c *clusterServiceClient) RotateCa(ctx context.Context, req *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
+	response, err := c.rotateCa.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -173,12 +175,15 @@ type ClusterServiceHandler interface {
 	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
-	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
-	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
+	// Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
+	// NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
+	// leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
-	// token.
-	JoinCluster(context.Context, *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error)
+	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
+	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
+	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
+	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
 }
 
 // NewClusterServiceHandler builds an HTTP handler from the service implementation. It returns the
@@ -213,10 +218,10 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		connect.WithSchema(clusterServiceMethods.ByName("RemoveNode")),
 		connect.WithHandlerOptions(opts...),
 	)
-	clusterServiceJoinClusterHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceJoinClusterProcedure,
-		svc.JoinCluster,
-		connect.WithSchema(clusterServiceMethods.ByName("JoinCluster")),
+	clusterServiceRotateCaHandler := connect.NewUnaryHandlerSimple(
+		ClusterServiceRotateCaProcedure,
+		svc.RotateCa,
+		connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
 		connect.WithHandlerOptions(opts...),
 	)
 	return "/bbq.v1.ClusterService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -229,8 +234,8 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 			clusterServiceTransferLeaderHandler.ServeHTTP(w, r)
 		case ClusterServiceRemoveNodeProcedure:
 			clusterServiceRemoveNodeHandler.ServeHTTP(w, r)
-		case ClusterServiceJoinClusterProcedure:
-			clusterServiceJoinClusterHandler.ServeHTTP(w, r)
+		case ClusterServiceRotateCaProcedure:
+			clusterServiceRotateCaHandler.ServeHTTP(w, r)
 		default:
 			http.NotFound(w, r)
 		}
@@ -256,6 +261,6 @@ func (UnimplementedClusterServiceHandler) RemoveNode(context.Context, *v1.Remove
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.RemoveNode is not implemented"))
 }
 
-func (UnimplementedClusterServiceHandler) JoinCluster(context.Context, *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.JoinCluster is not implemented"))
+func (UnimplementedClusterServiceHandler) RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.RotateCa is not implemented"))
 }

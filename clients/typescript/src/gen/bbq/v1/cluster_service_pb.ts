@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QiTgoSR2V0Q2x1c3RlclJlc3BvbnNlEiIKBW5vZGVzGAEgAygLMhMuYmJxLnYxLkNsdXN0ZXJOb2RlEhQKDGNvbW1pdF9pbmRleBgCIAEoBCKdAQoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgiEwoRSW52aXRlTm9kZVJlcXVlc3QiZgoSSW52aXRlTm9kZVJlc3BvbnNlEhIKCmpvaW5fdG9rZW4YASABKAkSLgoKZXhwaXJlc19hdBgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDAoEbm9kZRgDIAEoBCIlChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDAoEbm9kZRgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiEKEVJlbW92ZU5vZGVSZXF1ZXN0EgwKBG5vZGUYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIl8KEkpvaW5DbHVzdGVyUmVxdWVzdBIPCgdhZGRyZXNzGAEgASgJEg0KBW5hbWVzGAIgAygJEikKBWNsb2NrGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCKFAQoTSm9pbkNsdXN0ZXJSZXNwb25zZRIPCgdjbHVzdGVyGAEgASgEEgwKBG5vZGUYAiABKAQSEQoJYWRkcmVzc2VzGAMgAygJEgoKAmNhGAQgASgJEg4KBmNhX2tleRgFIAEoCRITCgtjZXJ0aWZpY2F0ZRgGIAEoCRILCgNrZXkYByABKAkqagoITm9kZVJvbGUSGQoVTk9ERV9ST0xFX1VOU1BFQ0lGSUVEEAASFAoQTk9ERV9ST0xFX0xFQURFUhABEhYKEk5PREVfUk9MRV9GT0xMT1dFUhACEhUKEU5PREVfUk9MRV9MRUFSTkVSEAMy/QIKDkNsdXN0ZXJTZXJ2aWNlEkgKCkdldENsdXN0ZXISGS5iYnEudjEuR2V0Q2x1c3RlclJlcXVlc3QaGi5iYnEudjEuR2V0Q2x1c3RlclJlc3BvbnNlIgOQAgESQwoKSW52aXRlTm9kZRIZLmJicS52MS5JbnZpdGVOb2RlUmVxdWVzdBoaLmJicS52MS5JbnZpdGVOb2RlUmVzcG9uc2USTwoOVHJhbnNmZXJMZWFkZXISHS5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Gh4uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USQwoKUmVtb3ZlTm9kZRIZLmJicS52MS5SZW1vdmVOb2RlUmVxdWVzdBoaLmJicS52MS5SZW1vdmVOb2RlUmVzcG9uc2USRgoLSm9pbkNsdXN0ZXISGi5iYnEudjEuSm9pbkNsdXN0ZXJSZXF1ZXN0GhsuYmJxLnYxLkpvaW5DbHVzdGVyUmVzcG9uc2VCRQoGYmJxLnYxQhNDbHVzdGVyU2VydmljZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_timestamp]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIItkBCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCSITChFJbnZpdGVOb2RlUmVxdWVzdCJmChJJbnZpdGVOb2RlUmVzcG9uc2USEgoKam9pbl90b2tlbhgBIAEoCRIuCgpleHBpcmVzX2F0GAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRub2RlGAMgASgEIiUKFVRyYW5zZmVyTGVhZGVyUmVxdWVzdBIMCgRub2RlGAEgASgEIhgKFlRyYW5zZmVyTGVhZGVyUmVzcG9uc2UiIQoRUmVtb3ZlTm9kZVJlcXVlc3QSDAoEbm9kZRgBIAEoBCIUChJSZW1vdmVOb2RlUmVzcG9uc2UiIQoPUm90YXRlQ2FSZXF1ZXN0Eg4KBmZpbmlzaBgBIAEoCCIeChBSb3RhdGVDYVJlc3BvbnNlEgoKAmNhGAEgASgJKmoKCE5vZGVSb2xlEhkKFU5PREVfUk9MRV9VTlNQRUNJRklFRBAAEhQKEE5PREVfUk9MRV9MRUFERVIQARIWChJOT0RFX1JPTEVfRk9MTE9XRVIQAhIVChFOT0RFX1JPTEVfTEVBUk5FUhADMvQCCg5DbHVzdGVyU2VydmljZRJICgpHZXRDbHVzdGVyEhkuYmJxLnYxLkdldENsdXN0ZXJSZXF1ZXN0GhouYmJxLnYxLkdldENsdXN0ZXJSZXNwb25zZSIDkAIBEkMKCkludml0ZU5vZGUSGS5iYnEudjEuSW52aXRlTm9kZVJlcXVlc3QaGi5iYnEudjEuSW52aXRlTm9kZVJlc3BvbnNlEk8KDlRyYW5zZmVyTGVhZGVyEh0uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVxdWVzdBoeLmJicS52MS5UcmFuc2ZlckxlYWRlclJlc3BvbnNlEkMKClJlbW92ZU5vZGUSGS5iYnEudjEuUmVtb3ZlTm9kZVJlcXVlc3QaGi5iYnEudjEuUmVtb3ZlTm9kZVJlc3BvbnNlEj0KCFJvdGF0ZUNhEhcuYmJxLnYxLlJvdGF0ZUNhUmVxdWVzdBoYLmJicS52MS5Sb3RhdGVDYVJlc3BvbnNlQkUKBmJicS52MUITQ2x1c3RlclNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_timestamp]);
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -44,6 +44,20 @@ export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
    * @generated from field: uint64 commit_index = 2;
    */
   commitIndex: bigint;
+
+  /**
+   * True if the disk of the leader, or of the standalone server, has stopped completing writes.
+   *
+   * @generated from field: bool disk_stalled = 3;
+   */
+  diskStalled: boolean;
+
+  /**
+   * True between the two steps of RotateCa.
+   *
+   * @generated from field: bool ca_rotation_in_progress = 4;
+   */
+  caRotationInProgress: boolean;
 };
 
 /**
@@ -107,6 +121,27 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
    * @generated from field: bool disk_low = 7;
    */
   diskLow: boolean;
+
+  /**
+   * True if the node last reported that its disk has stopped completing writes.
+   *
+   * @generated from field: bool disk_stalled = 8;
+   */
+  diskStalled: boolean;
+
+  /**
+   * True if the node lacks entries that were committed more than about a second ago.
+   *
+   * @generated from field: bool catching_up = 9;
+   */
+  catchingUp: boolean;
+
+  /**
+   * The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node.
+   *
+   * @generated from field: string version = 10;
+   */
+  version: string;
 };
 
 /**
@@ -134,7 +169,7 @@ export const InviteNodeRequestSchema: GenMessage<InviteNodeRequest> = /*@__PURE_
  */
 export type InviteNodeResponse = Message<"bbq.v1.InviteNodeResponse"> & {
   /**
-   * The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret.
+   * The argument for `bbq serve --join`. It lets one node join and read all data, so keep it secret.
    *
    * @generated from field: string join_token = 1;
    */
@@ -148,7 +183,7 @@ export type InviteNodeResponse = Message<"bbq.v1.InviteNodeResponse"> & {
   expiresAt?: Timestamp | undefined;
 
   /**
-   * The ID that the new node will receive, unless another node joins first.
+   * The ID that is reserved for the new node.
    *
    * @generated from field: uint64 node = 3;
    */
@@ -227,97 +262,41 @@ export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PUR
   messageDesc(file_bbq_v1_cluster_service, 8);
 
 /**
- * @generated from message bbq.v1.JoinClusterRequest
+ * @generated from message bbq.v1.RotateCaRequest
  */
-export type JoinClusterRequest = Message<"bbq.v1.JoinClusterRequest"> & {
+export type RotateCaRequest = Message<"bbq.v1.RotateCaRequest"> & {
   /**
-   * The `host:port` at which clients and other nodes reach the new node.
+   * False begins a rotation, and true finishes it.
    *
-   * @generated from field: string address = 1;
+   * @generated from field: bool finish = 1;
    */
-  address: string;
-
-  /**
-   * Additional subject alternative names for the node's certificate.
-   *
-   * @generated from field: repeated string names = 2;
-   */
-  names: string[];
-
-  /**
-   * The new node's current time, which the leader uses to detect clock skew.
-   *
-   * @generated from field: google.protobuf.Timestamp clock = 3;
-   */
-  clock?: Timestamp | undefined;
+  finish: boolean;
 };
 
 /**
- * Describes the message bbq.v1.JoinClusterRequest.
- * Use `create(JoinClusterRequestSchema)` to create a new message.
+ * Describes the message bbq.v1.RotateCaRequest.
+ * Use `create(RotateCaRequestSchema)` to create a new message.
  */
-export const JoinClusterRequestSchema: GenMessage<JoinClusterRequest> = /*@__PURE__*/
+export const RotateCaRequestSchema: GenMessage<RotateCaRequest> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 9);
 
 /**
- * @generated from message bbq.v1.JoinClusterResponse
+ * @generated from message bbq.v1.RotateCaResponse
  */
-export type JoinClusterResponse = Message<"bbq.v1.JoinClusterResponse"> & {
+export type RotateCaResponse = Message<"bbq.v1.RotateCaResponse"> & {
   /**
-   * The cluster ID.
+   * The new root certificate, which clients must trust, in PEM format.
    *
-   * @generated from field: uint64 cluster = 1;
-   */
-  cluster: bigint;
-
-  /**
-   * The ID assigned to the new node.
-   *
-   * @generated from field: uint64 node = 2;
-   */
-  node: bigint;
-
-  /**
-   * The addresses of the other nodes.
-   *
-   * @generated from field: repeated string addresses = 3;
-   */
-  addresses: string[];
-
-  /**
-   * The certificate of the cluster's CA, which signs all node certificates, in PEM format.
-   *
-   * @generated from field: string ca = 4;
+   * @generated from field: string ca = 1;
    */
   ca: string;
-
-  /**
-   * The CA's private key, in PEM format.
-   *
-   * @generated from field: string ca_key = 5;
-   */
-  caKey: string;
-
-  /**
-   * The new node's certificate, in PEM format.
-   *
-   * @generated from field: string certificate = 6;
-   */
-  certificate: string;
-
-  /**
-   * The new node's private key, in PEM format.
-   *
-   * @generated from field: string key = 7;
-   */
-  key: string;
 };
 
 /**
- * Describes the message bbq.v1.JoinClusterResponse.
- * Use `create(JoinClusterResponseSchema)` to create a new message.
+ * Describes the message bbq.v1.RotateCaResponse.
+ * Use `create(RotateCaResponseSchema)` to create a new message.
  */
-export const JoinClusterResponseSchema: GenMessage<JoinClusterResponse> = /*@__PURE__*/
+export const RotateCaResponseSchema: GenMessage<RotateCaResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 10);
 
 /**
@@ -398,8 +377,9 @@ export const ClusterService: GenService<{
     output: typeof TransferLeaderResponseSchema;
   },
   /**
-   * Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
-   * FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
+   * Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
+   * NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
+   * leader.
    *
    * @generated from rpc bbq.v1.ClusterService.RemoveNode
    */
@@ -409,15 +389,17 @@ export const ClusterService: GenService<{
     output: typeof RemoveNodeResponseSchema;
   },
   /**
-   * Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
-   * token.
+   * Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
+   * first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
+   * nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+   * (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
    *
-   * @generated from rpc bbq.v1.ClusterService.JoinCluster
+   * @generated from rpc bbq.v1.ClusterService.RotateCa
    */
-  joinCluster: {
+  rotateCa: {
     methodKind: "unary";
-    input: typeof JoinClusterRequestSchema;
-    output: typeof JoinClusterResponseSchema;
+    input: typeof RotateCaRequestSchema;
+    output: typeof RotateCaResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_bbq_v1_cluster_service, 0);
