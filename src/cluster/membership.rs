@@ -33,7 +33,7 @@ pub struct Membership {
     pub address: String,
     /// The address to listen on after a restart, unless another one is configured.
     pub listen: SocketAddr,
-    /// The key by which the other nodes authenticate this one. It never leaves the node.
+    /// The key by which the other nodes authenticate this one. It is never sent to them.
     pub key: NodeKey,
     /// The last known members. They include this node once it has joined.
     pub members: Vec<raft::Node>,
