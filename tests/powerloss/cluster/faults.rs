@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
 use fuser::Errno;
+use futures_util::future::try_join_all;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -423,8 +424,8 @@ impl Round<'_> {
         client.create_queue("large", QueueSettings::default()).await.unwrap();
         self.machines.kill(self.node).await;
         self.probe.until_confirmed().await;
-        for _ in 0..CATCH_UP_MEBIBYTES * 4 {
-            client.publish("large", vec![b'x'; 256 << 10]).await.unwrap();
+        for _ in 0..CATCH_UP_MEBIBYTES / 4 {
+            try_join_all([0; 4].map(|_| client.publish("large", vec![b'x'; 1 << 20]))).await.unwrap();
         }
         self.machines.restart(self.node).await;
         self.machines.until_caught_up(self.node).await;
