@@ -3,8 +3,6 @@
 //! Nodes are addressed by their index, from 0. A node's id is its index plus 1 until it is replaced. A node
 //! keeps its ports and its data directory across restarts.
 
-#![allow(dead_code, reason = "each test uses a part")]
-
 mod certificates;
 mod damage;
 mod every_file;
