@@ -60,10 +60,15 @@ pub(super) fn target(node: &Node) -> Target<'_> {
 }
 
 /// The error with which a removed node exits.
-fn removed_error(directory: &Path) -> anyhow::Error {
+pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
+    let profile = if directory.join("client.toml").exists() {
+        ". First move client.toml and ca.pem out of it, because they hold an admin's access to the cluster"
+    } else {
+        ""
+    };
     anyhow!(
         "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer needed; delete \
-         that directory, or rejoin with a new one",
+         that directory, or rejoin with a new one{profile}",
         directory.display()
     )
 }
@@ -89,10 +94,7 @@ impl Members {
         if let Some(membership) = self.membership() {
             return Ok(Some(membership));
         }
-        let Some(membership) = Membership::load(&self.directory)? else { return Ok(None) };
-        if membership.is_removed {
-            return Err(removed_error(&self.directory));
-        }
+        let Some(membership) = Membership::load_to_serve(&self.directory)? else { return Ok(None) };
         if !membership.has_joined() {
             bail!("this node has not finished joining its cluster; start it with its join token (--join)");
         }

@@ -115,6 +115,17 @@ impl Membership {
         })
     }
 
+    /// Like [`Membership::load`], for a node that is about to start.
+    ///
+    /// # Errors
+    /// Also if the node was removed from its cluster.
+    pub fn load_to_serve(directory: &Path) -> anyhow::Result<Option<Self>> {
+        match Self::load(directory)? {
+            Some(Self { is_removed: true, .. }) => Err(super::members::removed_error(directory)),
+            membership => Ok(membership),
+        }
+    }
+
     /// Writes both copies durably, which also mends a bad one. No other process may be using `directory`.
     /// Blocks.
     ///

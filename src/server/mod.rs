@@ -96,8 +96,8 @@ pub async fn run(
     let observers = stack::call_observers(spans, audit.clone());
     jwks::check_local_files(&config.jwt)?;
 
+    let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.
-    let membership = Membership::load(&config.data_dir)?;
     let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
     let grpc_address = sockets.address()?;
     let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
