@@ -43,6 +43,15 @@ impl Volume {
     }
 }
 
+/// A mount namespace that another test created meanwhile has a copy of the mount, and unmounting would wait
+/// for it. Removing the mount point detaches all copies.
+impl Drop for Volume {
+    fn drop(&mut self) {
+        _ = std::process::Command::new("umount").arg("-l").arg(self.directory.path()).output();
+        _ = std::fs::remove_dir(self.directory.path());
+    }
+}
+
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
         self.0.disk.thaw();
