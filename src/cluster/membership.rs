@@ -167,7 +167,10 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
         bail!("{path}: {problem}; pass the data directory of a stopped node");
     };
     if !store::has_cluster_config(directory) {
-        bail!("node {} never received the cluster's state; choose another node", membership.node);
+        bail!(
+            "node {} has no journal, or never received the cluster's state; choose another node",
+            membership.node
+        );
     }
     let mut opened = store::open(directory, options)?;
     let (node, last_index) = (membership.node, opened.journal.last_id().index);

@@ -52,6 +52,13 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
     if problems.is_empty() {
         return "the cluster is electing a leader; try again in a moment".into();
     }
+    if repairing.len() * 2 >= status.config.voters.len() {
+        return format!(
+            "the cluster has no quorum and cannot repair itself: {}. Stop the intact node with the longest \
+             log, and run `bbq cluster force-new DIR` on it, at the risk of losing confirmed messages",
+            problems.join("; ")
+        );
+    }
     format!(
         "the cluster has no quorum as seen from this node: {}. Start the nodes that are down, or try another \
          node. {FORCE_NEW_ADVICE}",

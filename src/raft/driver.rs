@@ -9,7 +9,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Pressure, StoreEvent};
 use bbq_types::{LogId, Timestamp};
@@ -258,6 +258,8 @@ impl RaftDriver {
         }
         let Some(node) = &mut self.node else { return };
         node.set_disk_status(replica.store.disk_space(), replica.store.disk_free_bytes(), disk_health);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        node.set_min_term(u64::try_from(now.as_millis()).unwrap_or_default());
         node.tick();
         status::record_metrics(node);
         if node.term_if_leader().is_none() {

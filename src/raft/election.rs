@@ -1,9 +1,10 @@
-//! The randomized election timeout (§5.2), derived from a seed.
+//! When a node campaigns, and for which term. The randomized election timeout (§5.2) is derived from a seed.
 //!
 //! raft-rs draws its timeout from the thread's random number generator, which would make simulations
 //! irreproducible. It is therefore configured with the fixed timeout [`ELECTION_TICKS_MAX`]. When this node's
 //! own, shorter timeout expires, the remaining ticks are delivered at once, and raft-rs starts the election.
 
+use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole, Storage};
 
 /// The shortest election timeout. A leader also steps down if it hears from no quorum for this long.
@@ -50,6 +51,23 @@ impl ElectionTimeout {
     }
 }
 
+/// Makes a node that has just become a candidate campaign for `term` instead, if that is higher.
+///
+/// Raft identifies an entry by its term and index, which requires that no term has two leaders. A node whose
+/// whole disk was rolled back has forgotten its votes, and could help to elect a second one; the logs would
+/// then differ without any node noticing. Terms may have gaps, so a candidate takes its term from the wall
+/// clock. The second leader then has a later term, and the conflict is found. Nothing else relies on the
+/// clock.
+pub(super) fn raise_term<S: Storage>(node: &mut RawNode<S>, term: u64) {
+    if node.raft.term < term {
+        node.raft.become_follower(term - 1, INVALID_ID);
+        // This starts an election without another pre-vote.
+        let mut campaign = Message::default();
+        campaign.set_msg_type(MessageType::MsgTimeoutNow);
+        _ = node.raft.step(campaign);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -86,6 +104,19 @@ mod tests {
             node.raft.state == StateRole::PreCandidate
         };
         (1..100).find(campaigns).expect("the node never campaigned")
+    }
+
+    #[test]
+    fn a_candidate_takes_a_later_term_but_never_an_earlier_one() {
+        for (wanted, expected) in [(1000, 1000), (1, 2)] {
+            let mut node = follower();
+            node.raft.become_candidate();
+            raise_term(&mut node, wanted);
+            assert_eq!(
+                (node.raft.state, node.raft.term, node.raft.vote),
+                (StateRole::Candidate, expected, 1)
+            );
+        }
     }
 
     #[test]

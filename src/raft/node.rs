@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::abstention::{Abstention, PROBE_TICKS};
 use super::config_store::ConfigStore;
-use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::election::{self, ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::log::{self, Log};
 use super::logger;
 use super::message::{NodeReport, Probe, RaftMessage, Version};
@@ -61,6 +61,8 @@ pub struct RaftNode {
     fatal_error: Option<RaftError>,
     report: NodeReport,
     election: ElectionTimeout,
+    /// The lowest term that this node campaigns for.
+    min_term: u64,
     apply_queue: ApplyQueue,
     outgoing: OutgoingMessages,
     /// The id of the latest ReadIndex request.
@@ -125,6 +127,7 @@ impl RaftNode {
             fatal_error: None,
             report: NodeReport { feature_version, version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
+            min_term: 0,
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
             last_read_id: 0,
@@ -163,6 +166,11 @@ impl RaftNode {
                 peers.map(|to| self.probe(to, Probe { nonce, ..Probe::default() })).collect();
             self.probes.extend(probes);
         }
+    }
+
+    /// Sets the lowest term that this node campaigns for: Unix time in milliseconds. See `raise_term`.
+    pub fn set_min_term(&mut self, term: u64) {
+        self.min_term = term;
     }
 
     fn probe(&self, to: u64, probe: Probe) -> RaftMessage {
@@ -279,8 +287,13 @@ impl RaftNode {
             _ => {}
         }
         self.peers.on_message(message.from, report);
+        let term = self.raft.raft.term;
         // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
+        if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
+            metrics::counter!("bbq_cluster_elections_total").increment(1);
+            election::raise_term(&mut self.raft, self.min_term);
+        }
         let log = &self.raft.raft.raft_log;
         if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
             self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
@@ -403,10 +416,6 @@ impl RaftNode {
     #[must_use]
     pub fn id(&self) -> u64 {
         self.raft.raft.id
-    }
-
-    pub(super) fn term(&self) -> u64 {
-        self.raft.raft.term
     }
 
     /// The current term, if this node is the leader.
@@ -688,6 +697,8 @@ impl RaftNode {
             // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
             self.raft.report_unreachable(message.to());
         }
+        // Requests for a term that `raise_term` has skipped would only cost the voters a write.
+        messages.retain(|it| !it.is_vote_request() || it.message.term >= self.raft.raft.term);
         if self.abstention.is_some() && !self.may_elect(self.last_id()) {
             // The election timer keeps running, because it also makes the node forget a silent leader.
             messages.retain(|message| !message.is_vote_request());

@@ -55,10 +55,10 @@ pub(super) fn record_metrics(raft: &RaftNode) {
             last_index.saturating_sub(node.match_index).max(max_lag),
         )
     });
+    metrics::counter!("bbq_cluster_elections_total").increment(0);
     let gauges = [
         ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
         ("bbq_cluster_has_leader", raft.leader().is_some().into()),
-        ("bbq_cluster_term", raft.term()),
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
         ("bbq_cluster_entries_behind", max_lag),

@@ -211,15 +211,18 @@ async fn a_removed_node_exits_at_every_start_whether_damaged_or_not() {
 async fn the_node_that_has_lost_entries_keeps_them_raises_an_alert_and_rejoins() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
     let older = cluster.scratch().join("older");
-    cluster.stop(1).await;
+    for index in [2, 1, 0] {
+        cluster.kill(index).await;
+    }
     files::copy(&cluster.data(1), &older);
+    // Neither node 2 nor the copy learns of the next term, so they could use it a second time.
+    cluster.restart(0).await;
     cluster.restart(1).await;
-    cluster.make_leader(0).await;
-    cluster.kill(2).await;
+    cluster.leader().await;
     let mut lost = ledger.clone();
     lost.publish(&cluster.client(), 10, 1).await;
     cluster.kill(1).await;
-    cluster.stop(0).await;
+    cluster.kill(0).await;
     files::copy(&older, &cluster.data(1));
     cluster.restart(1).await;
     cluster.restart(2).await;

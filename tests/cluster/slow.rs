@@ -198,19 +198,25 @@ async fn consume(client: Client) {
     }
 }
 
-/// The highest term of any node.
-async fn term(cluster: &Cluster) -> f64 {
-    let mut term = 0.0_f64;
-    for index in cluster.indexes() {
-        term = term.max(cluster.node(index).metric("bbq_cluster_term").await.unwrap_or(0.0));
-    }
-    term
+/// The elections that the node at `index` has started since it was launched.
+async fn elections_of(cluster: &Cluster, index: usize) -> f64 {
+    cluster.node(index).metric("bbq_cluster_elections_total").await.unwrap_or(0.0)
 }
 
-/// Restarts each node. Returns whether the term rose only by one successful transfer per stopped leader.
-async fn restart_without_elections(cluster: &mut Cluster, load: &Load) -> bool {
-    let (first_term, mut transfers) = (term(cluster).await, 0.0);
+async fn elections(cluster: &Cluster) -> f64 {
+    let mut sum = 0.0;
     for index in cluster.indexes() {
+        sum += elections_of(cluster, index).await;
+    }
+    sum
+}
+
+/// Restarts each node. Returns whether the only elections were one successful transfer per stopped leader.
+async fn restart_without_elections(cluster: &mut Cluster, load: &Load) -> bool {
+    let (mut before, mut transfers) = (elections(cluster).await, 0.0);
+    for index in cluster.indexes() {
+        // The restart resets the node's counter.
+        before -= elections_of(cluster, index).await;
         cluster.stop(index).await;
         let log = cluster.node(index).log();
         let has_transferred = log.contains("transferring leadership before shutdown")
@@ -221,9 +227,9 @@ async fn restart_without_elections(cluster: &mut Cluster, load: &Load) -> bool {
         let pause = load.take_longest_pause();
         eprintln!("node index {index}, leader: {has_transferred}, longest publish: {pause:?}");
     }
-    let terms = term(cluster).await - first_term;
-    eprintln!("{terms} new terms, {transfers} transfers");
-    transfers > 0.0 && terms == transfers
+    let elections = elections(cluster).await - before;
+    eprintln!("{elections} elections, {transfers} transfers");
+    transfers > 0.0 && elections == transfers
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -79,9 +79,10 @@ impl OpenError {
             Self::Corrupt { .. } => true,
             Self::State { reason, .. } => !is_failed_operation(reason),
             Self::Io { action, error, .. } => {
-                use io::ErrorKind::{NotFound, UnexpectedEof};
-                matches!(*action, "read" | "list" | "open")
-                    && (is_media_error(error) || matches!(error.kind(), NotFound | UnexpectedEof))
+                use io::ErrorKind::{IsADirectory, NotADirectory, NotFound, UnexpectedEof};
+                matches!(error.kind(), IsADirectory | NotADirectory)
+                    || matches!(*action, "read" | "list" | "open")
+                        && (is_media_error(error) || matches!(error.kind(), NotFound | UnexpectedEof))
             }
             Self::Locked { .. }
             | Self::ForeignDirectory { .. }
