@@ -191,16 +191,11 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let server::ForcedCluster { node, last_index } = forced?;
     let path = data_dir.display();
     let is_rescue = data_dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("lost-"));
-    let (warning, flags) = if is_rescue {
-        (
-            "this is a separate server for reading the lost messages; keep it away from the cluster's clients",
-            " --listen 127.0.0.1:7789",
-        )
+    let flags = if is_rescue { " --listen 127.0.0.1:7789" } else { "" };
+    let warning = if is_rescue {
+        "this is a separate server for reading the lost messages; keep it away from the cluster's clients"
     } else {
-        (
-            "the other nodes were removed: never start them again, and give new nodes an empty data directory",
-            "",
-        )
+        "the other nodes were removed: never start them again, and give new nodes an empty data directory"
     };
     print_stderr(format_args!(
         "{warning}\nchanges that this node has missed are undone, also revoked tokens and a replaced CA: \

@@ -60,7 +60,16 @@ pub(super) struct InboundNodes(pub(super) Arc<Cluster>);
 
 impl NodeHandler for InboundNodes {
     fn key(&self) -> Option<NodeKey> {
-        self.0.peers.members.membership().map(|membership| membership.key)
+        let members = &self.0.peers.members;
+        let key = members.membership().map(|membership| membership.key);
+        if key.is_none() {
+            members.log.warn_rarely(
+                "a cluster's node expects a member at this address, but this server is standalone. If it \
+                 was that member and has lost its data directory, stop it, remove the member \
+                 (`bbq cluster remove`), and let it join again with an empty data directory",
+            );
+        }
+        key
     }
 
     fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>> {

@@ -323,10 +323,10 @@ impl RaftNode {
     fn answer_without_disk(&mut self, mut message: Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             // A later term deposes the leader, which is pointless unless it is durable.
-            let term = if self.state_writer.is_saving_vote() { message.term } else { self.term() };
+            let term = if self.state_writer.is_saving_vote() { message.term } else { self.raft.raft.term };
             let mut response = Message { from: self.id(), to: message.from, term, ..Message::default() };
             // The context confirms a read, which only the leader of the latest term may serve.
-            if message.term == self.term() {
+            if message.term == self.raft.raft.term {
                 response.context = message.take_context();
             }
             response.set_msg_type(MessageType::MsgHeartbeatResponse);
