@@ -90,7 +90,10 @@ impl ClusterFault {
         ];
         if machines.namespaces().is_some() {
             faults.extend([Self::Isolated, Self::InboundDropped, Self::OutboundDropped]);
-            faults.extend([Self::IsolatedThenKilled, Self::Replaced, Self::BrokenLookups]);
+            faults.extend([Self::IsolatedThenKilled, Self::Replaced]);
+        }
+        if machines.have_names() {
+            faults.push(Self::BrokenLookups);
         }
         if !machines.disks.is_empty() {
             faults.extend([Self::SlowDisk, Self::HungDisk, Self::FailingSync, Self::FullDisk]);

@@ -1,7 +1,7 @@
 //! A [`Cluster`] whose nodes run on machines that can fail.
 //!
-//! Each node has an adjustable wall clock. With [`Isolation::PerNode`], it also has its own network, disk and
-//! name look-ups.
+//! Each node has an adjustable wall clock. Depending on the [`Isolation`], it also has its own network, disk
+//! and name look-ups.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -36,6 +36,7 @@ struct Site {
     /// The `LD_PRELOAD` library for clocks and name look-ups.
     library: PathBuf,
     namespaces: Option<Namespaces>,
+    isolation: Isolation,
 }
 
 /// Whether each node has its own network namespace and FUSE disk.
@@ -43,6 +44,8 @@ struct Site {
 pub enum Isolation {
     None,
     PerNode,
+    /// The nodes also know each other by host name. Clients can then use only their profile's addresses.
+    PerNodeWithNames,
 }
 
 /// How a machine's name look-ups behave.
@@ -54,7 +57,7 @@ pub enum Lookups {
 }
 
 impl Site {
-    fn new(directory: &Path, namespaces: Option<Namespaces>) -> Self {
+    fn new(directory: &Path, namespaces: Option<Namespaces>, isolation: Isolation) -> Self {
         let library = directory.join("preload.so");
         let support = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support");
         let sources = ["wall_clock.c", "name_lookups.c"].map(|name| support.join(name));
@@ -62,7 +65,7 @@ impl Site {
         let built =
             cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).args(sources).arg("-ldl").status();
         assert!(built.is_ok_and(|status| status.success()), "cc must be able to build {}", library.display());
-        Self { directory: directory.to_owned(), library, namespaces }
+        Self { directory: directory.to_owned(), library, namespaces, isolation }
     }
 
     /// A machine's mount point. Its control files lie beside it.
@@ -81,13 +84,17 @@ impl Site {
             .env("WALL_CLOCK_OFFSET", root.with_extension("offset").to_str().expect("a path in UTF-8"))
             .env("NAME_LOOKUPS", root.with_extension("lookups").to_str().expect("a path in UTF-8"));
         let Some(namespaces) = &self.namespaces else { return setup };
-        let (address, host) = (namespaces.address(index), namespaces.host(index));
+        let address = namespaces.address(index);
+        let host = match self.isolation {
+            Isolation::PerNodeWithNames => namespaces.host(index),
+            Isolation::None | Isolation::PerNode => address.ip().to_string(),
+        };
         setup
             .wrapper(&["ip", "netns", "exec", &namespaces.name(index)])
             .listen(address)
             .operations_listen((address.ip(), address.port() + 1).into())
             .advertise(&format!("{host}:{}", address.port()))
-            .args(&["--set", &format!("tls.names=[\"{}\", \"{host}\"]", address.ip())])
+            .args(&["--set", &format!("tls.names=[\"{}\"]", address.ip())])
     }
 }
 
@@ -101,7 +108,7 @@ fn write_atomically(path: &Path, content: &str) {
 impl Machines {
     /// Starts `count` nodes and waits until all are voters.
     pub async fn start(directory: &Path, count: usize, isolation: Isolation, settings: &[&str]) -> Self {
-        let is_isolated = isolation == Isolation::PerNode;
+        let is_isolated = isolation != Isolation::None;
         let namespaces = is_isolated.then(|| Namespaces::new(count + SPARES)).and_then(|namespaces| {
             let warn = |message| {
                 report_skipped(&format!(
@@ -110,7 +117,7 @@ impl Machines {
             };
             namespaces.map_err(warn).ok()
         });
-        let site = Site::new(directory, namespaces);
+        let site = Site::new(directory, namespaces, isolation);
         let setups: Vec<_> = (0..count).map(|index| site.setup(index)).collect();
         let mount = |index| Mounted::new(Disk::default(), &site.root(index)).expect("root may mount");
         let disks = (0..count).filter(|_| is_isolated).map(mount).collect();
@@ -128,6 +135,10 @@ impl Machines {
 
     pub fn namespaces(&self) -> Option<&Namespaces> {
         self.site.namespaces.as_ref()
+    }
+
+    pub fn have_names(&self) -> bool {
+        self.site.isolation == Isolation::PerNodeWithNames && self.site.namespaces.is_some()
     }
 
     /// Adds a node on an ordinary disk and returns its index.

@@ -3,7 +3,8 @@
 //!
 //! - `BBQ_CLUSTER_ROUNDS`: the number of faults. If set, each node gets its own network namespace and FUSE
 //!   disk, which needs root.
-//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. Even seeds have three nodes, odd ones five.
+//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. Its three lowest bits select five nodes, a
+//!   retained journal, and host names.
 //! - `BBQ_CLUSTER_FAULTS`: only these faults, such as `HungDisk,LostTail`.
 //! - `BBQ_CLUSTER_OTHER`: a binary of another version for the third node.
 
@@ -41,13 +42,17 @@ const ROUNDS_PER_RUN: u64 = 25;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_results_hold_under_cluster_faults() {
     let requested = env_number("BBQ_CLUSTER_ROUNDS");
-    let isolation = if requested.is_some() { Isolation::PerNode } else { Isolation::None };
     let mut rounds = requested.unwrap_or(ROUNDS);
     let mut seed = env_number("BBQ_CLUSTER_SEED").unwrap_or_else(|| 2 * u64::from(rand::random::<u32>()));
     let (mut all, started) = (Stats::default(), Instant::now());
     while rounds > 0 {
         let count = rounds.min(ROUNDS_PER_RUN);
         eprintln!("BBQ_CLUSTER_SEED={seed} BBQ_CLUSTER_ROUNDS={count}");
+        let isolation = match requested {
+            None => Isolation::None,
+            Some(_) if (seed / 4).is_multiple_of(2) => Isolation::PerNode,
+            Some(_) => Isolation::PerNodeWithNames,
+        };
         run(seed, count, isolation, &mut all).await;
         rounds -= count;
         seed += 1;

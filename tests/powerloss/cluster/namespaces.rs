@@ -58,6 +58,7 @@ impl Namespaces {
     }
 
     /// A host name for a node that needs no name server: `getaddrinfo` reads it as a number in hexadecimal.
+    /// TLS does not accept it as a server name, which matters to clients but not to nodes.
     pub fn host(&self, index: usize) -> String {
         format!("0x0a4d{:02x}{:02x}", self.id, index + 1)
     }
