@@ -157,7 +157,10 @@ impl service::ClusterControl for ClusterAdmin {
             let node = |node: &raft::Node| {
                 let is_leader = status.leader == Some(node.id);
                 let peer = status.node(node.id);
-                let role = match (is_leader, status.config.voters.contains(&node.id)) {
+                // Until joint consensus ends, a promoted node cannot make up for the failure of an old voter.
+                let config = &status.config;
+                let voters = if config.is_joint() { &config.voters_outgoing } else { &config.voters };
+                let role = match (is_leader, voters.contains(&node.id)) {
                     (true, _) => proto::NodeRole::Leader,
                     (false, true) => proto::NodeRole::Follower,
                     (false, false) => proto::NodeRole::Learner,

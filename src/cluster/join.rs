@@ -66,6 +66,7 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
 
     let mut membership = Membership::new(join_token.cluster, join_token.node, address, *listen);
     membership.members.clone_from(&join_token.members);
+    membership.has_had_peers = true;
     if let Some(interrupted) = existing {
         membership.key = interrupted.key;
     }

@@ -27,9 +27,11 @@ use tonic::body::Body;
 use super::membership::Membership;
 use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
+use super::superseded;
 use super::trust::{MemberList, Trust};
 use crate::raft::{ClusterConfig, Node};
 use crate::transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
+use crate::transport::tls::Authority;
 
 /// The longest time between two rounds of asking the members for their lists.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,6 +51,8 @@ pub(super) struct Members {
     /// The identity as it was last saved. The lock serializes writes, and is taken only on blocking threads.
     saved: Mutex<Option<Membership>>,
     resolver: Resolver,
+    /// The TLS server name for dialing members; see `superseded`.
+    server_name: watch::Sender<Option<String>>,
     ask_now: Notify,
     /// Signalled (by cancelling it) when connections need not wait for the first round any longer.
     has_asked: CancellationToken,
@@ -80,6 +84,7 @@ impl Members {
             trust: watch::Sender::default(),
             saved: Mutex::default(),
             resolver: Resolver::default(),
+            server_name: watch::Sender::default(),
             ask_now: Notify::new(),
             has_asked: CancellationToken::new(),
             log,
@@ -155,6 +160,8 @@ impl Members {
 
     /// Takes the members from this node's committed configuration.
     pub(super) fn set_config(&self, config: &ClusterConfig) {
+        self.server_name
+            .send_replace(Authority::from_pem(&config.ca).ok().as_ref().map(superseded::server_name));
         self.update(|trust| {
             if trust.membership().cluster == config.cluster_id {
                 trust.on_config(MemberList { index: config.index, nodes: config.nodes.clone() });
@@ -253,7 +260,7 @@ impl Members {
         self.has_asked.cancelled().await;
         let key = self.read(|trust| trust.trusts(node).then(|| trust.membership().key.clone())).flatten();
         let key = key.ok_or_else(|| io::Error::other("it is no longer a member"))?;
-        Ok(Dialer::new(key, self.resolver.clone()))
+        Ok(Dialer::new(key, self.resolver.clone()).with_server_name(self.server_name.borrow().clone()))
     }
 
     fn record<T>(&self, node: &Node, connected: io::Result<T>) -> io::Result<T> {

@@ -41,6 +41,8 @@ pub struct Membership {
     pub members_index: u64,
     /// The last known addresses of the members' host names.
     pub resolved: ResolvedNames,
+    /// Whether this node has ever known another member.
+    pub has_had_peers: bool,
     /// Whether the node was removed from the cluster. It then never starts again.
     pub is_removed: bool,
     /// The id of the cluster that this node left by [`force_new_cluster`].
@@ -61,6 +63,7 @@ impl Membership {
             members: Vec::new(),
             members_index: 0,
             resolved: ResolvedNames::new(),
+            has_had_peers: false,
             is_removed: false,
             previous_cluster: None,
         };
@@ -178,6 +181,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     // The new key makes this node and any returning old member reject each other's connections.
     let membership = Membership {
         previous_cluster: Some(membership.cluster),
+        has_had_peers: true,
         ..Membership::new(cluster, node, membership.address, membership.listen)
     };
     membership.save(directory)?;

@@ -21,6 +21,7 @@ mod repair;
 mod rotation;
 mod router;
 mod snapshot;
+mod superseded;
 mod trust;
 
 use std::path::PathBuf;
@@ -96,6 +97,8 @@ pub struct Cluster {
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
     stopping: CancellationToken,
+    /// Signalled (by cancelling it) when a cluster has gone on without this server's data.
+    superseded: CancellationToken,
     repair_requests: RepairRequests,
     /// Serializes bootstrapping, invitations, joins and rotations of the CA.
     join_lock: tokio::sync::Mutex<()>,
@@ -120,6 +123,7 @@ impl Cluster {
             is_disk_stalled: watch::Sender::default(),
             node: Mutex::default(),
             stopping: CancellationToken::new(),
+            superseded: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
             join_lock: tokio::sync::Mutex::default(),
         })
@@ -224,6 +228,7 @@ impl Cluster {
             let next = tokio::select! {
                 next = next => next?,
                 removed = self.peers.members.until_removed() => return Err(removed),
+                superseded = self.until_superseded() => return Err(superseded),
             };
             let Some(next) = next else { return Ok(()) };
             startup = next;

@@ -72,7 +72,7 @@ pub(super) struct PeerLog {
 }
 
 /// The start of a public key, in hex.
-fn fingerprint(public_key: &[u8]) -> String {
+pub(super) fn fingerprint(public_key: &[u8]) -> String {
     public_key.iter().take(8).fold(String::new(), |mut text, byte| {
         _ = write!(text, "{byte:02x}");
         text

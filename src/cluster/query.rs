@@ -72,6 +72,10 @@ impl NodeHandler for InboundNodes {
         key
     }
 
+    fn on_dialed(&self, server_name: &str) {
+        self.0.on_dialed(server_name);
+    }
+
     fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>> {
         Box::pin(self.0.peers.members.admit(remote))
     }

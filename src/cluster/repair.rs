@@ -85,6 +85,7 @@ impl fmt::Display for Repair {
 /// If the directory cannot be opened, or is damaged and has no peers to repair it.
 pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyhow::Result<Startup> {
     let root = &context.config.data_dir;
+    super::superseded::check(root)?;
     let membership = peers.members.open().await?;
     let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
     match &membership {

@@ -78,6 +78,7 @@ impl Trust {
         if list.index < membership.members_index || membership.is_removed {
             return;
         }
+        membership.has_had_peers |= list.nodes.len() > 1;
         membership.is_removed = list.nodes.iter().all(|node| node.id != membership.node);
         membership.resolved.retain(|name, _| list.nodes.iter().any(|node| node.address == *name));
         (membership.members, membership.members_index) = (list.nodes, list.index);

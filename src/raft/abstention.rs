@@ -29,7 +29,8 @@ pub(super) struct Abstention {
 
 impl Abstention {
     pub(super) fn new(floor: LogId, nonce: u64) -> Self {
-        Self { floor, nonce, peer_logs: BTreeMap::new(), target: None }
+        // Zero marks a response to no probe.
+        Self { floor, nonce: nonce | 1, peer_logs: BTreeMap::new(), target: None }
     }
 
     pub(super) fn floor(&self) -> LogId {

@@ -35,6 +35,10 @@ impl ElectionTimeout {
             for _ in elapsed..ELECTION_TICKS_MAX {
                 node.tick();
             }
+            if node.raft.state == StateRole::Follower && node.raft.leader_id != INVALID_ID {
+                // A learner does not campaign, so raft-rs would let it follow a silent leader for ever.
+                node.raft.become_follower(node.raft.term, INVALID_ID);
+            }
         }
     }
 
@@ -117,6 +121,17 @@ mod tests {
                 (StateRole::Candidate, expected, 1)
             );
         }
+    }
+
+    #[test]
+    fn a_learner_forgets_a_silent_leader() {
+        let mut node = follower();
+        let mut demotion = raft::eraftpb::ConfChange { node_id: 1, ..raft::eraftpb::ConfChange::default() };
+        demotion.set_change_type(raft::eraftpb::ConfChangeType::AddLearnerNode);
+        node.apply_conf_change(&demotion).unwrap();
+        assert_eq!(node.raft.leader_id, 2);
+        (0..ELECTION_TICKS_MAX).for_each(|_| ElectionTimeout::new(0).tick(&mut node));
+        assert_eq!((node.raft.state, node.raft.leader_id), (StateRole::Follower, INVALID_ID));
     }
 
     #[test]

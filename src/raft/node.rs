@@ -159,11 +159,15 @@ impl RaftNode {
             // A rejected proposal is retried on the next tick.
             _ = change.map(|change| self.propose(&ConfChange::Members(change)));
         }
-        let nonce = self.abstention.as_ref().map(Abstention::nonce);
-        if let Some(nonce) = nonce.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
+        let probe = match &self.abstention {
+            Some(abstention) => Some(Probe { nonce: abstention.nonce(), ..Probe::default() }),
+            // A response that nobody has asked for only shows that this node is up. Without it, a node that
+            // does not campaign would be reported as unreachable.
+            None => self.leader().is_none().then(|| Probe { is_response: true, ..Probe::default() }),
+        };
+        if let Some(probe) = probe.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
             let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
-            let probes: Vec<_> =
-                peers.map(|to| self.probe(to, Probe { nonce, ..Probe::default() })).collect();
+            let probes: Vec<_> = peers.map(|to| self.probe(to, probe)).collect();
             self.probes.extend(probes);
         }
     }

@@ -76,7 +76,8 @@ async fn a_node_with_a_damaged_configuration_leads_and_nobody_exits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_bad_body_sets_its_data_aside_and_does_not_advise_a_backup() {
-    let (mut cluster, ledger) = cluster_with_data().await;
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    ledger.until_checkpointed(&cluster, 1).await;
     cluster.stop(1).await;
     let name = flip_body(&cluster, 1, &ledger);
     cluster.launch(1);
@@ -93,8 +94,9 @@ async fn a_node_with_a_bad_body_sets_its_data_aside_and_does_not_advise_a_backup
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_gets_its_snapshot_although_the_leader_has_a_bad_body() {
-    let (mut cluster, ledger) = cluster_with_data().await;
-    // The restart writes a checkpoint, and empties the caches.
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    ledger.until_checkpointed(&cluster, 0).await;
+    // The restart empties the caches.
     cluster.stop(0).await;
     cluster.restart(0).await;
     cluster.make_leader(0).await;
@@ -184,6 +186,34 @@ async fn a_node_whose_directory_is_an_older_copy_is_repaired() {
     cluster.launch(1);
     ledger.assert_holds_on(&cluster, 1).await;
     assert_all_running(&mut cluster);
+}
+
+/// Such a copy knows no peers, and has the certificate that the clients trust.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_the_first_node_from_before_the_joins_does_not_serve_alone() {
+    let mut cluster = Cluster::start(1).await;
+    let copies = ["standalone", "invited"].map(|name| cluster.scratch().join(name));
+    for copy in &copies {
+        cluster.stop(0).await;
+        files::copy(&cluster.data(0), copy);
+        cluster.restart(0).await;
+        cluster.invite().await;
+    }
+    cluster.join().await;
+    cluster.join().await;
+    cluster.until_settled().await;
+    cluster.make_leader(1).await;
+    cluster.kill(0).await;
+    for copy in &copies {
+        files::copy(copy, &cluster.data(0));
+        for is_known in [false, true] {
+            cluster.launch(0);
+            assert!(!cluster.until_exited(0).await.success());
+            let log = cluster.node(0).log();
+            assert!(log.contains("from before this server had peers"), "{log}");
+            assert!(!is_known || !log.contains("state recovered"), "{log}");
+        }
+    }
 }
 
 /// Repair must not be a way back in.

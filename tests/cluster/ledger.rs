@@ -81,6 +81,18 @@ impl Ledger {
         &self.messages.last_key_value().expect("there is a message").1[100..132]
     }
 
+    /// Waits until a finished checkpoint of the node at `index` has the newest body in a blob file.
+    pub async fn until_checkpointed(&mut self, cluster: &Cluster, index: usize) {
+        const CHECKPOINTS: &str = "bbq_checkpoints_total";
+        let bodies = cluster.data(index).join("bodies");
+        eventually("a blob file has the body", async || super::files::find(&bodies, self.newest_body()))
+            .await;
+        // Wait for the end of the checkpoint that wrote the file, or of a later one.
+        let checkpoints = cluster.node(index).metric(CHECKPOINTS).await.unwrap_or(0.0);
+        self.replace_token(&cluster.client()).await;
+        cluster.until_metric(index, CHECKPOINTS, |count| count > checkpoints).await;
+    }
+
     /// Asserts that the cluster holds exactly what it confirmed. Waits for a leader.
     pub async fn assert_holds(&self, cluster: &Cluster) {
         eventually("the messages can be read", async || self.compare(&cluster.profile).await.ok()).await;

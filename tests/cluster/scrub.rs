@@ -2,9 +2,8 @@
 
 use super::ledger::Ledger;
 use super::{Cluster, files};
-use crate::support::{Cli, eventually};
+use crate::support::Cli;
 
-const CHECKPOINTS: &str = "bbq_checkpoints_total";
 const DAMAGE_FOUND: &str = "bbq_damage_found_total";
 const LAST_SCRUB: &str = "bbq_last_scrub_timestamp_seconds";
 const SETTINGS: [&str; 3] =
@@ -14,15 +13,9 @@ const SETTINGS: [&str; 3] =
 async fn stop_with_bad_body(cluster: &mut Cluster, index: usize) -> Ledger {
     let mut ledger = Ledger::new(cluster).await;
     ledger.publish(&cluster.client(), 1, 60).await;
-    let bodies = cluster.data(index).join("bodies");
-    let has_body = async || files::find(&bodies, ledger.newest_body());
-    eventually("a blob file has the body", has_body).await;
-    // Wait for the end of the checkpoint that wrote the file, or of a later one.
-    let checkpoints = cluster.node(index).metric(CHECKPOINTS).await.unwrap_or(0.0);
-    ledger.replace_token(&cluster.client()).await;
-    cluster.until_metric(index, CHECKPOINTS, |count| count > checkpoints).await;
+    ledger.until_checkpointed(cluster, index).await;
     cluster.stop(index).await;
-    files::flip_content(&bodies, ledger.newest_body()).unwrap();
+    files::flip_content(&cluster.data(index).join("bodies"), ledger.newest_body()).unwrap();
     ledger
 }
 

@@ -42,7 +42,7 @@ const ALPN_FRAMES: &[u8] = b"bbq-peer/2";
 const ALPN_GRPC: &[u8] = b"bbq-call/2";
 const ALPN_QUERY: &[u8] = b"bbq-query/1";
 
-/// TLS needs a server name, but only the key identifies a node.
+/// The default TLS server name. Only the key identifies a node.
 const SERVER_NAME: &str = "localhost";
 /// The timeout for connecting, which starts after the name look-up. It is also how long sent data or a ping
 /// may stay unacknowledged.
@@ -83,6 +83,9 @@ pub trait NodeHandler: Send + Sync {
     /// This node's key; `None` on a standalone server, which accepts no nodes.
     fn key(&self) -> Option<NodeKey>;
 
+    /// Takes note of the TLS server name that a peer has sent. The peer has proved nothing yet.
+    fn on_dialed(&self, server_name: &str);
+
     /// Admits `remote` if its key belongs to a member.
     fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>>;
 
@@ -118,6 +121,7 @@ pub(super) async fn accept(
     hello: StartHandshake<TcpStream>,
     protocol: &[u8],
 ) -> io::Result<Inbound> {
+    handler.on_dialed(hello.client_hello().server_name().unwrap_or_default());
     let key = handler.key().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
     let config = key.server_config(protocol).map_err(io::Error::other)?;
     let mut stream = TlsStream::Server(hello.into_stream(Arc::new(config)).await?);
@@ -175,13 +179,20 @@ pub struct Target<'a> {
 pub struct Dialer {
     key: NodeKey,
     resolver: Resolver,
+    server_name: Option<String>,
 }
 
 impl Dialer {
     /// A dialer that proves `key`.
     #[must_use]
     pub fn new(key: NodeKey, resolver: Resolver) -> Self {
-        Self { key, resolver }
+        Self { key, resolver, server_name: None }
+    }
+
+    /// Sets the TLS server name, which the target passes to [`NodeHandler::on_dialed`].
+    #[must_use]
+    pub fn with_server_name(self, server_name: Option<String>) -> Self {
+        Self { server_name, ..self }
     }
 
     /// Opens a framed connection.
@@ -239,7 +250,8 @@ impl Dialer {
         set_keepalive(&tcp)?;
         let connector =
             TlsConnector::from(Arc::new(self.key.client_config(protocol).map_err(io::Error::other)?));
-        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+        let name = self.server_name.clone().unwrap_or_else(|| SERVER_NAME.to_owned());
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let mut stream = TlsStream::Client(connector.connect(name, tcp).await?);
         if key::peer_key(stream.get_ref().1)? != expected_key {
             return Err(io::Error::other(format!(
