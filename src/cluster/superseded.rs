@@ -59,7 +59,7 @@ impl Cluster {
         self.superseded.cancelled().await;
         let directory = self.data_dir();
         let message = explain(&directory);
-        self.set_route(super::Route::Repairing("this server has outdated data; try another node".into()));
+        self.set_route(super::Route::Deposed);
         // Without the file, the next start ends in the same way, only a moment later.
         _ = spawn_blocking(move || std::fs::write(directory.join(MARKER_FILE), "")).await;
         anyhow!(message)
