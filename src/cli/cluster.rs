@@ -180,7 +180,7 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let forced =
         tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
     let forced = forced.await.context("force-new failed")?.map_err(|error| {
-        if !crate::cluster::is_damage(&error) {
+        if !server::is_damage(&error) {
             return error;
         }
         anyhow::anyhow!(

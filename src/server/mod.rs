@@ -34,6 +34,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
+pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
     self, BuildStack, Cause, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route,
     Router, Startup,
