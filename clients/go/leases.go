@@ -14,6 +14,9 @@ import (
 // leaseMin is the shortest lease that the server grants.
 const leaseMin = time.Second
 
+// idleWait is how far away the next extension is while no lease is held.
+const idleWait = time.Hour
+
 var errNotExtended = fmt.Errorf("%w (no extension succeeded within its duration)", ErrLeaseLost)
 
 // leases tracks the leases of one session. It extends them all three times per lease duration, whatever the
@@ -46,7 +49,7 @@ type lease struct {
 
 func newLeases(client *Client, queue string, decided chan struct{}) *leases {
 	return &leases{client: client, queue: queue, timer: time.NewTimer(0), decided: decided,
-		held: map[string]*lease{}}
+		held: map[string]*lease{}, extendAt: time.Now().Add(idleWait)}
 }
 
 // hold tracks the lease of a new delivery.
@@ -180,7 +183,7 @@ func (l *leases) run(ctx context.Context) {
 func (l *leases) tick(now time.Time) (due []string, length time.Duration) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	wait := time.Hour
+	wait := idleWait
 	for _, lease := range l.held {
 		if left := lease.expiresAt.Sub(now); left > 0 {
 			wait = min(wait, left)

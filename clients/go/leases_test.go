@@ -123,3 +123,12 @@ func TestAHandlerIsCancelledWhileExtensionsHangAndTheyGoOnUntilItEnds(t *testing
 	working.end(t)
 	server.leftAfter(t)
 }
+
+func TestALeaseThatArrivesBeforeTheFirstTickIsNotExtendedAtOnce(t *testing.T) {
+	leases := newLeases(nil, "q", nil)
+	minute := durationpb.New(time.Minute)
+	leases.hold(&Delivery{Receipt: "a"}, &bbqv1.Delivery{LeaseRemaining: minute, LeaseDuration: minute})
+	if due, _ := leases.tick(time.Now()); len(due) > 0 {
+		t.Fatalf("%v is due at once", due)
+	}
+}
