@@ -16,7 +16,7 @@ use crate::transport::nodes::{NodeKey, ResolvedNames};
 
 const FORMAT_VERSION: u32 = 2;
 
-/// What to do when both copies of the identity are damaged.
+/// The advice for when both copies of the identity are damaged.
 pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove the node \
                                    (`bbq cluster remove`) and let it join again with an empty data directory";
 

@@ -38,7 +38,7 @@ impl DirectoryOwner {
         }
     }
 
-    /// What to do about damage in the directory.
+    /// The advice for damage in the directory.
     #[must_use]
     pub fn damage_advice(self) -> &'static str {
         match self {

@@ -13,7 +13,7 @@ const SEGMENT_HEADER_BYTES: usize = 60;
 /// A record's `length` and `crc`, which `length` does not count.
 const RECORD_PREFIX_BYTES: usize = 8;
 
-/// What can happen to a file.
+/// The kinds of damage to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
     /// One bit changes, in a byte that is not padding.

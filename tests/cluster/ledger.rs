@@ -16,7 +16,7 @@ const QUEUE: &str = "ledger";
 /// Forty such messages make a checkpoint write a blob file.
 const BODY_BYTES: usize = 1024;
 
-/// What a cluster has confirmed.
+/// The messages and tokens that a cluster has confirmed.
 #[derive(Clone, Default)]
 pub struct Ledger {
     /// The bodies of the messages that are not acked, by sequence. Random, so that they are not compressed.

@@ -36,7 +36,7 @@ pub struct MirroredFile {
     next_copy: usize,
 }
 
-/// What [`MirroredFile::inspect`] found.
+/// The result of [`MirroredFile::inspect`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MirroredValue {
     /// The newest valid value, or `None` if neither copy exists.

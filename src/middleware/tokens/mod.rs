@@ -71,7 +71,7 @@ impl fmt::Debug for Secret {
 pub struct Plan<T> {
     /// The rows to write, atomically.
     pub changes: Vec<TokenChange>,
-    /// What to tell the caller after the commit.
+    /// The response to the caller after the commit.
     pub result: T,
 }
 

@@ -244,7 +244,7 @@ enum Negotiated {
     Plain(WithPreface<TcpStream>),
 }
 
-/// What the handshake needs for clients and for nodes.
+/// The handshake settings for clients and for nodes.
 #[derive(Clone)]
 struct Acceptor {
     clients: Arc<rustls::ServerConfig>,

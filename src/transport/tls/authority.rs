@@ -57,7 +57,7 @@ pub struct Authority {
     previous: Option<PreviousAuthority>,
 }
 
-/// What remains of the CA that is being replaced. Its key is not kept.
+/// The public part of the CA that is being replaced. Its key is not kept.
 #[derive(Clone, PartialEq, Eq)]
 struct PreviousAuthority {
     root: CertificateDer<'static>,

@@ -30,7 +30,7 @@ pub struct Machines {
     site: Site,
 }
 
-/// What the machines have in common.
+/// The resources that the machines share.
 struct Site {
     directory: PathBuf,
     /// The `LD_PRELOAD` library for clocks and name look-ups.

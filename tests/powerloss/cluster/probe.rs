@@ -13,7 +13,7 @@ use crate::support::eventually;
 const QUEUE: &str = "probe";
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the publisher has seen.
+/// The publisher's observations.
 #[derive(Debug, Default)]
 pub struct Observed {
     pub longest_pause: Duration,

@@ -30,7 +30,7 @@ use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 /// restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
 
-/// What a backup file is loaded for.
+/// The purpose of loading a backup file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// An exact copy of the state, for another node.

@@ -198,7 +198,7 @@ pub(crate) fn init_raft_state(
     write().context("write", staged_directory)
 }
 
-/// What `verify` found in the directory of a Raft log.
+/// The result of `verify` for the directory of a Raft log.
 #[derive(Debug)]
 pub(crate) struct RaftState {
     /// `None` if it is missing or invalid.

@@ -32,7 +32,7 @@ const PADDING_KIND: u8 = 2;
 /// sled stores a log position with these bits inverted.
 const POSITION_MASK: u64 = u64::MAX >> 1;
 
-/// What earlier passes have seen of one open database.
+/// The observations of earlier passes over one open database.
 #[derive(Default)]
 pub(super) struct SledLog {
     /// The database that the other fields describe. A compaction replaces it.

@@ -13,7 +13,7 @@ use crate::encoding::{chunk, to_u64};
 use crate::error::catch_panic;
 use crate::state::{SharedStateDb, StateDb, chunk_key, corrupt};
 
-/// What a row counts for the rate beyond its size, because small rows cost mostly processor time.
+/// The bytes charged to the rate per row beyond its size, because small rows cost mostly processor time.
 const ROW_OVERHEAD_BYTES: u64 = 100;
 
 /// Verifies the index and the live values of each blob file that exists when the check begins.
