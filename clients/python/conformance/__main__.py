@@ -10,6 +10,7 @@ from dataclasses import replace
 import scenarios
 from bbq_client import AsyncClient, Profile
 from harness import Harness
+from scripted import scripted
 
 SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in scenarios.ALL}
 
@@ -21,7 +22,11 @@ async def main() -> str:
     for name in ("--messages", "--subscriptions"):
         parser.add_argument(name, required=True, type=int)
     args = parser.parse_args()
-    profile = replace(Profile.find(), transport={"h3": "http3", "h2": "http2"}[args.transport])
+    transport = {"h3": "http3", "h2": "http2", "auto": "auto"}[args.transport]
+    profile = replace(Profile.find(), transport=transport)
+    if args.scenario == "scripted":
+        await scripted(profile, args.queue, args.subscriptions)
+        return "scripted"
     async with AsyncClient.connect(profile) as client:
         await SCENARIOS[args.scenario](Harness(client, profile, args))
     return str(args.scenario)

@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
-import threading
 import time
 from collections import Counter
 from dataclasses import replace
@@ -22,8 +20,6 @@ from bbq_client import (
     Permanent,
     Profile,
     ReceiptError,
-    RetryAfter,
-    Snooze,
     Unavailable,
 )
 from bbq_client.proto import (
@@ -505,44 +501,6 @@ async def work(harness: Harness) -> None:
     await harness.client.work(harness.queue, handler)
 
 
-async def scripted(harness: Harness) -> None:
-    """A worker whose handlers the test host steers through standard input."""
-    loop = asyncio.get_running_loop()
-    waiting: dict[int, asyncio.Future[str]] = {}
-
-    def on_line(line: str) -> None:
-        sequence, _, command = line.partition(" ")
-        if (future := waiting.pop(int(sequence), None)) and not future.done():
-            future.set_result(command)
-
-    def read_lines() -> None:
-        # Not `sys.stdin`, whose lock a daemon thread must not hold when the interpreter exits.
-        for line in open(sys.stdin.fileno(), "rb", closefd=False):
-            loop.call_soon_threadsafe(on_line, line.decode(errors="replace").rstrip("\n"))
-        os._exit(0)
-
-    async def handler(job: AsyncDelivery) -> None:
-        waiting[job.sequence] = future = loop.create_future()
-        print("start", job.sequence, job.attempt, flush=True)
-        try:
-            verb, _, argument = (await future).partition(" ")
-        except asyncio.CancelledError:
-            print("cancelled", job.sequence, flush=True)
-            return
-        match verb:
-            case "fail":
-                raise RuntimeError(argument)
-            case "permanent":
-                raise Permanent("a permanent failure")
-            case "retry-after":
-                raise RetryAfter(float(argument) / 1000)
-            case "snooze":
-                raise Snooze(float(argument) / 1000)
-
-    threading.Thread(target=read_lines, daemon=True).start()
-    await harness.client.work(harness.queue, handler, concurrency=harness.subscriptions)
-
-
 ALL = [
     publish_consume,
     cancel,
@@ -564,5 +522,4 @@ ALL = [
     auto,
     node_lost,
     work,
-    scripted,
 ]
