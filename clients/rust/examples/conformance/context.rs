@@ -35,6 +35,7 @@ impl Context {
         profile.transport = match value("--transport")?.as_str() {
             "h3" => Transport::Http3,
             "h2" => Transport::Http2,
+            "auto" => Transport::Auto,
             other => return Err(format!("no transport {other}").into()),
         };
         let context = Self {

@@ -27,6 +27,7 @@ impl Host {
     }
 
     pub fn failed(why: &(dyn Error + 'static)) -> ExitCode {
+        eprintln!("{why}");
         println!("{}", json!({ "result": "failed", "why": why.to_string() }));
         ExitCode::FAILURE
     }

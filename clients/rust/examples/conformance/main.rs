@@ -25,6 +25,7 @@ type Outcome = Result<(), Failure>;
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let (scenario, context) = match Context::from_args().await {
         Ok(given) => given,
         Err(error) => return Host::failed(&*error),

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbq_client::{Delivery, HandlerError, Permanent, RetryAfter, Snooze};
+use bbq_client::{Client, Delivery, Error, HandlerError, Permanent, RetryAfter, Snooze};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::Outcome;
@@ -39,24 +40,68 @@ async fn process(job: Delivery, results: &str) -> Result<(), HandlerError> {
 /// The handlers that wait for their line, by sequence.
 type Waiting = Arc<Mutex<HashMap<u64, oneshot::Sender<String>>>>;
 
-/// Works until SIGTERM, with handlers that do what standard input says.
+/// Works until SIGTERM, with handlers that do what standard input says, and publishes on request.
 pub async fn scripted(context: &Context) -> Outcome {
+    let mut terminate = signal(SignalKind::terminate())?;
     let waiting = Waiting::default();
-    let reading = Arc::clone(&waiting);
+    follow_input(context, Arc::clone(&waiting));
+    let work = async {
+        if context.subscriptions == 0 {
+            terminate.recv().await;
+            return Ok(());
+        }
+        let work = context.client.work(&context.queue, move |job| obey(job, Arc::clone(&waiting)));
+        Ok(work.concurrency(context.subscriptions.try_into()?).await?)
+    };
+    // `work` is polled first, so the worker listens for signals by the time that `ready` is written.
+    tokio::select! {
+        biased;
+        outcome = work => outcome,
+        Err(error) = report_ready(context) => Err(error.into()),
+    }
+}
+
+/// Writes `ready` to standard error once the client is connected.
+async fn report_ready(context: &Context) -> Result<(), Error> {
+    while context.client.protocol().is_none() {
+        // Any call makes the client connect, whatever its answer.
+        if let Err(error @ Error::Certificate { .. }) = context.client.get_queue(&context.queue).await {
+            return Err(error);
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    eprintln!("ready");
+    Ok(())
+}
+
+/// Executes the lines of standard input, and ends the process after the last.
+fn follow_input(context: &Context, waiting: Waiting) {
+    let (client, out) = (context.client.clone(), format!("{}-out", context.queue));
+    let runtime = tokio::runtime::Handle::current();
     // Not a task: the runtime would wait for a blocked read when it shuts down.
     std::thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
-            if let Some((sequence, order)) = line.split_once(' ')
-                && let Ok(sequence) = sequence.parse::<u64>()
-                && let Some(handler) = reading.lock().unwrap().remove(&sequence)
+            let Some((first, rest)) = line.split_once(' ') else { continue };
+            if first == "publish" {
+                let (id, bytes) = rest.split_once(' ').unwrap();
+                runtime.spawn(publish(client.clone(), out.clone(), id.to_owned(), bytes.parse().unwrap()));
+            } else if let Ok(sequence) = first.parse::<u64>()
+                && let Some(handler) = waiting.lock().unwrap().remove(&sequence)
             {
-                let _ = handler.send(order.to_owned());
+                let _ = handler.send(rest.to_owned());
             }
         }
         std::process::exit(0);
     });
-    let work = context.client.work(&context.queue, move |job| obey(job, Arc::clone(&waiting)));
-    Ok(work.concurrency(context.subscriptions.try_into()?).await?)
+}
+
+async fn publish(client: Client, queue: String, id: String, bytes: usize) {
+    let mut body = vec![0_u8; bytes];
+    rand::fill(&mut body[..]);
+    match client.publish(&queue, body).await {
+        Ok(_) => println!("published {id}"),
+        Err(error) => println!("failed {id} {error}"),
+    }
 }
 
 async fn obey(job: Delivery, waiting: Waiting) -> Result<(), HandlerError> {
