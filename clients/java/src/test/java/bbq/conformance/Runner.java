@@ -23,11 +23,16 @@ final class Runner {
       for (int i = 0; i + 1 < args.length; i += 2) {
         options.put(args[i], args[i + 1]);
       }
-      Check.same("h2", options.get("--transport"), "the transport");
+      // This client's `auto` is HTTP/2.
+      Check.holds(List.of("h2", "auto").contains(options.get("--transport")), "the transport is not HTTP/2");
+      int subscriptions = Integer.parseInt(options.get("--subscriptions"));
+      if (options.get("--scenario").equals("scripted")) {
+        new Scripted(host, options.get("--queue")).run(subscriptions);
+        return;
+      }
       // A worker may start while the server restarts.
       try (Client client = Client.connectLazily(Profile.find())) {
         int messages = Integer.parseInt(options.getOrDefault("--messages", "0"));
-        int subscriptions = Integer.parseInt(options.get("--subscriptions"));
         new Scenarios(host, client, options.get("--queue"), messages, subscriptions)
             .run(options.get("--scenario"));
       }

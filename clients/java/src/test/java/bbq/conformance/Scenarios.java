@@ -19,8 +19,6 @@ import bbq.client.Profile;
 import bbq.client.Published;
 import bbq.client.Publisher;
 import bbq.client.ReceiptException;
-import bbq.client.RetryAfter;
-import bbq.client.Snooze;
 import bbq.client.SubscribeOptions;
 import bbq.client.Subscription;
 import bbq.client.WorkOptions;
@@ -51,7 +49,6 @@ import java.util.Optional;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -83,7 +80,6 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       case "node-lost" -> nodeLost();
       case "idle" -> idle();
       case "work" -> work();
-      case "scripted" -> scripted();
       default -> throw new AssertionError("there is no scenario " + scenario);
     }
   }
@@ -501,44 +497,6 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       }
     }
     job.ackAndPublish(queue + "-results", number);
-  }
-
-  /** Runs a worker whose handlers end as the lines on standard input say. */
-  private void scripted() {
-    Map<String, CompletableFuture<String>> waiting = new ConcurrentHashMap<>();
-    Thread reader = new Thread(() -> {
-      host.lines().map(line -> line.split(" ", 2)).forEach(
-          words -> Optional.ofNullable(waiting.remove(words[0])).ifPresent(job -> job.complete(words[1])));
-      Runtime.getRuntime().halt(0);
-    });
-    reader.setDaemon(true);
-    reader.start();
-    client.work(queue, job -> {
-      String sequence = String.valueOf(job.sequence());
-      CompletableFuture<String> command = new CompletableFuture<>();
-      waiting.put(sequence, command);
-      host.say("start " + sequence + " " + job.attempt());
-      try {
-        obey(command.get().split(" ", 2));
-      } catch (InterruptedException cancelled) {
-        waiting.remove(sequence, command);
-        host.say("cancelled " + sequence);
-      }
-    }, new WorkOptions().concurrency(subscriptions));
-  }
-
-  private static void obey(String[] command) throws IOException {
-    switch (command[0]) {
-      case "fail" -> throw new IOException(command.length > 1 ? command[1] : "");
-      case "permanent" -> throw new Permanent("no attempt can succeed");
-      case "retry-after" -> throw new RetryAfter(milliseconds(command[1]), "retry later");
-      case "snooze" -> throw new Snooze(milliseconds(command[1]));
-      default -> same("ok", command[0], "the command");
-    }
-  }
-
-  private static Duration milliseconds(String text) {
-    return Duration.ofMillis((long) Double.parseDouble(text));
   }
 
   private void create(String name) {
