@@ -11,7 +11,8 @@ const { values } = parseArgs({
   options: { scenario: option, transport: option, queue: option, messages: option, subscriptions: option },
 });
 try {
-  if (values.transport !== "h2") throw new Error(`this client does not speak ${values.transport}`);
+  if (!["h2", "auto"].includes(values.transport))
+    throw new Error(`this client does not speak ${values.transport}`);
   const scenario = WORKERS[values.scenario] ?? SCENARIOS[values.scenario];
   if (scenario === undefined) throw new Error(`there is no scenario ${values.scenario}`);
   const client = Client.connectLazily({ ...findProfile(), transport: "http2" });

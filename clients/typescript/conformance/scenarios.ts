@@ -1,7 +1,8 @@
 // The conformance scenarios. clients/conformance/scenarios.md specifies their steps and expectations.
 
 import assert from "node:assert/strict";
-
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import {
@@ -431,13 +432,24 @@ async function work({ client, queue }: Task): Promise<void> {
 /** A worker whose handlers the test host steers through standard input. */
 async function scripted({ client, queue, subscriptions: concurrency }: Task): Promise<void> {
   const waiting = new Map<string, (command: string[]) => void>();
+  const publish = ([id, bytes]: string[]) =>
+    client.publish(`${queue}-out`, randomBytes(Number(bytes))).then(
+      () => console.log(`published ${id}`),
+      (error: unknown) => console.log(`failed ${id} ${String(error).replace(/\s+/g, " ")}`),
+    );
   void (async () => {
     for await (const line of responses) {
-      const [sequence = "", ...command] = line.split(" ");
-      waiting.get(sequence)?.(command);
+      const [first = "", ...rest] = line.split(" ");
+      if (first === "publish") void publish(rest);
+      else waiting.get(first)?.(rest);
     }
     process.exit(0);
   })();
+  client.waitUntilConnected(Infinity).then(
+    () => console.error("ready"),
+    (error: unknown) => console.error(String(error)),
+  );
+  if (concurrency === 0) return void (await once(process, "SIGTERM"));
   const handle = async ({ sequence, attempt, signal }: Delivery) => {
     const [verb, ...rest] = await new Promise<string[]>((resolve) => {
       const onAbort = () => {

@@ -88,7 +88,7 @@ export class Client implements AsyncDisposable {
   static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
     checkShape("the connect options", options, { waitMs: "a number" });
     const client = Client.connectLazily(profile);
-    await client.stub.connection.connectWithRetries(options.waitMs ?? DEADLINE_MS);
+    await client.waitUntilConnected(options.waitMs);
     return client;
   }
 
@@ -96,6 +96,11 @@ export class Client implements AsyncDisposable {
   static connectLazily(profile: Profile | string = findProfile()): Client {
     const connection = new Connection(typeof profile === "string" ? { url: profile } : profile);
     return new Client(new QueueStub(connection, DEADLINE_MS), new Shared());
+  }
+
+  /** Connects now, unless it is connected. Waits up to `waitMs` (default 30 s), then throws UNAVAILABLE. */
+  waitUntilConnected(waitMs = DEADLINE_MS): Promise<void> {
+    return this.stub.connection.connectWithRetries(waitMs);
   }
 
   /** Returns a client that shares this connection and has another deadline for its calls. */

@@ -18,8 +18,6 @@ export const PROFILE_PATH = "bbq-data/client.toml";
 /** The environment variable that names a profile file. */
 export const PROFILE_VARIABLE = "BBQ_PROFILE";
 
-const TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
-
 const TWO_TOKENS = "the profile has both `token` and `token_file`; remove one";
 
 /** How to reach a server. Certificates and keys are inline PEM or file paths. */
@@ -79,20 +77,65 @@ export function loadProfile(path: string): Profile {
 }
 
 /**
- * Loads the profile at `path`, else the one in `BBQ_PROFILE`, else `./bbq-data/client.toml`.
- * `BBQ_TOKEN_FILE` overrides its token.
+ * Finds the profile of this program. Throws PROFILE if there is none, or if it or a variable is invalid.
+ *
+ * The base is the file at `path`, else the one in `BBQ_PROFILE`, else nothing if `BBQ_URL` is set, else
+ * `./bbq-data/client.toml`. `BBQ_URL`, `BBQ_CA_FILE`, and `BBQ_TOKEN` or `BBQ_TOKEN_FILE` then replace those
+ * fields. With a `path`, only `BBQ_TOKEN_FILE` does. An empty variable counts as unset.
  */
 export function findProfile(path?: string): Profile {
-  const chosen = path ?? (process.env[PROFILE_VARIABLE] || undefined);
-  if (chosen === undefined && !existsSync(PROFILE_PATH)) {
-    const remedy = `start a server here with \`bbq serve\`, or name a profile with ${PROFILE_VARIABLE}`;
-    throw new BbqError("PROFILE", `there is no profile at ./${PROFILE_PATH}; ${remedy}`);
+  const override = (name: string) => (path === undefined ? variable(name) : undefined);
+  const [url, ca, token] = [override("BBQ_URL"), override("BBQ_CA_FILE"), override("BBQ_TOKEN")];
+  const tokenFile = variable("BBQ_TOKEN_FILE");
+  if (token !== undefined && tokenFile !== undefined)
+    throw new BbqError("PROFILE", "both BBQ_TOKEN and BBQ_TOKEN_FILE are set; unset one");
+  const profile = baseProfile(path, url);
+  if (url !== undefined) {
+    profile.url = url;
   }
-  const profile = loadProfile(chosen ?? PROFILE_PATH);
-  const tokenFile = process.env[TOKEN_FILE_VARIABLE];
-  if (!tokenFile) return profile;
-  delete profile.token;
-  return { ...profile, tokenFile: resolve(tokenFile) };
+  if (ca !== undefined) {
+    profile.ca = resolve(ca);
+    naming("BBQ_CA_FILE", () => readCertificates({ url: profile.url, ca: resolve(ca) }));
+  }
+  if (token !== undefined) {
+    naming("BBQ_TOKEN", () => checkToken(token));
+    delete profile.tokenFile;
+    profile.token = token;
+  }
+  if (tokenFile !== undefined) {
+    delete profile.token;
+    profile.tokenFile = resolve(tokenFile);
+  }
+  return profile;
+}
+
+/** The default file is not read with `BBQ_URL`, so that its admin token never goes to another server. */
+function baseProfile(path: string | undefined, url: string | undefined): Profile {
+  if (path !== undefined) return loadProfile(path);
+  const named = variable(PROFILE_VARIABLE);
+  if (named !== undefined) return naming(PROFILE_VARIABLE, () => loadProfile(named));
+  if (url !== undefined) return { url };
+  if (existsSync(PROFILE_PATH)) return loadProfile(PROFILE_PATH);
+  const remedy = `start a server here with \`bbq serve\`, or set BBQ_URL or ${PROFILE_VARIABLE}`;
+  throw new BbqError("PROFILE", `there is no profile at ./${PROFILE_PATH}; ${remedy}`);
+}
+
+function variable(name: string): string | undefined {
+  return process.env[name]?.trim() || undefined;
+}
+
+/** Adds the variable's name to the error of `use`. */
+function naming<T>(name: string, use: () => T): T {
+  try {
+    return use();
+  } catch (error) {
+    throw new BbqError("PROFILE", `${name}: ${rootMessage(error)}`);
+  }
+}
+
+function checkToken(token: string): void {
+  if (/^[!-~]+$/.test(token)) return;
+  throw new BbqError("PROFILE", "the token is empty, or has characters other than printable ASCII");
 }
 
 /** Returns inline PEM, or reads it from the path in `value`. */
