@@ -48,7 +48,7 @@ func TestAProfileHasOneUsableToken(t *testing.T) {
 	for _, file := range []string{"missing", writeFile(directory, "empty", "\n"),
 		writeFile(directory, "long", "two\nlines")} {
 		t.Setenv(tokenFileVariable, file)
-		if _, err := newConnection(must(FindProfile())); err == nil || !strings.Contains(err.Error(), file) {
+		if _, err := FindProfile(); err == nil || !strings.Contains(err.Error(), file) {
 			t.Fatal(file, err)
 		}
 	}

@@ -1,7 +1,6 @@
 package bbq
 
 import (
-	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -41,16 +40,27 @@ type Profile struct {
 const (
 	profilePath       = "bbq-data/client.toml"
 	profileVariable   = "BBQ_PROFILE"
+	urlVariable       = "BBQ_URL"
+	caVariable        = "BBQ_CA_FILE"
+	tokenVariable     = "BBQ_TOKEN"
 	tokenFileVariable = "BBQ_TOKEN_FILE"
 	defaultPort       = "6789"
 )
 
-var errTwoTokens = errors.New("the profile has both `token` and `token_file`; remove one")
+var (
+	errTwoTokens       = errors.New("the profile has both `token` and `token_file`; remove one")
+	errTokenCharacters = errors.New("the token has invalid characters; it must be printable ASCII without spaces")
+)
 
-// LoadProfile reads a profile from a TOML file; paths in it are relative to the file.
+// LoadProfile reads a profile from a TOML file; paths in it are relative to the file. The environment does
+// not change it.
 func LoadProfile(path string) (*Profile, error) {
 	profile := new(Profile)
 	meta, err := toml.DecodeFile(path, profile)
+	if syntax, ok := errors.AsType[toml.ParseError](err); ok {
+		// The parser's message may quote the token.
+		return nil, fmt.Errorf("%s: line %d is not valid TOML; write key = \"value\"", path, syntax.Position.Line)
+	}
 	if err != nil {
 		return nil, fmt.Errorf(
 			"cannot read the profile %s: %w; `bbq serve` writes one into its data directory", path, err)
@@ -75,21 +85,81 @@ func LoadProfile(path string) (*Profile, error) {
 	return profile, nil
 }
 
-// FindProfile loads the profile that BBQ_PROFILE names, else ./bbq-data/client.toml. BBQ_TOKEN_FILE replaces
-// its Token or TokenFile.
+// FindProfile returns the profile of the environment. It starts from the file that BBQ_PROFILE names, else
+// from nothing if BBQ_URL is set, else from ./bbq-data/client.toml; so that file's token never goes to another
+// server. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or BBQ_TOKEN_FILE replace their fields. Values are trimmed,
+// and an empty one counts as unset.
 func FindProfile() (*Profile, error) {
-	path := os.Getenv(profileVariable)
-	if _, err := os.Stat(profilePath); path == "" && err != nil {
-		return nil, fmt.Errorf(
-			"there is no profile at ./%s; start a server here with `bbq serve`, or name a profile with %s",
-			profilePath, profileVariable)
+	profile, err := baseProfile()
+	if err != nil {
+		return nil, err
 	}
-	profile, err := LoadProfile(cmp.Or(path, profilePath))
-	if file := os.Getenv(tokenFileVariable); err == nil && file != "" {
-		profile.Token = ""
-		profile.TokenFile, err = filepath.Abs(file)
+	if variable(tokenVariable) != "" && variable(tokenFileVariable) != "" {
+		return nil, fmt.Errorf("both %s and %s are set; unset one", tokenVariable, tokenFileVariable)
 	}
-	return profile, err
+	for _, override := range []struct {
+		name  string
+		apply func(value string) error
+	}{
+		{urlVariable, profile.setURL}, {caVariable, profile.setCAFile},
+		{tokenVariable, profile.setToken}, {tokenFileVariable, profile.setTokenFile},
+	} {
+		if value := variable(override.name); value != "" {
+			if err := override.apply(value); err != nil {
+				return nil, fmt.Errorf("%s: %w", override.name, err)
+			}
+		}
+	}
+	return profile, nil
+}
+
+func variable(name string) string { return strings.TrimSpace(os.Getenv(name)) }
+
+func baseProfile() (*Profile, error) {
+	if path := variable(profileVariable); path != "" {
+		profile, err := LoadProfile(path)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", profileVariable, err)
+		}
+		return profile, nil
+	}
+	if variable(urlVariable) != "" {
+		return new(Profile), nil
+	}
+	if _, err := os.Stat(profilePath); err != nil {
+		return nil, fmt.Errorf("there is no profile at ./%s; start a server here with `bbq serve`, "+
+			"name a profile with %s, or set %s", profilePath, profileVariable, urlVariable)
+	}
+	return LoadProfile(profilePath)
+}
+
+func (p *Profile) setURL(url string) error {
+	p.URL = url
+	_, err := p.addresses()
+	return err
+}
+
+func (p *Profile) setCAFile(path string) (err error) {
+	if p.CA, err = filepath.Abs(path); err == nil {
+		_, err = p.roots()
+	}
+	return err
+}
+
+func (p *Profile) setToken(token string) error {
+	if !isToken(token) {
+		return errTokenCharacters
+	}
+	p.Token, p.TokenFile = token, ""
+	return nil
+}
+
+func (p *Profile) setTokenFile(path string) (err error) {
+	p.Token = ""
+	if p.TokenFile, err = filepath.Abs(path); err == nil {
+		_, err = readToken(p.TokenFile)
+	}
+	return err
 }
 
 func inline(pem string) bool { return strings.Contains(pem, "-----BEGIN") }
@@ -135,18 +205,28 @@ func isLoopback(host string) bool {
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
-func (p *Profile) tls() (*tls.Config, error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if p.CA != "" {
-		pem, err := p.pem("ca", p.CA)
-		if err != nil {
-			return nil, err
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("`ca` of the profile has no certificate")
-		}
+// roots returns nil for the system's roots.
+func (p *Profile) roots() (*x509.CertPool, error) {
+	if p.CA == "" {
+		return nil, nil
 	}
+	pem, err := p.pem("ca", p.CA)
+	if err != nil {
+		return nil, err
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(pem) {
+		return nil, fmt.Errorf("`ca` of the profile has no certificate")
+	}
+	return roots, nil
+}
+
+func (p *Profile) tls() (*tls.Config, error) {
+	roots, err := p.roots()
+	if err != nil {
+		return nil, err
+	}
+	config := &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: roots}
 	if (p.ClientCertificate == "") != (p.ClientKey == "") {
 		return nil, fmt.Errorf("`client_certificate` and `client_key` must be set together")
 	}
@@ -243,8 +323,12 @@ func readToken(path string) (string, error) {
 		return "", fmt.Errorf("cannot read the token file: %w", err)
 	}
 	token := strings.TrimSpace(string(text))
-	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < '!' || r > '~' }) {
+	if !isToken(token) {
 		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
 	}
 	return token, nil
+}
+
+func isToken(text string) bool {
+	return text != "" && !strings.ContainsFunc(text, func(r rune) bool { return r < '!' || r > '~' })
 }

@@ -38,13 +38,13 @@ var workers = map[string]func(*fixture) error{"work": work, "scripted": scripted
 func main() {
 	fixture := fixture{ctx: context.Background()}
 	scenario := flag.String("scenario", "", "what to do")
-	transport := flag.String("transport", "", "h3 or h2")
+	transport := flag.String("transport", "", "h3, h2 or auto")
 	flag.StringVar(&fixture.queue, "queue", "", "an unused queue")
 	flag.IntVar(&fixture.messages, "messages", 0, "how many messages")
 	flag.IntVar(&fixture.subscriptions, "subscriptions", 0, "how many subscriptions")
 	flag.Parse()
 	if err := run(&fixture, *scenario, *transport); err != nil {
-		say(map[string]string{"result": "failed", "why": strings.Join(strings.Fields(err.Error()), " ")})
+		say(map[string]string{"result": "failed", "why": oneLine(err)})
 		os.Exit(1)
 	}
 	// A worker runs until it is signalled, and reports no result.
@@ -52,6 +52,8 @@ func main() {
 		say(map[string]string{"result": "passed"})
 	}
 }
+
+func oneLine(err error) string { return strings.Join(strings.Fields(err.Error()), " ") }
 
 func run(fixture *fixture, scenario, transport string) (err error) {
 	defer func() {
@@ -64,7 +66,7 @@ func run(fixture *fixture, scenario, transport string) (err error) {
 		}
 	}()
 	fixture.profile = *get(bbq.FindProfile())
-	fixture.profile.Transport = map[string]string{"h3": "http3", "h2": "http2"}[transport]
+	fixture.profile.Transport = map[string]string{"h3": "http3", "h2": "http2", "auto": "auto"}[transport]
 	if worker := workers[scenario]; worker != nil {
 		return worker(fixture)
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
@@ -15,21 +16,22 @@ import (
 	bbq "bbq.internal/client"
 )
 
-// workUntilSignal is a worker process. It stops on SIGTERM, and may start while the server is down.
-func (w *fixture) workUntilSignal(handler bbq.Handler, options ...bbq.WorkOption) error {
+// untilSignal connects, however long the server is down, and runs a process that stops on SIGTERM.
+func (w *fixture) untilSignal(run func(ctx context.Context) error) (err error) {
 	ctx, stop := signal.NotifyContext(w.ctx, syscall.SIGTERM)
 	defer stop()
-	client, err := w.profile.Connect(ctx)
-	if ctx.Err() != nil {
+	connecting, cancel := context.WithTimeout(ctx, time.Hour)
+	defer cancel()
+	if w.client, err = w.profile.Connect(connecting); ctx.Err() != nil {
 		return nil
 	}
 	must(err)
-	must(client.Work(ctx, w.queue, handler, options...))
-	return client.Close()
+	must(run(ctx))
+	return w.client.Close()
 }
 
 func work(w *fixture) error {
-	return w.workUntilSignal(func(ctx context.Context, job *bbq.Delivery) error {
+	handler := func(ctx context.Context, job *bbq.Delivery) error {
 		how, number, ok := strings.Cut(string(job.Body), " ")
 		if !ok {
 			number = how
@@ -51,13 +53,15 @@ func work(w *fixture) error {
 			}
 		}
 		return job.AckAndPublish(ctx, w.queue+"-results", bbq.Message{Body: []byte(number)})
-	})
+	}
+	return w.untilSignal(func(ctx context.Context) error { return w.client.Work(ctx, w.queue, handler) })
 }
 
 // scripted is a worker whose handlers end as the lines on standard input say.
 func scripted(w *fixture) error {
 	// waiting maps a sequence to the channel of its handler.
 	var waiting sync.Map
+	connected := make(chan struct{})
 	go func() {
 		for {
 			line, err := stdin.ReadString('\n')
@@ -65,12 +69,17 @@ func scripted(w *fixture) error {
 				os.Exit(0)
 			}
 			sequence, command, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
-			if handler, ok := waiting.LoadAndDelete(sequence); ok {
+			if sequence == "publish" {
+				go func() {
+					<-connected
+					w.publishRandom(command)
+				}()
+			} else if handler, ok := waiting.LoadAndDelete(sequence); ok {
 				handler.(chan string) <- command
 			}
 		}
 	}()
-	return w.workUntilSignal(func(ctx context.Context, job *bbq.Delivery) error {
+	handler := func(ctx context.Context, job *bbq.Delivery) error {
 		sequence, commands := strconv.FormatUint(job.Sequence, 10), make(chan string, 1)
 		waiting.Store(sequence, commands)
 		defer waiting.CompareAndDelete(sequence, commands)
@@ -82,7 +91,28 @@ func scripted(w *fixture) error {
 			fmt.Println("cancelled", sequence)
 			return nil
 		}
-	}, bbq.Concurrency(w.subscriptions))
+	}
+	return w.untilSignal(func(ctx context.Context) error {
+		close(connected)
+		fmt.Fprintln(os.Stderr, "ready")
+		if w.subscriptions == 0 {
+			<-ctx.Done()
+			return nil
+		}
+		return w.client.Work(ctx, w.queue, handler, bbq.Concurrency(w.subscriptions))
+	})
+}
+
+// publishRandom executes the command "ID BYTES".
+func (w *fixture) publishRandom(command string) {
+	id, size, _ := strings.Cut(command, " ")
+	body := make([]byte, get(strconv.Atoi(size)))
+	get(rand.Read(body))
+	if _, err := w.client.Publish(w.ctx, w.queue+"-out", bbq.Message{Body: body}); err != nil {
+		fmt.Println("failed", id, oneLine(err))
+	} else {
+		fmt.Println("published", id)
+	}
 }
 
 func result(command string) error {
