@@ -11,6 +11,7 @@ mod bench;
 mod cluster;
 mod connection;
 mod declaration;
+mod ephemeral;
 mod exec;
 mod field;
 mod inspect;

@@ -42,6 +42,11 @@ pub(super) struct Serve {
     /// Set any configuration key, such as limits.calls=1000; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// Run a throw-away server for tests: a free port and a small temporary directory, which is deleted at
+    /// the end. Ignores configuration files and BBQ_* variables. Prints its URL and profile as one line of
+    /// JSON, and stops when a pipe on its standard input is closed
+    #[arg(long, conflicts_with_all = ["data_dir", "print_config"])]
+    ephemeral: bool,
     /// Print the effective configuration as TOML, and exit
     #[arg(long)]
     print_config: bool,
@@ -49,6 +54,9 @@ pub(super) struct Serve {
 
 impl Serve {
     pub(super) async fn run(self) -> Result<()> {
+        if self.ephemeral {
+            return super::ephemeral::serve(self.overrides()?).await;
+        }
         let config = config::load(self.config.as_deref(), &self.overrides()?)?;
         if self.print_config {
             return print(&config.to_toml());

@@ -112,6 +112,11 @@ pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, Confi
     merge_sources(read_config_file(file)?, variables, overrides)
 }
 
+/// Validates the defaults with `overrides` applied. Reads no file and no environment variable.
+pub fn from_overrides(overrides: &[Override]) -> Result<Config, ConfigError> {
+    merge_sources(None, std::iter::empty(), overrides)
+}
+
 /// Reads any TOML file, with the same error messages as the configuration. Blocks.
 pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let result = fs::read_to_string(path);

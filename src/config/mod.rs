@@ -18,7 +18,7 @@ use std::str::FromStr;
 
 use bbq_store::StoreOptions;
 use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueName, TokenQuota};
-pub use load::{ConfigError, Override, load, read_toml};
+pub use load::{ConfigError, Override, from_overrides, load, read_toml};
 use serde::{Deserialize, Serialize};
 
 use crate::broker;
