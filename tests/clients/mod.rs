@@ -167,14 +167,24 @@ impl Language {
 
     /// Builds the command for one of the client's scripts.
     pub fn command(&self, script: &str) -> Command {
-        let mut command = Command::new(self.directory().join("conformance").join(script));
-        command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
-        command
+        script_command(&self.directory().join("conformance").join(script))
     }
 
     pub fn directory(&self) -> PathBuf {
         root().join("clients").join(self.name)
     }
+}
+
+/// Builds the command for a script under `clients/`. It gets the binary under test, and none of the variables
+/// that could lead it to the developer's own server.
+pub fn script_command(script: &Path) -> Command {
+    let mut command = Command::new(script);
+    for variable in ["BBQ_PROFILE", "BBQ_URL", "BBQ_CA_FILE", "BBQ_TOKEN", "BBQ_TOKEN_FILE"] {
+        command.env_remove(variable);
+    }
+    command.current_dir(target()).env("BBQ_CLIENTS_TARGET", target());
+    command.env("BBQ_BINARY", crate::support::bbq().as_std().get_program());
+    command
 }
 
 /// The directory for the clients' downloads and build output.

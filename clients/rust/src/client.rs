@@ -87,8 +87,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects with the profile at the path in `BBQ_PROFILE`, or else with `./bbq-data/client.toml`, which
-    /// `bbq serve` writes. See [`Profile::find`].
+    /// Connects as `BBQ_URL`, `BBQ_TOKEN`, `BBQ_CA_FILE` and `BBQ_PROFILE` say, or else with
+    /// `./bbq-data/client.toml`, which `bbq serve` writes. See [`Profile::find`].
     ///
     /// Cancel safe.
     ///

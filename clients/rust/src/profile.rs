@@ -11,15 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-/// The default profile of [`Profile::find`], relative to the current directory. `bbq serve` writes it.
-pub const PROFILE_PATH: &str = "bbq-data/client.toml";
-
-/// The environment variable that holds the path of a profile file.
-pub const PROFILE_VARIABLE: &str = "BBQ_PROFILE";
-
-/// The environment variable that holds the path of a token file, which overrides the profile's token.
-const TOKEN_FILE_VARIABLE: &str = "BBQ_TOKEN_FILE";
-
 /// How to reach a server. The fields are the keys of `client.toml`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,7 +19,8 @@ pub struct Profile {
     /// for HTTP/2 on a Unix socket. The default port is 6789. For a cluster, separate the nodes' URLs with
     /// commas.
     pub url: String,
-    /// The CA certificate that signed the server's certificate. Required for `https`.
+    /// The CA certificate that signed the server's certificate. Without it, the system's root
+    /// certificates apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<Pem>,
     /// The access token, which is sent with each call as `authorization: Bearer`.
@@ -109,19 +101,6 @@ impl Profile {
         Ok(profile)
     }
 
-    /// Loads the profile from `path` if given, otherwise from the path in `$BBQ_PROFILE`, otherwise from
-    /// `./bbq-data/client.toml`. If `$BBQ_TOKEN_FILE` is set, the token in that file replaces the profile's.
-    ///
-    /// # Errors
-    /// [`Error::Profile`] if no profile is found, or if it is invalid.
-    pub fn find(path: Option<&Path>) -> Result<Self, Error> {
-        let profile = Self::find_and_load(path)?;
-        Ok(match std::env::var_os(TOKEN_FILE_VARIABLE).filter(|path| !path.is_empty()) {
-            Some(file) => Self { token: None, token_file: Some(file.into()), ..profile },
-            None => profile,
-        })
-    }
-
     fn file_paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let pems = [&mut self.ca, &mut self.client_certificate, &mut self.client_key].into_iter().flatten();
         let files = pems.filter_map(|pem| match pem {
@@ -129,22 +108,6 @@ impl Profile {
             Pem::Inline(_) => None,
         });
         files.chain(&mut self.token_file)
-    }
-
-    fn find_and_load(path: Option<&Path>) -> Result<Self, Error> {
-        if let Some(path) = path {
-            return Self::load(path);
-        }
-        if let Some(path) = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()) {
-            return Self::load(PathBuf::from(path));
-        }
-        if !Path::new(PROFILE_PATH).exists() {
-            return Err(Error::Profile(format!(
-                "there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, \
-                 or specify a profile with --profile or {PROFILE_VARIABLE}"
-            )));
-        }
-        Self::load(PROFILE_PATH)
     }
 
     /// Writes the profile as TOML with mode 0600, replacing an existing file atomically. Paths inside the
@@ -316,13 +279,6 @@ mod tests {
     }
 
     #[test]
-    fn missing_profile_says_how_to_get_one() {
-        let directory = tempfile::tempdir().unwrap();
-        let error = Profile::find(Some(&directory.path().join("none.toml"))).unwrap_err().to_string();
-        assert!(error.contains("none.toml") && error.contains("bbq serve"), "{error}");
-    }
-
-    #[test]
     fn secrets_are_not_shown() {
         let profile = Profile {
             token: Some("hush".into()),
@@ -338,7 +294,6 @@ mod tests {
             |profile: Profile| crate::connection::target::Target::new(&profile).err().unwrap().to_string();
         assert!(error_for(Profile::new("127.0.0.1:6789")).contains("must be https://"));
         assert!(error_for(Profile::new("ftp://h")).contains("must be https://"));
-        assert!(error_for(Profile::new("https://127.0.0.1")).contains("lacks `ca`"));
         assert!(error_for(Profile::new("http://example.com")).contains("in the clear"));
         let http3 = Profile { transport: Transport::Http3, ..Profile::new("http://127.0.0.1:1") };
         assert!(error_for(http3).contains("does not support HTTP/3"));

@@ -44,25 +44,11 @@ impl Certificates {
 }
 
 fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
-    let ca = profile.ca.as_ref().ok_or_else(|| {
-        Error::Profile(format!(
-            "the profile for {} lacks `ca`; set it to the server's ca.pem, or to the certificate of the CA \
-             that signed the server's tls.certificate",
-            profile.url
-        ))
-    })?;
-    let ca = ca.text("ca")?;
-    let identity = read_client_identity(profile)?;
-
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-        let certificate = certificate.map_err(|error| pem_error("ca", &error))?;
-        roots.add(certificate).map_err(|error| pem_error("ca", &error))?;
-    }
-    if roots.is_empty() {
-        return Err(Error::Profile("the profile's `ca` contains no certificate".into()));
-    }
-    let config = build_tls_config(roots, identity)?;
+    let roots = match &profile.ca {
+        Some(ca) => read_roots(ca)?,
+        None => system_roots()?,
+    };
+    let config = build_tls_config(roots, read_client_identity(profile)?)?;
     let with_alpn = |protocol: &[u8]| {
         let mut config = config.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -71,6 +57,35 @@ fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
     let http3 =
         QuicClientConfig::try_from(with_alpn(b"h3")).map_err(|error| Error::internal(error.to_string()))?;
     Ok(TlsSettings { http3: Arc::new(http3), http2: with_alpn(b"h2").into() })
+}
+
+fn read_roots(ca: &Pem) -> Result<rustls::RootCertStore, Error> {
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca.text("ca")?.as_bytes()) {
+        let certificate = certificate.map_err(|error| pem_error("ca", &error))?;
+        roots.add(certificate).map_err(|error| pem_error("ca", &error))?;
+    }
+    if roots.is_empty() {
+        return Err(Error::Profile("the profile's `ca` contains no certificate".into()));
+    }
+    Ok(roots)
+}
+
+/// The operating system's root certificates. They are read once, because there are hundreds.
+fn system_roots() -> Result<rustls::RootCertStore, Error> {
+    static ROOTS: std::sync::LazyLock<rustls::RootCertStore> = std::sync::LazyLock::new(|| {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        roots
+    });
+    if ROOTS.is_empty() {
+        return Err(Error::Profile(
+            "this system has no root certificates; set the profile's `ca` or BBQ_CA_FILE to the server's \
+             ca.pem, or to the certificate of the CA that signed the server's tls.certificate"
+                .into(),
+        ));
+    }
+    Ok(ROOTS.clone())
 }
 
 /// Returns the client's certificate chain and private key as PEM, if the profile has them.

@@ -1,0 +1,207 @@
+//! [`Profile::find`]: builds a profile from a file and the `BBQ_*` variables, by the rules of all clients.
+//!
+//! Invariants:
+//! - The credentials in `./bbq-data/client.toml` are never sent to a server that `BBQ_URL` names.
+//! - An error names the variable that caused it, and never contains a token.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use crate::connection::target::Target;
+use crate::{Error, Pem, Profile};
+
+/// The default profile of [`Profile::find`], relative to the current directory. `bbq serve` writes it.
+pub const PROFILE_PATH: &str = "bbq-data/client.toml";
+
+/// The environment variable that holds the path of a profile file.
+pub const PROFILE_VARIABLE: &str = "BBQ_PROFILE";
+
+const URL: &str = "BBQ_URL";
+const CA_FILE: &str = "BBQ_CA_FILE";
+const TOKEN: &str = "BBQ_TOKEN";
+const TOKEN_FILE: &str = "BBQ_TOKEN_FILE";
+
+/// What [`Profile::find`] starts from, before variables replace single fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProfileSource {
+    /// The file that the caller has named.
+    Argument(PathBuf),
+    /// The file that `BBQ_PROFILE` names.
+    Variable(PathBuf),
+    /// No file, because `BBQ_URL` is set.
+    Url,
+    /// The file at [`PROFILE_PATH`].
+    Default,
+}
+
+impl ProfileSource {
+    /// The source that [`Profile::find`] uses for `path`.
+    #[must_use]
+    pub fn of(path: Option<&Path>) -> Self {
+        Environment::of_process().source(path)
+    }
+
+    /// The profile's file, if there is one.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Argument(path) | Self::Variable(path) => Some(path),
+            Self::Url => None,
+            Self::Default => Some(Path::new(PROFILE_PATH)),
+        }
+    }
+}
+
+impl Profile {
+    /// Finds the profile of this process.
+    ///
+    /// It starts from the file at `path` if given, else from the file that `BBQ_PROFILE` names, else from
+    /// nothing if `BBQ_URL` is set, else from `./bbq-data/client.toml`. Then these variables replace fields:
+    ///
+    /// | variable | field | also if `path` is given |
+    /// |---|---|---|
+    /// | `BBQ_URL` | `url`; for a cluster, several URLs with commas | no |
+    /// | `BBQ_CA_FILE` | `ca` | no |
+    /// | `BBQ_TOKEN` | `token` | no |
+    /// | `BBQ_TOKEN_FILE` | `token_file` | yes |
+    ///
+    /// Values are trimmed, and an empty one counts as unset. [`Profile::load`] ignores all variables.
+    ///
+    /// # Errors
+    /// [`Error::Profile`] if there is no profile, if it or a variable is invalid, or if both `BBQ_TOKEN` and
+    /// `BBQ_TOKEN_FILE` are set.
+    pub fn find(path: Option<&Path>) -> Result<Self, Error> {
+        Environment::of_process().profile(path)
+    }
+}
+
+/// Looks up a variable.
+struct Environment<'a>(&'a dyn Fn(&str) -> Option<OsString>);
+
+impl Environment<'_> {
+    fn of_process() -> Self {
+        Self(&|name| std::env::var_os(name))
+    }
+
+    fn get(&self, name: &str) -> Option<OsString> {
+        // A path need not be UTF-8.
+        let value = (self.0)(name)?.into_string().map_or_else(|bytes| bytes, |text| text.trim().into());
+        (!value.is_empty()).then_some(value)
+    }
+
+    fn text(&self, name: &str) -> Option<String> {
+        self.get(name).map(|value| value.to_string_lossy().into_owned())
+    }
+
+    fn source(&self, path: Option<&Path>) -> ProfileSource {
+        match (path, self.get(PROFILE_VARIABLE), self.get(URL)) {
+            (Some(path), _, _) => ProfileSource::Argument(path.to_owned()),
+            (None, Some(path), _) => ProfileSource::Variable(path.into()),
+            (None, None, Some(_)) => ProfileSource::Url,
+            (None, None, None) => ProfileSource::Default,
+        }
+    }
+
+    fn profile(&self, path: Option<&Path>) -> Result<Profile, Error> {
+        if self.get(TOKEN).is_some() && self.get(TOKEN_FILE).is_some() {
+            return Err(Error::Profile(format!("both {TOKEN} and {TOKEN_FILE} are set; unset one")));
+        }
+        let mut profile = match self.source(path) {
+            ProfileSource::Argument(path) => Profile::load(path)?,
+            ProfileSource::Variable(path) => Profile::load(path).map_err(blame(PROFILE_VARIABLE))?,
+            ProfileSource::Url => Profile::new(""),
+            ProfileSource::Default if Path::new(PROFILE_PATH).exists() => Profile::load(PROFILE_PATH)?,
+            ProfileSource::Default => {
+                return Err(Error::Profile(format!(
+                    "there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, set \
+                     {URL} and {TOKEN}, or specify a profile with --profile or {PROFILE_VARIABLE}"
+                )));
+            }
+        };
+        if path.is_none() {
+            self.replace_fields(&mut profile)?;
+        }
+        if let Some(file) = self.get(TOKEN_FILE) {
+            (profile.token, profile.token_file) = (None, Some(file.into()));
+        }
+        Ok(profile)
+    }
+
+    /// Checks each value now, because a later error could not name the variable.
+    fn replace_fields(&self, profile: &mut Profile) -> Result<(), Error> {
+        let check = |url: &str, ca: &Option<Pem>| {
+            Target::all(&Profile { ca: ca.clone(), ..Profile::new(url) }).map(drop)
+        };
+        if let Some(file) = self.get(CA_FILE) {
+            profile.ca = Some(Pem::File(file.into()));
+            check("https://localhost", &profile.ca).map_err(blame(CA_FILE))?;
+        }
+        if let Some(url) = self.text(URL) {
+            check(&url, &profile.ca).map_err(blame(URL))?;
+            profile.url = url;
+        }
+        if let Some(token) = self.text(TOKEN) {
+            if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+                return Err(Error::Profile(format!(
+                    "{TOKEN} must hold only the token: printable ASCII without spaces or line breaks"
+                )));
+            }
+            (profile.token, profile.token_file) = (Some(token), None);
+        }
+        Ok(())
+    }
+}
+
+fn blame(variable: &'static str) -> impl Fn(Error) -> Error {
+    move |error| Error::Profile(format!("{variable}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find(path: Option<&Path>, variables: &[(&str, &str)]) -> Result<Profile, Error> {
+        let lookup = |name: &str| {
+            variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| OsString::from(value))
+        };
+        Environment(&lookup).profile(path)
+    }
+
+    #[test]
+    fn variables_replace_the_fields_of_a_profile_unless_the_caller_names_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("client.toml");
+        let saved = Profile { token: Some("saved".into()), ..Profile::new("http://127.0.0.1:1") };
+        saved.save(&path).unwrap();
+        let profile = (PROFILE_VARIABLE, path.to_str().unwrap());
+        let variables = [profile, (URL, " http://127.0.0.1:2\n"), (TOKEN, "set\n"), (TOKEN_FILE, " ")];
+        let replaced = Profile { token: Some("set".into()), ..Profile::new("http://127.0.0.1:2") };
+        assert_eq!(find(None, &variables).unwrap(), replaced);
+        assert_eq!(find(Some(&path), &variables).unwrap(), saved);
+        let from_file = Profile { token: None, token_file: Some("token".into()), ..saved };
+        assert_eq!(find(Some(&path), &[(TOKEN_FILE, "token")]).unwrap(), from_file);
+    }
+
+    #[test]
+    fn an_error_names_its_variable_and_no_token() {
+        let url = (URL, "http://127.0.0.1:1");
+        for (name, value) in [
+            (URL, "localhost:6789"),
+            (URL, "http://127.0.0.1:1,http://example.com"),
+            (CA_FILE, "/no/such/ca.pem"),
+            (PROFILE_VARIABLE, "/no/such/client.toml"),
+            (TOKEN, "hush\nhush"),
+            (TOKEN_FILE, "token"),
+        ] {
+            let error = find(None, &[(name, value), url, (TOKEN, "hush")]).unwrap_err().to_string();
+            assert!(error.contains(name) && !error.contains("hush"), "{error}");
+        }
+    }
+
+    #[test]
+    fn missing_profile_says_how_to_get_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let error = find(Some(&directory.path().join("none.toml")), &[]).unwrap_err().to_string();
+        assert!(error.contains("none.toml") && error.contains("bbq serve"), "{error}");
+    }
+}
