@@ -1,12 +1,17 @@
 """Connection profiles: the server's address and the client's credentials.
 
-This module finds, parses and validates `client.toml`. It opens no connections.
+This module builds them from `client.toml` and the `BBQ_*` variables. It opens no connections.
+
+Invariant: the credentials in ./bbq-data/client.toml are never sent to a server that BBQ_URL names.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -15,8 +20,6 @@ from urllib.parse import SplitResult, urlsplit
 from .errors import ProfileError
 
 PROFILE_PATH = Path("bbq-data/client.toml")
-PROFILE_VARIABLE = "BBQ_PROFILE"
-TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE"
 PORT = 6789
 
 
@@ -26,7 +29,8 @@ class Profile:
 
     `url` is https://host:port, or http://127.0.0.1:port for HTTP/2 without TLS on loopback. The port
     defaults to 6789. For a cluster, separate the nodes' URLs with commas.
-    `ca`, `client_certificate` and `client_key` are paths or inline PEM.
+    `ca`, `client_certificate` and `client_key` are paths or inline PEM. Without `ca`, the system's root
+    certificates are trusted.
     `transport` is auto (HTTP/3, falling back to HTTP/2 where UDP is blocked), http3 or http2.
     `token_file` is the path of a file with the token, as an alternative to `token`.
     All files may be replaced while a client runs. An invalid profile raises ProfileError.
@@ -47,7 +51,13 @@ class Profile:
             self._check(url)
 
     def _check(self, url: str) -> None:
-        parts = urlsplit(url)
+        if "@" in url:
+            raise ProfileError("url must not contain a user or password; use `token` or BBQ_TOKEN")
+        try:
+            parts = urlsplit(url)
+            _ = parts.port
+        except ValueError as error:
+            raise ProfileError(f"url is {url!r}: {error}") from None
         if parts.scheme not in ("https", "http") or not parts.hostname:
             raise ProfileError(
                 f"url is {url!r}; this client needs https://host:port or http://127.0.0.1:port"
@@ -115,20 +125,58 @@ class Profile:
 
     @classmethod
     def find(cls, explicit: str | os.PathLike[str] | None = None) -> Profile:
-        """Loads the profile at `explicit`, else the one that BBQ_PROFILE names, else ./bbq-data/client.toml.
+        """Finds the profile of this process. Raises ProfileError if there is none, or it is invalid.
 
-        BBQ_TOKEN_FILE replaces its `token` or `token_file`.
+        It starts from the file at `explicit`, else from the one that BBQ_PROFILE names, else from nothing if
+        BBQ_URL is set, else from ./bbq-data/client.toml. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or
+        BBQ_TOKEN_FILE replace those fields; with `explicit`, only BBQ_TOKEN_FILE does. Values are trimmed,
+        and an empty one counts as unset.
         """
-        path = explicit or os.environ.get(PROFILE_VARIABLE)
-        if not path and not PROFILE_PATH.exists():
-            raise ProfileError(
-                f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, "
-                f"or name a profile with {PROFILE_VARIABLE}"
-            )
-        profile = cls.load(path or PROFILE_PATH)
-        if token_file := os.environ.get(TOKEN_FILE_VARIABLE):
-            return replace(profile, token=None, token_file=os.path.abspath(token_file))
+        token_file = _variable("BBQ_TOKEN_FILE")
+        if token_file and _variable("BBQ_TOKEN"):
+            raise ProfileError("both BBQ_TOKEN and BBQ_TOKEN_FILE are set; unset one")
+        profile = cls.load(explicit) if explicit else cls._from_environment()
+        return replace(profile, token=None, token_file=os.path.abspath(token_file)) if token_file else profile
+
+    @classmethod
+    def _from_environment(cls) -> Profile:
+        """Checks each value now, because a later error could not name the variable."""
+        path, url = _variable("BBQ_PROFILE"), _variable("BBQ_URL")
+        if path:
+            with _blaming("BBQ_PROFILE"):
+                profile = cls.load(path)
+        elif not url:
+            if not PROFILE_PATH.exists():
+                raise ProfileError(
+                    f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, "
+                    "set BBQ_URL and BBQ_TOKEN, or name a profile with BBQ_PROFILE"
+                )
+            profile = cls.load(PROFILE_PATH)
+        if url:
+            with _blaming("BBQ_URL"):
+                profile = replace(profile, url=url) if path else cls(url)
+        if ca := _variable("BBQ_CA_FILE"):
+            profile = replace(profile, ca=os.path.abspath(ca))
+            with _blaming("BBQ_CA_FILE"):
+                if b"CERTIFICATE-----" not in (pem(profile.ca, "ca") or b""):
+                    raise ProfileError(f"{ca} contains no certificate in PEM format")
+        if token := _variable("BBQ_TOKEN"):
+            if not re.fullmatch("[!-~]+", token):
+                raise ProfileError("BBQ_TOKEN has spaces, or characters other than printable ASCII")
+            profile = replace(profile, token=token, token_file=None)
         return profile
+
+
+def _variable(name: str) -> str:
+    return os.environ.get(name, "").strip()
+
+
+@contextmanager
+def _blaming(variable: str) -> Iterator[None]:
+    try:
+        yield
+    except ProfileError as error:
+        raise ProfileError(f"{variable}: {error}") from None
 
 
 def _is_loopback(host: str) -> bool:

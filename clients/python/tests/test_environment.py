@@ -1,0 +1,67 @@
+"""How `Profile.find` combines a file with the BBQ_* variables."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from bbq_client import Profile, ProfileError
+
+LOCAL = Profile("https://local", token="admin")
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("bbq-data").mkdir()
+    Path("bbq-data/client.toml").write_text('url = "https://local"\ntoken = "admin"')
+    Path("other.toml").write_text('url = "https://other"\ntoken_file = "/token"\ntransport = "http2"')
+    Path("ca.pem").write_text("-----BEGIN CERTIFICATE-----")
+
+
+def find(explicit: str | None = None, **variables: str) -> Profile:
+    with mock.patch.dict(os.environ, variables, clear=True):
+        return Profile.find(explicit)
+
+
+def test_the_local_token_is_not_sent_to_the_server_of_bbq_url() -> None:
+    assert find() == LOCAL
+    assert find(BBQ_URL="https://a,https://b") == Profile("https://a,https://b")
+
+
+def test_variables_replace_the_fields_of_bbq_profile() -> None:
+    found = find(BBQ_PROFILE="other.toml", BBQ_URL=" https://a\n", BBQ_TOKEN="t\n", BBQ_CA_FILE="ca.pem")
+    assert found == Profile("https://a", os.path.abspath("ca.pem"), "t", transport="http2")
+
+
+def test_an_empty_variable_counts_as_unset() -> None:
+    assert find(BBQ_PROFILE="", BBQ_URL=" ", BBQ_TOKEN="", BBQ_TOKEN_FILE="", BBQ_CA_FILE="") == LOCAL
+
+
+def test_an_explicit_path_wins_over_all_variables_but_the_token_file() -> None:
+    path = "bbq-data/client.toml"
+    assert find(path, BBQ_PROFILE="x", BBQ_URL="https://a", BBQ_TOKEN="t", BBQ_CA_FILE="x") == LOCAL
+    assert find(path, BBQ_TOKEN_FILE="/t") == Profile("https://local", token_file="/t")
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"BBQ_PROFILE": "missing.toml"},
+        {"BBQ_URL": "localhost:6789"},
+        {"BBQ_URL": "https://a:port"},
+        {"BBQ_URL": "https://[::1"},
+        {"BBQ_URL": "https://user:secret@a"},
+        {"BBQ_CA_FILE": "missing.pem"},
+        {"BBQ_CA_FILE": "other.toml"},
+        {"BBQ_TOKEN": "a secret"},
+        {"BBQ_TOKEN": "secret", "BBQ_TOKEN_FILE": "/t"},
+    ],
+)
+def test_an_error_names_the_variable_and_no_token(variables: dict[str, str]) -> None:
+    with pytest.raises(ProfileError) as raised:
+        find(None, **variables)
+    assert all(name in str(raised.value) for name in variables)
+    assert "secret" not in str(raised.value)
