@@ -10,7 +10,7 @@ use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 use super::admin::explain::explain;
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
-use super::dispatch::Dispatcher;
+use super::dispatch::{Dispatcher, transit};
 use super::dispatch::streams::{self, Streams};
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
@@ -112,8 +112,8 @@ impl Coordinator {
     /// `true`, which means that a caller is waiting for this step of the event loop to end.
     pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
         let state = &mut self.state;
-        // Withdraw unsent deliveries first: a lease timeout would count them as attempts.
-        if self.streams.withdraw_unsent(state, batch) {
+        // First deal with deliveries that have not arrived: a lease timeout would count them as attempts.
+        if self.streams.withdraw_unsent(state, batch) && transit::renew_leases(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }
         streams::release_old_sessions(state, batch);

@@ -56,6 +56,7 @@ const BOUNDS: &[Bound] = &[
     ("tracing.buffer_spans", 1, MILLION),
     ("quic.idle_timeout_ms", 100, HOUR_MS),
     ("quic.keep_alive_ms", 10, HOUR_MS),
+    ("quic.probe_interval_ms", 100, HOUR_MS),
     ("quic.stream_window_bytes", 16 * KIB, WINDOW_MAX),
     ("quic.connection_window_bytes", 16 * KIB, WINDOW_MAX),
     ("quic.send_window_bytes", 16 * KIB, WINDOW_MAX),

@@ -13,6 +13,7 @@ mod methods;
 mod permissions;
 mod ports;
 mod renewal;
+mod reset_key;
 mod signals;
 mod stack;
 mod tokens;
@@ -201,7 +202,8 @@ pub async fn run(
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
     };
     let observer = connections::observer();
-    let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic)?;
+    let reset_key = reset_key::load_or_create(&config.data_dir);
+    let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic, &reset_key)?;
     let (http3, http2) = (config.http3.clone(), config.http2.clone());
     tasks.spawn(h3::serve(
         endpoint,

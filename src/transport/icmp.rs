@@ -1,7 +1,8 @@
 //! The server's UDP socket, which also reports ICMP "port unreachable" errors (`IP_RECVERR` in ip(7)).
 //!
 //! A killed QUIC client sends nothing, so its kernel's ICMP error is the only sign that it is dead and not
-//! just silent. The errors are not authenticated: this module only reports them, to the connections that ask.
+//! just silent. This module only reports the errors, to the connections that ask. They are not authenticated,
+//! but an error quotes the datagram that caused it, and a forger off the path cannot know a [`Probe`].
 //!
 //! Invariants, which quinn's own socket would break once `IP_RECVERR` is on:
 //! - The error queue is always being read, because it takes its space from the receive buffer.
@@ -44,6 +45,48 @@ fn peer_key(address: SocketAddr) -> PeerKey {
     (address.ip().to_canonical(), address.port())
 }
 
+/// The payload of a probe: a zero, which starts no QUIC packet, and eight random bytes. It is too short to
+/// provoke a stateless reset.
+type ProbeToken = [u8; 9];
+
+/// A datagram that provokes an error if a port is closed. An open port discards it.
+#[derive(Debug)]
+pub(super) struct Probe {
+    destination: SocketAddr,
+    src_ip: Option<IpAddr>,
+    token: ProbeToken,
+}
+
+impl Probe {
+    pub(super) fn destination(&self) -> SocketAddr {
+        self.destination
+    }
+}
+
+/// A "port unreachable" error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IcmpError {
+    /// It quotes a probe, so its sender has seen that probe.
+    Verified,
+    /// It answers another packet, quotes too little, or is forged.
+    Unverified,
+}
+
+#[derive(Debug)]
+struct WatchedPeer {
+    token: ProbeToken,
+    /// Changes with every error, and counts the verified ones.
+    verified_errors: watch::Sender<u64>,
+}
+
+impl WatchedPeer {
+    fn new() -> Self {
+        let mut token: ProbeToken = rand::random();
+        token[0] = 0;
+        Self { token, verified_errors: watch::Sender::new(0) }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct IcmpSocket {
     io: UdpSocket,
@@ -51,7 +94,7 @@ pub(super) struct IcmpSocket {
     /// Set when a send would block, until a connection has paused for it.
     is_full: AtomicBool,
     /// The watched peers. Errors about other addresses are discarded, so a flood costs no memory.
-    watched: Mutex<HashMap<PeerKey, watch::Sender<()>>>,
+    watched: Mutex<HashMap<PeerKey, WatchedPeer>>,
 }
 
 impl IcmpSocket {
@@ -88,8 +131,9 @@ impl IcmpSocket {
         // Locked first, so that an error is always either queued or visible to its watchers.
         let watched = self.lock_watched();
         let (fd, flags) = (self.io.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
-        let mut no_payload: [IoSliceMut<'_>; 0] = [];
-        let message = recvmsg::<SockaddrStorage>(fd, &mut no_payload, Some(&mut control), flags)?;
+        let mut quoted = ProbeToken::default();
+        let mut buffers = [IoSliceMut::new(&mut quoted)];
+        let message = recvmsg::<SockaddrStorage>(fd, &mut buffers, Some(&mut control), flags)?;
         let is_port_unreachable = message.cmsgs().into_iter().flatten().any(|control| match control {
             ControlMessageOwned::Ipv4RecvErr(error, _) | ControlMessageOwned::Ipv6RecvErr(error, _) => {
                 i32::try_from(error.ee_errno) == Ok(ECONNREFUSED)
@@ -101,20 +145,28 @@ impl IcmpSocket {
             v4.or_else(|| address.as_sockaddr_in6().map(|&v6| SocketAddr::from(v6)))
         });
         if is_port_unreachable
-            && let Some(watchers) = destination.and_then(|address| watched.get(&peer_key(address)))
+            && let Some(peer) = destination.and_then(|address| watched.get(&peer_key(address)))
         {
-            watchers.send_replace(());
+            peer.verified_errors.send_modify(|count| *count += u64::from(quoted == peer.token));
         }
         Ok(())
     }
 
     /// Starts to watch for errors about packets that were sent to `address`.
     pub(super) fn watch(self: &Arc<Self>, address: SocketAddr) -> PortWatch {
-        let errors = self.lock_watched().entry(peer_key(address)).or_default().subscribe();
-        PortWatch { socket: Arc::clone(self), address, errors }
+        let mut watched = self.lock_watched();
+        let peer = watched.entry(peer_key(address)).or_insert_with(WatchedPeer::new);
+        let (token, errors) = (peer.token, peer.verified_errors.subscribe());
+        let verified_seen = *errors.borrow();
+        PortWatch { socket: Arc::clone(self), address, token, errors, verified_seen }
     }
 
-    fn lock_watched(&self) -> MutexGuard<'_, HashMap<PeerKey, watch::Sender<()>>> {
+    pub(super) fn send_probe(&self, probe: &Probe) {
+        let &Probe { destination, src_ip, ref token } = probe;
+        _ = self.try_send(&Transmit { destination, ecn: None, contents: token, segment_size: None, src_ip });
+    }
+
+    fn lock_watched(&self) -> MutexGuard<'_, HashMap<PeerKey, WatchedPeer>> {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -123,18 +175,22 @@ impl IcmpSocket {
 pub(super) struct PortWatch {
     socket: Arc<IcmpSocket>,
     address: SocketAddr,
-    errors: watch::Receiver<()>,
+    token: ProbeToken,
+    errors: watch::Receiver<u64>,
+    verified_seen: u64,
 }
 
 impl PortWatch {
-    pub(super) fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Waits for the next error. Cancel safe.
-    pub(super) async fn unreachable(&mut self) {
+    /// Waits for the next error. Of several that have arrived, it reports the most credible. Cancel safe.
+    pub(super) async fn unreachable(&mut self) -> IcmpError {
         // The sender lives as long as it has a receiver.
         _ = self.errors.changed().await;
+        let verified = *self.errors.borrow_and_update();
+        if std::mem::replace(&mut self.verified_seen, verified) < verified {
+            IcmpError::Verified
+        } else {
+            IcmpError::Unverified
+        }
     }
 
     /// Whether an error has arrived since the last one that was reported, even if it is still queued.
@@ -143,11 +199,9 @@ impl PortWatch {
         self.errors.borrow_and_update().has_changed()
     }
 
-    /// Provokes an error if the port is closed. An open port discards the datagram, which is no QUIC packet.
-    pub(super) fn probe(&self, src_ip: Option<IpAddr>) {
-        let probe =
-            Transmit { destination: self.address, ecn: None, contents: &[0], segment_size: None, src_ip };
-        _ = self.socket.try_send(&probe);
+    /// The probe whose errors count as verified. `src_ip` is the server's address that the client uses.
+    pub(super) fn probe(&self, src_ip: Option<IpAddr>) -> Probe {
+        Probe { destination: self.address, src_ip, token: self.token }
     }
 }
 
@@ -156,8 +210,8 @@ impl Drop for PortWatch {
         let (mut watched, key) = (self.socket.lock_watched(), peer_key(self.address));
         // Unsubscribe under the lock. Otherwise the last two watchers could each leave the entry to the
         // other.
-        self.errors = watch::channel(()).1;
-        if watched.get(&key).is_some_and(watch::Sender::is_closed) {
+        self.errors = watch::channel(0).1;
+        if watched.get(&key).is_some_and(|peer| peer.verified_errors.is_closed()) {
             watched.remove(&key);
         }
     }
@@ -269,14 +323,26 @@ mod tests {
             let reader = tokio::spawn(Arc::clone(&socket).read_errors());
             let open = std::net::UdpSocket::bind((ip, 0)).unwrap();
             let mut watches = [&open, &closed, &closed].map(|peer| socket.watch(peer.local_addr().unwrap()));
-            watches[0].probe(None);
-            watches[1].probe(None);
-            timeout(TIMEOUT, watches[2].unreachable()).await.expect(ip);
+            socket.send_probe(&watches[0].probe(None));
+            socket.send_probe(&watches[1].probe(None));
+            assert_eq!(timeout(TIMEOUT, watches[2].unreachable()).await.expect(ip), IcmpError::Verified);
             assert_eq!(watches.each_mut().map(PortWatch::take_unreachable), [false, true, false], "{ip}");
             drop(watches);
             assert!(socket.lock_watched().is_empty());
             reader.abort();
         }
+    }
+
+    #[tokio::test]
+    async fn an_error_that_quotes_no_probe_is_unverified() {
+        let (socket, closed) = (server("127.0.0.1:0").unwrap(), closed_port("127.0.0.1").unwrap());
+        let reader = tokio::spawn(Arc::clone(&socket).read_errors());
+        let mut watch = socket.watch(closed.local_addr().unwrap());
+        socket.send_probe(&Probe { token: ProbeToken::default(), ..watch.probe(None) });
+        assert_eq!(timeout(TIMEOUT, watch.unreachable()).await.unwrap(), IcmpError::Unverified);
+        socket.send_probe(&watch.probe(None));
+        assert_eq!(timeout(TIMEOUT, watch.unreachable()).await.unwrap(), IcmpError::Verified);
+        reader.abort();
     }
 
     #[tokio::test]
@@ -286,11 +352,11 @@ mod tests {
         let (dead_peer, live_peer) =
             (socket.watch(closed.local_addr().unwrap()), socket.watch(live.local_addr().unwrap()));
         let mut buffer = [0; 16];
-        dead_peer.probe(None);
-        live_peer.probe(None);
-        assert_eq!(timeout(TIMEOUT, live.recv(&mut buffer)).await.unwrap().unwrap(), 1);
+        socket.send_probe(&dead_peer.probe(None));
+        socket.send_probe(&live_peer.probe(None));
+        assert_eq!(timeout(TIMEOUT, live.recv(&mut buffer)).await.unwrap().unwrap(), 9);
 
-        dead_peer.probe(None);
+        socket.send_probe(&dead_peer.probe(None));
         live.send_to(b"hello", socket.local_addr().unwrap()).await.unwrap();
         let mut meta = [RecvMeta::default()];
         let received = poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut meta));

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bbq_http3::{ClosableCubic, udp};
 use quinn::crypto::rustls::QuicServerConfig;
-use quinn::{IdleTimeout, ServerConfig, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt};
+use quinn_proto::RandomConnectionIdGenerator;
+use ring::hmac;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -23,6 +25,11 @@ use crate::transport::tls::ServerIdentity;
 /// and some spare ones (RFC 9114 §6.2).
 const UNI_STREAMS_MAX: u32 = 8;
 
+const CONNECTION_ID_BYTES: usize = 8;
+/// The minimum time between two stateless resets. After a restart all clients need one at once, and quinn's
+/// default allows only 50 a second. A reset is smaller than the packet that it answers.
+const RESET_INTERVAL_MIN: Duration = Duration::from_micros(10);
+
 /// QUIC transport parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -32,8 +39,12 @@ pub struct QuicSettings {
     /// their leases expire. Raising it delays the former.
     pub idle_timeout_ms: u64,
     /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves
-    /// packets, but a killed client is noticed later, and a lossy path is more likely to time out.
+    /// packets, but a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
+    /// How often a client with an open call, such as a worker, is sent a datagram of 9 bytes. If its process
+    /// is dead, its host answers with an ICMP error. Raising it saves packets, but a killed worker is noticed
+    /// later.
+    pub probe_interval_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
     /// The receive window of a connection. Each connection may use this much memory.
@@ -54,6 +65,7 @@ impl Default for QuicSettings {
         Self {
             idle_timeout_ms: 10_000,
             keep_alive_ms: 3_000,
+            probe_interval_ms: 700,
             stream_window_bytes: 1 << 20,
             connection_window_bytes: 16 << 20,
             send_window_bytes: 16 << 20,
@@ -94,13 +106,31 @@ impl QuicSettings {
     }
 }
 
+/// The secret from which the tokens of stateless resets are derived (RFC 9000 §10.3). An endpoint can reset
+/// the connections of an earlier one that had the same key. Whoever has the key can do so too.
+pub struct ResetKey(pub [u8; 32]);
+
+impl ResetKey {
+    #[must_use]
+    pub fn random() -> Self {
+        Self(rand::random())
+    }
+
+    fn endpoint_config(&self) -> EndpointConfig {
+        let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &self.0)));
+        // quinn's default generator signs its ids with a key of its own, and ignores packets with other ids.
+        config.cid_generator(|| Box::new(RandomConnectionIdGenerator::new(CONNECTION_ID_BYTES)));
+        config.min_reset_interval(RESET_INTERVAL_MIN);
+        config
+    }
+}
+
 /// The server's QUIC endpoint, to pass to [`h3::serve`](crate::transport::h3::serve).
 #[derive(Debug)]
 pub struct Endpoint {
     pub(super) quinn: quinn::Endpoint,
-    pub(super) liveness: Liveness,
-    /// The task that reads the socket's ICMP errors.
-    pub(super) error_reader: AbortOnDropHandle<()>,
+    pub(super) liveness: Arc<Liveness>,
+    pub(super) liveness_task: AbortOnDropHandle<()>,
 }
 
 impl Endpoint {
@@ -122,7 +152,7 @@ pub fn bind(
     identity: &ServerIdentity,
     settings: &QuicSettings,
 ) -> Result<Endpoint, BindError> {
-    endpoint(bind_udp(address)?, identity, settings)
+    endpoint(bind_udp(address)?, identity, settings, &ResetKey::random())
 }
 
 /// Creates a QUIC endpoint on a bound socket. Must be called within a tokio runtime.
@@ -130,6 +160,7 @@ pub fn endpoint(
     socket: UdpSocket,
     identity: &ServerIdentity,
     settings: &QuicSettings,
+    reset_key: &ResetKey,
 ) -> Result<Endpoint, BindError> {
     let address = socket.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
     let bind_error = |error: io::Error| BindError::new("UDP", address, error);
@@ -143,9 +174,9 @@ pub fn endpoint(
     let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
     udp::set_buffer_sizes(&socket, buffer_bytes);
     let socket = Arc::new(IcmpSocket::new(socket).map_err(bind_error)?);
-    Ok(Endpoint {
-        quinn: udp::endpoint_on(socket.clone(), Some(config)).map_err(bind_error)?,
-        error_reader: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&socket).read_errors())),
-        liveness: Liveness { socket, keep_alive: Duration::from_millis(settings.keep_alive_ms) },
-    })
+    let quinn = udp::endpoint_on(socket.clone(), reset_key.endpoint_config(), Some(config)).map_err(bind_error)?;
+    let [keep_alive, probe_interval] = [settings.keep_alive_ms, settings.probe_interval_ms].map(Duration::from_millis);
+    let liveness = Arc::new(Liveness::new(socket, keep_alive, probe_interval));
+    let liveness_task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&liveness).run()));
+    Ok(Endpoint { quinn, liveness, liveness_task })
 }

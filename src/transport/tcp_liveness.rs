@@ -3,28 +3,77 @@
 //! hyper reports an error only after the calls have been cancelled, and not at all while a write is stalled.
 //! So the cause is taken from what hyper itself learns it from: the socket ([`WatchedSocket`]) and the timer
 //! of its pings ([`PingTimer`]).
+//!
+//! Invariant: a ping does not time out while the connection makes [`Progress`]. On a slow link, the ping and
+//! its reply wait behind the data.
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
 use hyper_util::rt::TokioTimer;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 
 use super::peer::PeerInfo;
 use crate::disconnect::Disconnect;
 
-/// Records a disconnect at EOF or on an I/O error.
+/// How many unsent bytes the kernel accepts (`TCP_NOTSENT_LOWAT`). By default it takes megabytes, and every
+/// ping and small response waits behind them.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// How often a ping's timer looks for progress.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sets the options that keep small frames from waiting: no Nagle delay, and a short send queue.
+pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
+    // Only some sandboxes lack the option, and it matters only on slow links.
+    _ = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    tcp.set_nodelay(true)
+}
+
+/// Whether the peer has sent bytes, or has made room for more of ours. Clones share the flag.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress(Arc<AtomicBool>);
+
+impl Progress {
+    fn record(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// Records progress, and a disconnect at EOF or on an I/O error.
 pub(super) struct WatchedSocket<IO> {
     io: IO,
     peer: PeerInfo,
+    progress: Progress,
+    /// Whether the last write or flush had to wait. One that needs no wait says nothing about the peer.
+    was_blocked: bool,
 }
 
 impl<IO> WatchedSocket<IO> {
     pub(super) fn new(io: IO, peer: PeerInfo) -> Self {
-        Self { io, peer }
+        Self { io, peer, progress: Progress::default(), was_blocked: false }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
+    fn record_write<T>(&mut self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if std::mem::replace(&mut self.was_blocked, polled.is_pending()) && polled.is_ready() {
+            self.progress.record();
+        }
+        self.record_error(polled)
     }
 
     fn record_error<T>(&self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -49,7 +98,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for WatchedSocket<IO> {
     ) -> Poll<io::Result<()>> {
         let space = buffer.remaining();
         let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
-        if matches!(polled, Poll::Ready(Ok(()))) && space > 0 && buffer.remaining() == space {
+        if buffer.remaining() < space {
+            self.progress.record();
+        } else if matches!(polled, Poll::Ready(Ok(()))) && space > 0 {
             self.peer.record_disconnect(Disconnect::Closed);
         }
         self.record_error(polled)
@@ -59,7 +110,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for WatchedSocket<IO> {
 impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.record_error(polled)
+        self.record_write(polled)
     }
 
     fn poll_write_vectored(
@@ -68,7 +119,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.io).poll_write_vectored(cx, bytes);
-        self.record_error(polled)
+        self.record_write(polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -77,7 +128,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.io).poll_flush(cx);
-        self.record_error(polled)
+        self.record_write(polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -90,8 +141,10 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
 /// hyper uses one timer both between pings and for the reply. To tell the two apart, give it
 /// [`Self::TIMEOUT_MARKER`] as its keep-alive timeout; this timer substitutes the real one.
 pub(super) struct PingTimer {
+    /// How long the connection may make no progress while a ping is unanswered.
     pub(super) timeout: Duration,
     pub(super) peer: PeerInfo,
+    pub(super) progress: Progress,
 }
 
 impl PingTimer {
@@ -108,7 +161,19 @@ impl Timer for PingTimer {
         if deadline.saturating_duration_since(self.now()) < Self::TIMEOUT_MARKER / 2 {
             return TokioTimer::new().sleep_until(deadline);
         }
-        Box::pin(PingTimeout { sleep: TokioTimer::new().sleep(self.timeout), peer: self.peer.clone() })
+        self.progress.take();
+        let (timeout, peer, progress) = (self.timeout, self.peer.clone(), self.progress.clone());
+        Box::pin(PingTimeout(Box::pin(async move {
+            let mut gives_up_at = tokio::time::Instant::now() + timeout;
+            while tokio::time::Instant::now() < gives_up_at {
+                let next_check = tokio::time::Instant::now() + PROGRESS_CHECK_INTERVAL;
+                tokio::time::sleep_until(gives_up_at.min(next_check)).await;
+                if progress.take() {
+                    gives_up_at = tokio::time::Instant::now() + timeout;
+                }
+            }
+            peer.record_disconnect(Disconnect::Silent);
+        })))
     }
 
     fn now(&self) -> Instant {
@@ -117,18 +182,13 @@ impl Timer for PingTimer {
 }
 
 /// The wait for a ping's reply. hyper stops polling it when the reply arrives.
-struct PingTimeout {
-    sleep: Pin<Box<dyn Sleep>>,
-    peer: PeerInfo,
-}
+struct PingTimeout(Pin<Box<dyn Future<Output = ()> + Send + Sync>>);
 
 impl Future for PingTimeout {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(self.sleep.as_mut().poll(cx));
-        self.peer.record_disconnect(Disconnect::Silent);
-        Poll::Ready(())
+        self.0.as_mut().poll(cx)
     }
 }
 
@@ -136,8 +196,38 @@ impl Sleep for PingTimeout {}
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::super::peer::Transport;
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ping_times_out_only_after_the_peer_has_stopped_reading_and_writing() {
+        let (timeout, step) = (Duration::from_secs(7), Duration::from_secs(5));
+        let (near, mut far) = tokio::io::duplex(1);
+        let peer = PeerInfo::new(None, Transport::H2);
+        let mut socket = WatchedSocket::new(near, peer.clone());
+        let timer = PingTimer { timeout, peer: peer.clone(), progress: socket.progress() };
+        let started_at = tokio::time::Instant::now();
+        let server = async {
+            socket.read_exact(&mut [0; 3]).await.unwrap();
+            socket.write_all(&[0; 100]).await.unwrap();
+        };
+        let client = async {
+            for round in 0..6 {
+                tokio::time::sleep(step).await;
+                if round < 3 { far.write_u8(0).await.unwrap() } else { _ = far.read_u8().await.unwrap() }
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = timer.sleep(PingTimer::TIMEOUT_MARKER) => {}
+            _ = async { tokio::join!(server, client) } => {}
+        }
+        let earliest = 6 * step + timeout;
+        assert!((earliest..=earliest + PROGRESS_CHECK_INTERVAL).contains(&started_at.elapsed()));
+        assert_eq!(peer.disconnect.get(), Disconnect::Silent);
+    }
 
     #[test]
     fn only_a_timeout_is_silence_and_a_lost_node_is_never_the_fault_of_its_clients() {

@@ -267,18 +267,19 @@ async fn a_timeout_is_silence_and_a_cancel_or_reset_is_not() {
     Cluster::start(&[]).await.check(&cases).await;
 }
 
+/// With these timeouts, only a probe and its verified error can find the worker dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_http3_worker_is_noticed_without_a_timeout() {
-    Cluster::start(&["--set", "quic.idle_timeout_ms=3600000"])
+    Cluster::start(&["--set", "quic.idle_timeout_ms=3600000", "--set", "quic.keep_alive_ms=3600000"])
         .await
         .check(&[(H3, Fault::Kill, Closed)])
         .await;
 }
 
-/// A cluster's clients negotiate an idle timeout that passes before the server's first ping.
+/// A client may negotiate an idle timeout that passes before the server's first ping or probe.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_http3_worker_is_noticed_without_a_ping() {
-    let cluster = Cluster::start(&["--set", "quic.keep_alive_ms=3600000"]).await;
+    let cluster = Cluster::start(&["--set", "quic.keep_alive_ms=3600000", "--set", "quic.probe_interval_ms=3600000"]).await;
     let mut worker = cluster.worker(&cluster.follower, Wire::H3(6), "q", "worker").await;
     // Unacknowledged data would be resent, and cause ICMP errors by itself.
     let connection = worker.quic.as_ref().unwrap().connection.clone();
@@ -289,7 +290,21 @@ async fn a_killed_http3_worker_is_noticed_without_a_ping() {
     assert_ended(&cluster.client, "q", Closed).await;
 }
 
-/// The server's next packet goes to the old port, which is unreachable. A forged ICMP error looks the same.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_server_resets_the_http3_connections_of_the_killed_one() {
+    let mut server = Setup::new().args(&["--set", "quic.idle_timeout_ms=3600000"]).start().await;
+    let mut config = quinn::TransportConfig::default();
+    config.max_idle_timeout(None).keep_alive_interval(Some(Duration::from_millis(100)));
+    let raw = wire_h3::Raw::connect_at(&server, server.address, config).await;
+    create_queue(&server.client_over(Transport::Http2).await, "q").await;
+    let _call = raw.subscribe(&proto::SubscribeRequest { queue: "q".into(), ..Default::default() }).await;
+    server.until_counts("q", 0, 1).await;
+    server.kill().await;
+    let _server = server.restart().await;
+    assert_eq!(within("a reset", raw.connection.closed()).await, quinn::ConnectionError::Reset);
+}
+
+/// The server must also follow the client to its new port, or it would not notice the kill there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nat_rebinding_is_not_taken_for_a_kill() {
     let cluster = Cluster::start(&["--set", "quic.idle_timeout_ms=3600000"]).await;

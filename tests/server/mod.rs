@@ -17,6 +17,7 @@ mod delays;
 mod disconnects;
 mod documentation;
 mod drain;
+mod ephemeral;
 mod exec;
 mod full_disk;
 mod jwt;

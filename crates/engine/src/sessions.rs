@@ -38,6 +38,14 @@ impl Engine {
         self.lease_owners.is_session((self.record.epoch, lease_owner, queue))
     }
 
+    /// The leases that a stream of the current epoch holds in `queue`, in sequence order.
+    pub fn stream_leases(&self, queue: QueueId, stream: LeaseOwnerId) -> impl Iterator<Item = (LeaseRef, &Lease)> {
+        self.lease_owners.leased_sequences(self.record.epoch, stream, queue).filter_map(move |sequence| {
+            let state = self.delivery_state(queue, sequence)?;
+            Some((LeaseRef { sequence, attempt: state.attempt, epoch: state.epoch }, state.lease()?))
+        })
+    }
+
     /// Any stream that holds leases in `queue`. The stream itself may have ended.
     #[must_use]
     pub fn any_stream_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {

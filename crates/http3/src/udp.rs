@@ -39,7 +39,7 @@ pub fn endpoint(
     server: Option<ServerConfig>,
 ) -> io::Result<Endpoint> {
     set_buffer_sizes(&socket, buffer_bytes);
-    endpoint_on(TokioRuntime.wrap_udp_socket(socket)?, server)
+    endpoint_on(TokioRuntime.wrap_udp_socket(socket)?, EndpointConfig::default(), server)
 }
 
 /// Asks for send and receive buffers of `buffer_bytes` each.
@@ -51,8 +51,7 @@ pub fn set_buffer_sizes(socket: &UdpSocket, buffer_bytes: usize) {
 }
 
 /// Creates an endpoint on the caller's own socket implementation. Must be called within a tokio runtime.
-pub fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>, server: Option<ServerConfig>) -> io::Result<Endpoint> {
-    let mut config = EndpointConfig::default();
+pub fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>, mut config: EndpointConfig, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
     Endpoint::new_with_abstract_socket(config, server, Arc::new(Socket(socket)), Arc::new(GatheringRuntime))
 }

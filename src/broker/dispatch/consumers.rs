@@ -24,6 +24,7 @@ use super::delivery::{
 };
 use super::read_ahead::{ReadAhead, TotalReadAheadBytes};
 use super::ring::{ConsumerRing, NewConsumer};
+use super::transit::{self, TransitTimers};
 use crate::broker::batch::{Batch, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::types::Reply;
@@ -68,6 +69,7 @@ pub(crate) struct Consumers {
     /// The bytes held or reserved by the read-ahead buffers of all queues.
     read_ahead_bytes: TotalReadAheadBytes,
     pub(super) unsent_batches: UnsentBatches,
+    pub(super) transit_timers: TransitTimers,
 }
 
 impl DeliveryChannel {
@@ -102,6 +104,7 @@ impl Consumers {
         let consumer = self.by_id.remove(&id)?;
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
+            self.transit_timers.clear(id);
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
             queue_consumers.ring.leave(id);
@@ -171,8 +174,19 @@ impl Consumers {
         self.of_queue(queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
+    /// The queue of a stream that has a session, and the size of all messages that it holds.
+    pub(super) fn held_bytes(&self, id: LeaseOwnerId) -> Option<(QueueId, u64)> {
+        let consumer = self.by_id.get(&id).filter(|consumer| consumer.identity.session.is_some())?;
+        Some((consumer.queue, self.ring(consumer.queue)?.held_bytes(id)?))
+    }
+
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
     pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
+        if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
+            && self.held_bytes(id).is_some_and(|(_, bytes)| bytes >= transit::HELD_BYTES_MIN)
+        {
+            self.transit_timers.set(id, deadline);
+        }
         let Some(ConnectedConsumer { channel, unsent, .. }) = self.by_id.get_mut(&id) else { return };
         match channel {
             DeliveryChannel::Stream(stream) => {
@@ -281,6 +295,7 @@ impl Consumers {
         }
         self.by_queue.clear();
         self.sessions.clear();
+        self.transit_timers = TransitTimers::default();
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -13,6 +13,7 @@ mod keyed;
 pub(super) mod read_ahead;
 pub(super) mod ring;
 pub(super) mod streams;
+pub(super) mod transit;
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -384,6 +384,12 @@ impl ConsumerRing {
         self.slots.is_empty()
     }
 
+    /// The size of all messages that a consumer holds.
+    #[must_use]
+    pub fn held_bytes(&self, lease_owner: LeaseOwnerId) -> Option<u64> {
+        self.slots.get(&lease_owner).map(|slot| slot.held.bytes)
+    }
+
     pub fn consumer_ids(&self) -> impl Iterator<Item = LeaseOwnerId> {
         self.slots.keys().copied()
     }

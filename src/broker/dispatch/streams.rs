@@ -239,11 +239,14 @@ fn release_chunk(
     state.engine().find_lease_owner(lease_owner).is_some()
 }
 
-/// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue.
+/// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue, or a
+/// lease in transit must be renewed.
 pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
     let engine = state.engine();
     let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
-    old_sessions_deadline.into_iter().chain(state.consumers().unsent_batches.next_deadline()).min()
+    let consumers = state.consumers();
+    let deadlines = [old_sessions_deadline, consumers.unsent_batches.next_deadline(), consumers.transit_timers.next_deadline()];
+    deadlines.into_iter().flatten().min()
 }
 
 /// Releases one chunk of the leases of sessions that did not return after a restart or leader change.

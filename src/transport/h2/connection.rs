@@ -122,9 +122,14 @@ where
             Arc::clone(&cancel_limiter),
         );
         {
-            let builder = connection_builder(&settings, executor.clone(), peer.clone());
-            let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
-            let mut connection = pin!(builder.serve_connection(io, call_service));
+            let io = WatchedSocket::new(io, peer.clone());
+            let ping_timer = PingTimer {
+                timeout: Duration::from_millis(settings.keep_alive_timeout_ms),
+                peer: peer.clone(),
+                progress: io.progress(),
+            };
+            let builder = connection_builder(&settings, executor.clone(), ping_timer);
+            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
             // `None` if the server ends the connection.
             let result = tokio::select! {
                 biased;
@@ -154,11 +159,11 @@ where
 fn connection_builder(
     settings: &H2Settings,
     executor: CallExecutor,
-    peer: PeerInfo,
+    ping_timer: PingTimer,
 ) -> http2::Builder<CallExecutor> {
     let mut builder = http2::Builder::new(executor);
     builder
-        .timer(PingTimer { timeout: Duration::from_millis(settings.keep_alive_timeout_ms), peer })
+        .timer(ping_timer)
         .keep_alive_interval(Duration::from_millis(settings.keep_alive_ms.max(1)))
         .keep_alive_timeout(PingTimer::TIMEOUT_MARKER)
         .initial_stream_window_size(settings.stream_window_bytes)

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
 //!   evicts an unauthenticated one.
-//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms`.
+//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress.
 //! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
 //!   says that TLS is required.
 //! - The serve futures return only after all their connections have ended.
@@ -34,7 +34,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::transport::BoxError;
+use crate::transport::{BoxError, tcp_liveness};
 use crate::transport::drain::Drain;
 use crate::transport::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::transport::observer::TransportObserver;
@@ -60,8 +60,8 @@ pub struct H2Settings {
     pub handshake_timeout_ms: u64,
     /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
     pub keep_alive_ms: u64,
-    /// How long to wait for a ping's reply. After that, a stream without a session loses its messages, and a
-    /// session keeps them until their leases expire. Raising it delays the former.
+    /// How long to wait for a ping's reply while no data moves. After that, a stream without a session loses
+    /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
     pub keep_alive_timeout_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     pub stream_window_bytes: u32,
@@ -253,7 +253,7 @@ struct Acceptor {
 }
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated> {
-    tcp.set_nodelay(true)?;
+    tcp_liveness::configure(&tcp)?;
     let mut first_byte = [0];
     if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
         return Ok(Negotiated::Plain(read_preface(tcp).await?));

@@ -17,7 +17,6 @@ use h3::error::Code;
 use h3::quic::StreamId;
 use http::{Request, Response};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tower_service::Service;
 
@@ -70,7 +69,6 @@ pub(super) async fn serve<S>(
         goaway_id: None,
         context: Arc::clone(&context),
         service,
-        calls: TaskTracker::new(),
         next_stream_id: 0,
     };
     let drain_timeout = Duration::from_millis(settings.drain_ms);
@@ -96,7 +94,6 @@ struct ServerConnection<S> {
     goaway_id: Option<StreamId>,
     context: Arc<ConnectionContext>,
     service: S,
-    calls: TaskTracker,
     /// The stream id after the last accepted request. Request stream ids step by 4 (RFC 9000 §2.1).
     next_stream_id: u64,
 }
@@ -110,8 +107,9 @@ where
     /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
     /// calls have ended. Cancel safe.
     async fn accept_all(&mut self) {
-        let Self { h3, goaway_id, context, service, calls, next_stream_id } = self;
-        let calls = &*calls;
+        let Self { h3, goaway_id, context, service, next_stream_id } = self;
+        let context = &*context;
+        let calls = &context.calls;
         let accept_requests = async move {
             while let Ok((send, recv)) = context.connection.accept_bi().await {
                 let id = u64::from(send.id());
@@ -164,8 +162,8 @@ where
         if self.send_goaway(self.next_stream_id).await.is_none() {
             return;
         }
-        self.calls.close();
-        let calls = self.calls.clone();
+        let calls = self.context.calls.clone();
+        calls.close();
         // Wait at least `grace`, so that the GOAWAY arrives before the connection closes. Otherwise the
         // client could not tell that a late request was not processed.
         let calls_finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
@@ -179,7 +177,8 @@ where
     /// Closes the connection, which aborts any remaining calls. If no calls remain, this first waits for the
     /// last responses to be acknowledged.
     async fn close(self) {
-        let Self { h3, context, calls, .. } = self;
+        let Self { h3, context, .. } = self;
+        let calls = &context.calls;
         calls.close();
         if context.connection.close_reason().is_none() {
             if calls.is_empty() {

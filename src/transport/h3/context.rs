@@ -11,6 +11,7 @@ use bbq_http3::{FieldLimit, close};
 use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::{H3Settings, Liveness};
 use crate::disconnect::Disconnect;
@@ -25,6 +26,8 @@ const UNACKNOWLEDGED_MAX: usize = 256;
 pub(super) struct ConnectionContext {
     pub(super) connection: quinn::Connection,
     pub(super) peer: PeerInfo,
+    /// The request tasks.
+    pub(super) calls: TaskTracker,
     pub(super) slot: Arc<ConnectionSlot>,
     pub(super) field_limit: FieldLimit,
     pub(super) header_timeout: Duration,
@@ -46,6 +49,7 @@ impl ConnectionContext {
         Self {
             connection,
             peer,
+            calls: TaskTracker::new(),
             slot: Arc::new(slot),
             field_limit: FieldLimit::default(),
             header_timeout: Duration::from_millis(settings.header_timeout_ms),
@@ -63,7 +67,7 @@ impl ConnectionContext {
     /// Waits for the end of the connection and records its cause. Closes the connection of a dead client.
     pub(super) async fn record_end(&self, liveness: &Liveness) {
         let _notify_calls = self.end_recorded.drop_guard_ref();
-        self.peer.record_disconnect(liveness.until_lost(&self.connection).await);
+        self.peer.record_disconnect(liveness.until_lost(&self.connection, &self.calls).await);
         if self.connection.close_reason().is_none() {
             close(&self.connection, Code::H3_NO_ERROR, b"the client's port is unreachable");
         }

@@ -1,117 +1,201 @@
 //! Finds out how a QUIC connection ends: whether the client closed it, is dead, or is only silent.
 //!
-//! A client is dead if its port is unreachable. ICMP errors can be forged, and also follow a NAT rebinding,
-//! so one counts only if the client has sent nothing since, and has missed a ping or timed out.
+//! A client is dead if its port is unreachable. ICMP only answers a packet, so one task probes every
+//! connection that has an open call, such as a worker's stream. ICMP errors can be forged, and also follow a
+//! change of address, so an error is only a suspicion.
 //!
-//! Invariant: an ICMP error has no effect on a client that answers pings.
+//! Invariants:
+//! - An error counts only if the client has sent nothing since, and has not moved.
+//! - An error that does not quote a probe's secret token has no effect on a client that answers pings.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::task::TaskTracker;
 
 use crate::disconnect::Disconnect;
-use crate::transport::icmp::{IcmpSocket, PortWatch};
+use crate::transport::icmp::{IcmpError, IcmpSocket, PortWatch, Probe};
 
-/// How often the connection's packet counter and address are sampled.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a client whose port is closed may take to speak from another address.
+const MIGRATION_WAIT: Duration = Duration::from_millis(100);
 /// How long the reply to a ping may take, in addition to [`ROUND_TRIPS`].
 const PING_MARGIN: Duration = Duration::from_millis(500);
 /// How many round trips a reply or an ICMP error may take.
 const ROUND_TRIPS: u32 = 3;
 
+/// How much early a probe may be sent, so that many probes share one wake-up.
+const PROBE_SLACK: Duration = Duration::from_millis(20);
+/// How many probes are sent before the task yields.
+const PROBE_BATCH_MAX: usize = 512;
+
 /// How many probes are sent after a timeout. One may be lost.
-const PROBES: usize = 2;
-/// The bounds of the wait after each probe. The connection's calls are dropped only afterwards.
-const PROBE_WAIT_MIN: Duration = Duration::from_millis(100);
-const PROBE_WAIT_MAX: Duration = Duration::from_millis(500);
+const FINAL_PROBES: usize = 2;
+/// The bounds of the wait after each of those. The connection's calls are dropped only afterwards.
+const FINAL_PROBE_WAIT_MIN: Duration = Duration::from_millis(100);
+const FINAL_PROBE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Watches the clients of one endpoint.
 #[derive(Debug)]
 pub(in crate::transport) struct Liveness {
-    pub(in crate::transport) socket: Arc<IcmpSocket>,
+    socket: Arc<IcmpSocket>,
     /// How long a connection is idle before quinn pings the client.
-    pub(in crate::transport) keep_alive: Duration,
+    keep_alive: Duration,
+    probe_interval: Duration,
+    /// Every watched path with the time of its next probe, earliest first.
+    schedule: Mutex<VecDeque<(Instant, Weak<ProbeTarget>)>>,
+}
+
+/// What the probing task knows about one path.
+#[derive(Debug)]
+struct ProbeTarget {
+    connection: Connection,
+    calls: TaskTracker,
+    probe: Probe,
+    /// Notified when the client's address is no longer that of `probe`.
+    moved: Notify,
 }
 
 impl Liveness {
-    /// Waits until the connection has ended or its client is dead. In the latter case the caller must close
-    /// it.
-    pub(super) async fn until_lost(&self, connection: &Connection) -> Disconnect {
-        let mut path = Path::new(connection, &self.socket);
-        let mut closed = std::pin::pin!(connection.closed());
+    /// The caller must also run [`Self::run`].
+    pub(in crate::transport) fn new(
+        socket: Arc<IcmpSocket>,
+        keep_alive: Duration,
+        probe_interval: Duration,
+    ) -> Self {
+        Self { socket, keep_alive, probe_interval, schedule: Mutex::default() }
+    }
+
+    /// Sends the probes and reads the ICMP errors, until it is dropped.
+    pub(in crate::transport) async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = Arc::clone(&self.socket).read_errors() => {}
+            never = self.send_probes() => match never {},
+        }
+    }
+
+    async fn send_probes(&self) -> Infallible {
         loop {
-            let ping_timeout = self.keep_alive + PING_MARGIN + ROUND_TRIPS * connection.rtt();
-            let dead_at = path.is_unreachable.then(|| path.heard_at + ping_timeout);
-            if dead_at.is_some_and(|dead_at| dead_at <= Instant::now()) {
-                return Disconnect::Closed;
+            let first = self.lock_schedule().front().map(|&(at, _)| at);
+            sleep_until(first.unwrap_or_else(|| Instant::now() + self.probe_interval)).await;
+            for target in self.take_due(Instant::now()) {
+                if target.has_moved() {
+                    target.moved.notify_one();
+                } else if !target.calls.is_empty() {
+                    self.socket.send_probe(&target.probe);
+                }
             }
-            let is_unreachable = tokio::select! {
-                error = &mut closed => return match error {
-                    ConnectionError::TimedOut => path.classify_timeout().await,
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the paths whose probe is due, and schedules their next one.
+    fn take_due(&self, now: Instant) -> Vec<Arc<ProbeTarget>> {
+        let mut schedule = self.lock_schedule();
+        let due = std::iter::from_fn(|| schedule.pop_front_if(|(at, _)| *at <= now + PROBE_SLACK));
+        let due: Vec<_> = due.take(PROBE_BATCH_MAX).filter_map(|(_, target)| target.upgrade()).collect();
+        schedule.extend(due.iter().map(|target| (now + self.probe_interval, Arc::downgrade(target))));
+        due
+    }
+
+    fn lock_schedule(&self) -> MutexGuard<'_, VecDeque<(Instant, Weak<ProbeTarget>)>> {
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the connection has ended or its client is dead. In the latter case the caller must close
+    /// it. The client is probed while `calls` is not empty.
+    pub(super) async fn until_lost(&self, connection: &Connection, calls: &TaskTracker) -> Disconnect {
+        loop {
+            let mut path = self.watch(connection, calls);
+            let target = Arc::clone(&path.target);
+            tokio::select! {
+                error = connection.closed() => return match error {
+                    ConnectionError::TimedOut => self.watch(connection, calls).classify_timeout().await,
                     _ => Disconnect::Closed,
                 },
-                () = path.port.unreachable() => true,
-                () = sleep_until(dead_at.unwrap_or_else(|| Instant::now() + SAMPLE_INTERVAL)) => false,
-            };
-            path.sample(is_unreachable);
+                () = path.until_dead() => return Disconnect::Closed,
+                () = target.moved.notified() => {}
+            }
         }
+    }
+
+    /// Starts to watch and probe the client's current address.
+    fn watch(&self, connection: &Connection, calls: &TaskTracker) -> Path<'_> {
+        let port = self.socket.watch(connection.remote_address());
+        let target = Arc::new(ProbeTarget {
+            connection: connection.clone(),
+            calls: calls.clone(),
+            probe: port.probe(connection.local_ip()),
+            moved: Notify::new(),
+        });
+        self.lock_schedule().push_back((Instant::now() + self.probe_interval, Arc::downgrade(&target)));
+        Path { liveness: self, target, port }
     }
 }
 
-/// The liveness of the client's current address.
+impl ProbeTarget {
+    fn has_moved(&self) -> bool {
+        self.connection.remote_address() != self.probe.destination()
+    }
+}
+
+/// The liveness of one address of a client.
 struct Path<'a> {
-    connection: &'a Connection,
-    socket: &'a Arc<IcmpSocket>,
+    liveness: &'a Liveness,
+    target: Arc<ProbeTarget>,
     port: PortWatch,
-    /// The number of datagrams received by the last sample.
-    received: u64,
-    /// The time of the last sample that found a new datagram.
-    heard_at: Instant,
-    /// Whether the port has been reported unreachable since then.
-    is_unreachable: bool,
 }
 
-impl<'a> Path<'a> {
-    fn new(connection: &'a Connection, socket: &'a Arc<IcmpSocket>) -> Self {
-        Self {
-            connection,
-            socket,
-            port: socket.watch(connection.remote_address()),
-            received: connection.stats().udp_rx.datagrams,
-            heard_at: Instant::now(),
-            is_unreachable: false,
+impl Path<'_> {
+    async fn until_dead(&mut self) {
+        loop {
+            let error = self.port.unreachable().await;
+            let mut received = self.datagrams_received();
+            if error == IcmpError::Verified || self.verify().await {
+                received = self.datagrams_received();
+                sleep(MIGRATION_WAIT).await;
+            }
+            if self.datagrams_received() == received && !self.target.has_moved() {
+                return;
+            }
+            // The datagrams may have been the client's last ones, so don't wait for the next regular probe.
+            if !self.target.has_moved() {
+                self.send_probe();
+            }
         }
     }
 
-    /// `is_unreachable` says whether an ICMP error has just arrived.
-    fn sample(&mut self, is_unreachable: bool) {
-        if self.connection.remote_address() != self.port.address() {
-            *self = Self::new(self.connection, self.socket);
-            return;
-        }
-        let received = self.connection.stats().udp_rx.datagrams;
-        if received != self.received {
-            (self.received, self.heard_at, self.is_unreachable) = (received, Instant::now(), false);
-        }
-        self.is_unreachable |= is_unreachable;
+    /// Sends a probe, and returns whether a verified error arrives before a live client would have answered a
+    /// ping. Some systems quote too little of a datagram for their errors to be verified.
+    async fn verify(&mut self) -> bool {
+        self.send_probe();
+        let round_trips = ROUND_TRIPS * self.target.connection.rtt();
+        let verified = async { while self.port.unreachable().await != IcmpError::Verified {} };
+        timeout(self.liveness.keep_alive + PING_MARGIN + round_trips, verified).await.is_ok()
     }
 
-    /// Probes the port of a client that timed out. The client may have negotiated an idle timeout shorter
-    /// than `keep_alive`, and then the server has sent nothing that could have caused an ICMP error.
+    /// Probes the port of a client that timed out, which may have happened before its next regular probe.
     async fn classify_timeout(&mut self) -> Disconnect {
-        self.sample(false);
-        if self.is_unreachable {
-            return Disconnect::Closed;
-        }
-        let wait = (ROUND_TRIPS * self.connection.rtt()).clamp(PROBE_WAIT_MIN, PROBE_WAIT_MAX);
-        for _ in 0..PROBES {
-            self.port.probe(self.connection.local_ip());
+        let round_trips = ROUND_TRIPS * self.target.connection.rtt();
+        let wait = round_trips.clamp(FINAL_PROBE_WAIT_MIN, FINAL_PROBE_WAIT_MAX);
+        for _ in 0..FINAL_PROBES {
+            self.send_probe();
             if timeout(wait, self.port.unreachable()).await.is_ok() || self.port.take_unreachable() {
                 return Disconnect::Closed;
             }
         }
         Disconnect::Silent
+    }
+
+    fn send_probe(&self) {
+        self.liveness.socket.send_probe(&self.target.probe);
+    }
+
+    fn datagrams_received(&self) -> u64 {
+        self.target.connection.stats().udp_rx.datagrams
     }
 }

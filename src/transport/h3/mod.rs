@@ -107,7 +107,7 @@ where
         slots,
         half_open: AtomicUsize::new(0),
         liveness: endpoint.liveness,
-        _error_reader: endpoint.error_reader,
+        _liveness_task: endpoint.liveness_task,
     });
     accept_connections(endpoint.quinn, service, server)
 }
@@ -119,8 +119,8 @@ struct H3Server {
     observer: Arc<dyn TransportObserver>,
     slots: ConnectionSlots,
     half_open: AtomicUsize,
-    liveness: Liveness,
-    _error_reader: AbortOnDropHandle<()>,
+    liveness: Arc<Liveness>,
+    _liveness_task: AbortOnDropHandle<()>,
 }
 
 async fn accept_connections<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)

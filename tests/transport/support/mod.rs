@@ -108,7 +108,7 @@ impl Server {
         }
         let pair = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = pair.address().unwrap();
-        let endpoint = quic::endpoint(pair.udp, &identity, &setup.quic).unwrap();
+        let endpoint = quic::endpoint(pair.udp, &identity, &setup.quic, &quic::ResetKey::random()).unwrap();
         let (probe, events) = Probe::new();
         let drain = Drain::new();
         let counts = Arc::new(Counts::default());

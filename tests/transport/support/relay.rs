@@ -42,7 +42,7 @@ impl Relay {
         self.path.mute.store(true, Ordering::SeqCst);
     }
 
-    /// Moves to another port on the server's side and closes the old one, as a NAT may.
+    /// Moves to another port on the server's side, as a NAT may. The old one swallows packets.
     pub fn rebind(&self) {
         self.path.rebind.notify_one();
     }
@@ -81,13 +81,13 @@ impl Drop for Relay {
 }
 
 async fn forward(front: UdpSocket, mut back: UdpSocket, path: Arc<Path>) {
-    let mut client = None;
+    let (mut client, mut old_ports) = (None, Vec::new());
     let (mut up, mut down) = (vec![0; 65_536], vec![0; 65_536]);
     loop {
         tokio::select! {
             () = path.rebind.notified() => {
                 let server = back.peer_addr().unwrap();
-                back = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+                old_ports.push(std::mem::replace(&mut back, UdpSocket::bind("127.0.0.1:0").await.unwrap()));
                 back.connect(server).await.unwrap();
             }
             Ok((length, from)) = front.recv_from(&mut up) => {
