@@ -46,6 +46,9 @@ MINUTES ?= 30
 SEED ?=
 # `make cluster-test` damages each file in every way (full), or in one (short).
 WALK ?= full
+# The scenarios of `make test-network`, as beginnings of their names, and its round trip in milliseconds (20).
+SCENARIOS ?= all
+RTT ?=
 # Flags of `make bench-peers`; PEERS=--help lists them.
 PEERS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
@@ -57,7 +60,7 @@ KEEP ?=
 BINARY ?=
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check test test-clients packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
+.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -77,13 +80,18 @@ test-clients: tools ## Run every client, transport and scenario at full size
 	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
+test-network: ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
+	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
+		$(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace --test suite -- --nocapture clients::network::
+
 packages: ## Build each client's package in target/packages
 	@export BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients; for package in clients/*/package; do \
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
 
-acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-deploy, a short cluster-test
+acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, a short cluster-test
 	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages an_application browser::
+	@$(MAKE) test-network
 	@$(MAKE) test-deploy
 	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 

@@ -10,6 +10,7 @@ pub mod envoy;
 pub mod error_server;
 pub mod life_cycle;
 mod matrix;
+mod network;
 pub mod pair;
 pub mod runner;
 pub mod tcp_only;
