@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::runner::Outcome;
-use super::{LANGUAGES, Language, SCENARIOS, is_run};
+use super::{LANGUAGES, Language, SCENARIOS, reason_to_omit};
 
 /// One row per scenario, and one column per client and transport.
 pub fn table(outcomes: &[Outcome]) -> String {
@@ -27,9 +27,7 @@ pub fn table(outcomes: &[Outcome]) -> String {
             let cell = match outcomes.iter().find(is_cell) {
                 Some(Outcome { failure: None, .. }) => "passed",
                 Some(Outcome { failure: Some(_), .. }) => "FAILED",
-                None if is_run(scenario, transport) => "not run",
-                None if client.transports.contains(&"h3") => "as h3",
-                None => "no HTTP/3",
+                None => reason_to_omit(client, transport, scenario).unwrap_or("not run"),
             };
             let _ = write!(table, " {cell} |");
         }

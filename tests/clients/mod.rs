@@ -54,7 +54,7 @@ pub static LANGUAGES: [Language; 5] = [
 ];
 
 /// The scenarios of `scenarios.md`. `true` marks one that disrupts the server and so must run alone.
-pub const SCENARIOS: [(&str, bool); 19] = [
+pub const SCENARIOS: [(&str, bool); 25] = [
     ("publish-consume", false),
     ("cancel", false),
     ("restart", true),
@@ -73,15 +73,28 @@ pub const SCENARIOS: [(&str, bool); 19] = [
     ("outage", true),
     ("node-lost", false),
     ("idle", false),
-    (AUTO, false),
+    ("endings", false),
+    ("failure-report", false),
+    ("helpers", false),
+    ("testing", false),
+    ("exit", false),
+    ("processes", false),
+    ("auto", false),
 ];
 
-/// This scenario tests the choice of transport, so it runs once, and only for clients that support both.
-const AUTO: &str = "auto";
-
-/// Whether a scenario is run over a transport.
-pub fn is_run(scenario: &str, transport: &str) -> bool {
-    scenario != AUTO || transport == "h3"
+/// Why a scenario is not run for a client over a transport, if it is not.
+pub fn reason_to_omit(language: &Language, transport: &str, scenario: &str) -> Option<&'static str> {
+    match scenario {
+        "auto" if !language.transports.contains(&"h3") => Some("no HTTP/3"),
+        "processes" if language.name != "python" => Some("Python only"),
+        // The transport has no part in these.
+        "auto" | "endings" | "failure-report" | "helpers" | "testing"
+            if transport != language.transports[0] =>
+        {
+            Some("as h3")
+        }
+        _ => None,
+    }
 }
 
 /// The size of a run.

@@ -14,7 +14,7 @@ use tokio::sync::{RwLock, Semaphore};
 use super::error_server::ErrorServer;
 use super::pair::Pair;
 use super::tcp_only::TcpOnly;
-use super::{Language, SCENARIOS, Scale, is_run};
+use super::{Language, SCENARIOS, Scale, reason_to_omit};
 use crate::support::Server;
 
 /// The timeout for one scenario.
@@ -48,7 +48,8 @@ pub async fn run_all(language: &'static Language, transport: &'static str, scale
             Outcome { client: language.name, transport, scenario, failure }
         }
     };
-    let scenarios = SCENARIOS.into_iter().filter(|(scenario, _)| is_run(scenario, transport));
+    let scenarios =
+        SCENARIOS.into_iter().filter(|(scenario, _)| reason_to_omit(language, transport, scenario).is_none());
     let outcomes = futures_util::future::join_all(scenarios.map(run)).await;
     drop(server);
     outcomes
