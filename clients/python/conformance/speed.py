@@ -83,7 +83,6 @@ async def drain_async(profile: Profile, mode: str, queue: str, count: int) -> No
 def filled_queue(profile: Profile, count: int) -> Iterator[str]:
     queue = f"speed-{secrets.token_hex(4)}"
     names = queue, f"{queue}-results"
-    # Closed while measuring: grpcio wakes the event loop of every open client.
     with Client.connect(profile) as client:
         for name in names:
             client.ensure_queue(name)

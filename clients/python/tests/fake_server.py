@@ -25,6 +25,8 @@ from grpc import aio
 TIMEOUT = 60.0
 
 Code = grpc.StatusCode
+# By default, grpcio disconnects a client that pings.
+SERVER_OPTIONS = [("grpc.so_reuseport", 0), ("grpc.http2.max_ping_strikes", 0)]
 
 
 class StatusError(Exception):
@@ -218,7 +220,7 @@ async def reject(context: Any, error: StatusError) -> None:
 
 async def start_server(server: FakeServer) -> tuple[aio.FakeServer, Profile]:
     """Starts `server` on a free port. Returns the listener and a profile for it."""
-    listening = aio.server(options=[("grpc.so_reuseport", 0)])
+    listening = aio.server(options=SERVER_OPTIONS)
     listening.add_generic_rpc_handlers((server,))
     port = listening.add_insecure_port("127.0.0.1:0")
     await listening.start()

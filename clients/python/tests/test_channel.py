@@ -1,4 +1,4 @@
-"""Connections: the choice of node and transport, the HTTP/3 transport, and connection errors."""
+"""Connections on real sockets: the HTTP/3 transport, and connection errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import ssl
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from unittest import IsolatedAsyncioTestCase, TestCase, mock
 
 from aioquic.asyncio.protocol import QuicConnectionProtocol
@@ -21,11 +21,10 @@ from aioquic.h3.events import HeadersReceived
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.events import QuicEvent
 from bbq_client import AsyncClient, CertificateError, ConnectFailed, Profile, ProfileError, Unavailable
-from bbq_client import _http3
-from bbq_client._credentials import Credentials
-from bbq_client._http3 import UNREAD_MAX, Http3
-from bbq_client._channel import Node, Transport, Channel
-from bbq_client.errors import connect_error
+from bbq_client import _connection, _http3
+from bbq_client._channel import Channel
+from bbq_client._connection import UNREAD_MAX
+from bbq_client._http3 import Http3
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -184,12 +183,20 @@ class OverHttp3(IsolatedAsyncioTestCase):
         self.listening = await serve("127.0.0.1", 0, configuration=configuration, create_protocol=create)
         assert self.listening._transport is not None
         port = self.listening._transport.get_extra_info("sockname")[1]
-        profile = Profile(f"https://127.0.0.1:{port}", ca=chain)
-        self.http3 = Http3(profile, Credentials(profile))
-        await self.http3.connect()
+        profile = Profile(f"https://127.0.0.1:{port}", ca=chain, transport="http3")
+        self.channel = Channel(profile)
+        # On a busy machine, no second connection may start beside the one under test.
+        self.enterContext(mock.patch("bbq_client._channel.ROUND_INTERVAL", TIMEOUT))
+        self.enterContext(mock.patch.object(Http3, "SUSPECT_AFTER", TIMEOUT))
+        connection = await self.channel.connect()
+        assert isinstance(connection, Http3)
+        self.http3 = connection
+
+    async def call(self, request: bytes = b"") -> bytes:
+        return await (await self.channel.connect()).send("/x", request).single_message()
 
     async def asyncTearDown(self) -> None:
-        await asyncio.wait_for(self.http3.close(), TIMEOUT)
+        await asyncio.wait_for(self.channel.close(), TIMEOUT)
         self.listening.close()
 
     async def until(self, condition: Callable[[], object]) -> None:
@@ -200,11 +207,10 @@ class OverHttp3(IsolatedAsyncioTestCase):
     async def test_an_unread_stream_applies_backpressure(self) -> None:
         message = b"\0" + (16_000).to_bytes(4, "big") + bytes(16_000)
         total = 12 * UNREAD_MAX // len(message)
-        opening = asyncio.create_task(self.http3.open("/x", b""))
+        response = self.http3.send("/x", b"")
         (server,) = self.connections
         await self.until(lambda: server.requests)
         server.respond(0, message * total)
-        response = await opening
         stream = server._quic._streams[0]
         await self.until(lambda: stream.sender.highest_offset >= stream.max_stream_data_remote > UNREAD_MAX)
         self.assertLess(response.unread, total * len(message) // 2)
@@ -217,30 +223,31 @@ class OverHttp3(IsolatedAsyncioTestCase):
     async def complete_call(self) -> None:
         (server,) = self.connections
         server.requests.clear()
-        calling = asyncio.create_task(self.http3.call("/x", b"", TIMEOUT))
+        calling = asyncio.create_task(self.call())
         await self.until(lambda: server.requests)
         server.respond(server.requests[0], bytes(5))
         await calling
 
     async def test_an_acknowledgement_waits_for_the_next_call_but_a_large_request_does_not(self) -> None:
         await self.complete_call()
-        connection = self.http3._connection
-        assert connection is not None
+        connection = self.http3
         # Pings would transmit, too.
-        connection._keepalive_timer.cancel()
-        connection._transmit_now()
+        assert connection._timer is not None
+        connection._timer.cancel()
+        connection._timer = None
+        connection._flush_now()
         with mock.patch.object(_http3, "ACK_DELAY", 2 * TIMEOUT):
             with mock.patch.object(connection._quic, "must_transmit", return_value=False):
                 await self.complete_call()
             self.assertIsNotNone(connection._ack_timer)
-            connection.send([(b":method", b"POST")], bytes(1024 * 1024))
+            connection.send("/x", bytes(1024 * 1024))
             self.assertTrue(connection._quic.must_transmit())
-            connection._transmit_now()
+            connection._flush_now()
             self.assertIsNone(connection._ack_timer)
             self.assertTrue(all(space.ack_at is None for space in connection._quic._loss.spaces))
 
     async def test_after_a_goaway_calls_go_over_a_new_connection(self) -> None:
-        calls = [asyncio.create_task(self.http3.call("/x", b"", TIMEOUT)) for _ in range(2)]
+        calls = [asyncio.create_task(self.call()) for _ in range(2)]
         (old,) = self.connections
         await self.until(lambda: len(old.requests) == 2)
         # GOAWAY for stream 4: the first call will get a response, the second is unprocessed.
@@ -252,8 +259,7 @@ class OverHttp3(IsolatedAsyncioTestCase):
             await asyncio.wait_for(calls[1], TIMEOUT)
         self.assertTrue(raised.exception.is_unprocessed)
         self.assertFalse(self.http3.alive)
-        await self.http3.connect()
-        third = asyncio.create_task(self.http3.call("/x", b"", TIMEOUT))
+        third = asyncio.create_task(self.call())
         await self.until(lambda: len(self.connections) == 2 and self.connections[1].requests)
         for connection in self.connections:
             connection.respond(0, b"\0\0\0\0\x01x")
@@ -261,158 +267,38 @@ class OverHttp3(IsolatedAsyncioTestCase):
         await self.until(lambda: old._quic.is_closing())
 
     async def test_a_silent_server_is_dropped_without_a_close(self) -> None:
-        calling = asyncio.create_task(self.http3.call("/x", b"", TIMEOUT))
+        calling = asyncio.create_task(self.call())
         (server,) = self.connections
         await self.until(lambda: server.requests)
         # The server still hears the client.
         server.transmit = lambda: None  # type: ignore[method-assign]
-        with (
-            mock.patch.object(_http3, "SILENT_INTERVALS_MAX", 2),
-            self.assertRaisesRegex(Unavailable, "silent"),
-        ):
+        with mock.patch.object(_connection, "SILENCE_MAX", 0.3), self.assertRaisesRegex(Unavailable, "silent"):
             await asyncio.wait_for(calling, TIMEOUT)
-        assert self.http3._connection is not None
-        await asyncio.wait_for(self.http3._connection.wait_closed(), TIMEOUT)
+        self.assertFalse(self.http3.closed.is_set(), "the socket lingers")
+        self.assertFalse(self.http3._quic.is_closing())
         self.assertFalse(server._quic.is_closing())
-        self.assertTrue(self.http3.is_open, "the socket lingers")
 
-    async def test_a_stateless_reset_is_no_sign_of_life(self) -> None:
-        await self.complete_call()
-        connection = self.http3._connection
-        assert connection is not None
-        connection._silent_intervals = 2
-        reset = b"\x40" + bytes(40)
-        with mock.patch.object(connection, "_udp") as udp:
+    def inject(self, datagram: bytes) -> None:
+        with mock.patch.object(self.http3, "_udp") as udp:
             udp.recvfrom.side_effect = BlockingIOError
-            connection.datagram_received(reset, connection._quic._network_paths[0].addr)
-        self.assertEqual(connection._silent_intervals, 2)
+            self.http3.datagram_received(datagram, self.http3._quic._network_paths[0].addr)
 
-    async def test_a_pause_beyond_the_idle_timeout_ends_the_connection_at_once(self) -> None:
-        connection = self.http3._connection
-        assert connection is not None
-        connection._keepalive_timer.cancel()
-        overdue = asyncio.get_running_loop().time() - _http3.IDLE_TIMEOUT - 1
-        connection._keepalive_timer = asyncio.get_running_loop().call_at(overdue, connection._keepalive)
-        await self.until(lambda: not self.http3.alive)
+    async def test_a_datagram_that_is_not_authentic_is_no_sign_of_life(self) -> None:
+        await self.complete_call()
+        heard_at, token = self.http3._heard_at, self.http3._quic._peer_cid.stateless_reset_token
+        with self.assertNoLogs():
+            for datagram in (b"", b"\0", token, b"\x40" + bytes(40), b"\x40" + self.http3._quic.host_cid * 5):
+                self.inject(datagram)
+        self.assertEqual((self.http3._heard_at, self.http3.alive), (heard_at, True))
 
+    async def test_a_stateless_reset_ends_the_connection_at_once(self) -> None:
+        await self.complete_call()
+        response = self.http3.send("/x", b"")
+        self.inject(b"\x40" + bytes(8) + self.connections[0]._quic._host_cids[0].stateless_reset_token)
+        self.assertFalse(self.http3.alive)
+        with self.assertRaisesRegex(Unavailable, "restarted"):
+            await response.single_message()
 
-class FakeTransport:
-    """A transport whose `connect` the test controls."""
-
-    def __init__(self, name: str, why: str) -> None:
-        self.name, self.why = name, why
-        self.reachable = self.alive = True
-        self.attempts = 0
-        self.proceed = asyncio.Event()
-        self.proceed.set()
-
-    async def connect(self) -> None:
-        self.attempts += 1
-        await self.proceed.wait()
-        if not self.reachable:
-            raise connect_error("127.0.0.1:1", self.why)
-        self.alive = True
-
-    def drain(self) -> None:
-        self.alive = False
-
-    async def close(self) -> None:
-        self.alive = False
-
-
-class TransportChoice(IsolatedAsyncioTestCase):
-    """Which HTTP version `auto` chooses, and for how long."""
-
-    async def asyncSetUp(self) -> None:
-        self.channel = Channel(Profile("https://127.0.0.1:1"))
-        self.http3, self.http2 = (
-            FakeTransport("http3", "no answer"),
-            FakeTransport("http2", "connection refused"),
-        )
-        self.channel._nodes = [Node(cast(Transport, self.http3), cast(Transport, self.http2), "auto")]
-
-    async def connected(self) -> str:
-        return cast(FakeTransport, await asyncio.wait_for(self.channel.connect(), TIMEOUT)).name
-
-    async def test_http3_is_preferred_and_http2_is_the_fallback(self) -> None:
-        self.assertEqual(await self.connected(), "http3")
-        self.http3.reachable = self.http3.alive = False
-        self.assertEqual(await self.connected(), "http2")
-        # The choice lasts as long as its connection.
-        self.http3.reachable = self.http3.alive = True
-        self.assertEqual(await self.connected(), "http2")
-        self.channel._chosen_at = -10.0
-        self.channel.on_connection_lost()
-        self.assertEqual(await self.connected(), "http3")
-
-    async def test_a_failed_attempt_chooses_no_transport(self) -> None:
-        self.http3.reachable = self.http2.reachable = False
-        with self.assertRaisesRegex(ConnectFailed, "refused"):
-            await self.connected()
-        self.http3.reachable = True
-        self.assertEqual(await self.connected(), "http3")
-
-    async def test_a_slow_http3_may_still_win_where_http2_fails(self) -> None:
-        self.http2.reachable = False
-        self.http3.proceed.clear()
-        connecting = asyncio.create_task(self.connected())
-        while not self.http2.attempts:
-            await asyncio.sleep(0.001)
-        self.http3.proceed.set()
-        self.assertEqual(await connecting, "http3")
-
-    async def test_a_cancelled_caller_does_not_cancel_the_shared_attempt(self) -> None:
-        self.http3.proceed.clear()
-        impatient, patient = asyncio.create_task(self.connected()), asyncio.create_task(self.connected())
-        await asyncio.sleep(0)
-        impatient.cancel()
-        await asyncio.wait([impatient])
-        self.http3.proceed.set()
-        self.assertEqual((await patient, self.http3.attempts), ("http3", 1))
-
-    async def test_late_failures_of_the_old_connection_do_not_drop_the_new_one(self) -> None:
-        await self.connected()
-        self.channel.on_connection_lost()
-        self.assertIs(self.channel._chosen, self.http3)
-
-
-class Nodes(IsolatedAsyncioTestCase):
-    """Which node of a cluster is used."""
-
-    async def asyncSetUp(self) -> None:
-        self.channel = Channel(Profile("https://127.0.0.1:1,https://127.0.0.1:2,https://127.0.0.1:3"))
-        self.nodes = [FakeTransport(name, f"{name} is down") for name in ("one", "two", "three")]
-        self.channel._nodes = [
-            Node(cast(Transport, node), cast(Transport, node), "http3") for node in self.nodes
-        ]
-
-    async def connected(self) -> str:
-        return cast(FakeTransport, await asyncio.wait_for(self.channel.connect(), TIMEOUT)).name
-
-    async def test_failover_starts_with_the_next_node(self) -> None:
-        one, two, three = self.nodes
-        one.reachable = False
-        self.assertEqual(await self.connected(), "two")
-        one.reachable, two.alive = True, False
-        self.assertEqual(await self.connected(), "three")
-        three.alive = False
-        self.assertEqual(await self.connected(), "one")
-        self.assertEqual(two.attempts, 1, "a lost node is not tried first")
-
-    async def test_a_silent_node_does_not_delay_the_next(self) -> None:
-        self.nodes[0].proceed.clear()
-        self.assertEqual(await self.connected(), "two")
-
-    async def test_the_error_of_the_first_node_is_raised(self) -> None:
-        for node in self.nodes:
-            node.reachable = False
-        with self.assertRaisesRegex(ConnectFailed, "one is down"):
-            await self.connected()
-
-    async def test_a_node_without_a_leader_causes_one_failover(self) -> None:
-        first = await self.channel.connect()
-        self.channel.on_no_leader(first)
-        self.channel.on_no_leader(first)
-        self.assertEqual(await self.connected(), "two")
-        self.channel.on_no_leader(first)
-        self.assertEqual(await self.connected(), "two")
+    async def test_the_acknowledged_parts_of_a_large_request_are_progress(self) -> None:
+        self.http3.send("/x", bytes(100_000)).on_progress = progress = mock.Mock()
+        await self.until(lambda: progress.call_count > 1)

@@ -18,12 +18,11 @@ from aioquic.h3.connection import H3_ALPN
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.tls import AlertBadCertificate
 from bbq_client import AsyncClient, ConnectFailed, Profile, ProfileError
+from bbq_client._channel import Channel
 from bbq_client._credentials import Credentials
-from bbq_client._http2 import Http2
-from bbq_client._http3 import Http3
 from grpc import aio
 from test_channel import certificate
-from fake_server import TIMEOUT
+from fake_server import SERVER_OPTIONS, TIMEOUT
 
 
 class Rotation(IsolatedAsyncioTestCase):
@@ -55,7 +54,7 @@ class Rotation(IsolatedAsyncioTestCase):
         methods = {"Receive": grpc.unary_unary_rpc_method_handler(receive)}
         server = aio.server(
             handlers=[grpc.method_handlers_generic_handler("bbq.v1.QueueService", methods)],
-            options=[("grpc.so_reuseport", 0), *options],
+            options=[*SERVER_OPTIONS, *options],
         )
         port = server.add_secure_port(
             "127.0.0.1:0", grpc.dynamic_ssl_server_credentials(self.tls, lambda: self.tls, True)
@@ -115,7 +114,7 @@ class Rotation(IsolatedAsyncioTestCase):
         profile = replace(
             self.renew("old"), url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}"
         )
-        http3 = Http3(profile, Credentials(profile))
+        http3 = Channel(replace(profile, transport="http3"))
         self.addAsyncCleanup(http3.close)
         self.renew("new")
         configuration.load_cert_chain(self.directory / "chain", self.directory / "key")
@@ -138,7 +137,7 @@ class Rotation(IsolatedAsyncioTestCase):
             self.assertRaises(ssl.SSLError, connection.do_handshake)
 
         profile = replace(profile, url=f"https://127.0.0.1:{listener.getsockname()[1]}")
-        http2 = Http2(profile, Credentials(profile))
+        http2 = Channel(replace(profile, transport="http2"))
         self.addAsyncCleanup(http2.close)
         with self.assertRaisesRegex(ConnectFailed, "`client_certificate`"):
             await asyncio.gather(asyncio.to_thread(reject), http2.connect())
@@ -157,10 +156,10 @@ class Rotation(IsolatedAsyncioTestCase):
         self.addCleanup(server.close)
         assert server._transport is not None
         profile = replace(profile, url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}")
-        http3 = Http3(profile, Credentials(profile))
+        http3 = Channel(replace(profile, transport="http3"))
         self.addAsyncCleanup(http3.close)
-        await http3.connect()
+        connection = await http3.connect()
         for _ in range(2):
             with self.assertRaisesRegex(ConnectFailed, "`client_certificate`") as raised:
-                await http3.call("/any", b"", TIMEOUT)
+                await connection.send("/any", b"").single_message()
             self.assertTrue(raised.exception.is_unprocessed)

@@ -236,10 +236,8 @@ class Resets(IsolatedAsyncioTestCase):
                     payload = await reader.readexactly(int.from_bytes(head[:3]))
                     if head[3] != DATA or not payload:
                         continue
-                    # The probe of a new connection has no sequence number.
-                    if call := proto.PublishRequest.FromString(payload[5:]).request_sequence:
-                        calls.append(call)
-                    if call and resets:
+                    calls.append(proto.PublishRequest.FromString(payload[5:]).request_sequence)
+                    if resets:
                         writer.write(frame(RST_STREAM, 0, head[5:], resets.pop(0).to_bytes(4)))
                     else:
                         writer.write(frame(HEADERS, END_STREAM | END_HEADERS, head[5:], INTERNAL_STATUS))

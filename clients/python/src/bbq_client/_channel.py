@@ -1,74 +1,35 @@
-"""Chooses the node and the HTTP version that calls use, and chooses again when the connection is lost.
+"""Keeps a client connected: reconnects, replaces a silent connection, and returns to HTTP/3.
 
-Retries are left to `_rpc`.
+`_dial` makes the connections. Retries of calls are left to `_rpc`.
 
 Invariants:
-- At most one connection attempt runs. All callers share it, and it continues if they are cancelled.
-- Only a connected transport is chosen, and the choice lasts no longer than its connection.
+- While a caller waits, or a connection with calls is suspect, rounds of attempts start at a steady pace. They
+  overlap, and all callers share them.
+- A suspect connection stays in use until another has connected. If it speaks first, nothing changes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import random
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple, Protocol
 
+from ._connection import FAST_PING_INTERVAL, PING_INTERVAL, Connection
 from ._credentials import Credentials
-from ._http2 import Http2
-from ._http3 import Http3
-from .errors import Closed, ProfileError
+from ._dial import dial, discard
+from .errors import BbqError, Closed, ConnectFailed, ProfileError
 from .profile import Profile
 
-# Seconds before the next candidate is tried in parallel, as in Happy Eyeballs (RFC 8305): HTTP/2 after
-# HTTP/3, and the next node after this one.
-HEAD_START = 0.3
-# Seconds that HTTP/3 may still take after HTTP/2 has failed. A running server responds well within it.
-HTTP3_GRACE = 1.0
-# Failures within this many seconds of connecting are attributed to the previous connection.
-STALE_FAILURE_WINDOW = 1.0
+# All times are in seconds. The longest time between two rounds, at first and in a long outage.
+ROUND_INTERVAL, LATE_ROUND_INTERVAL = 0.5, 2.0
+LONG_OUTAGE = 30.0
+# With `auto` on HTTP/2, the time until HTTP/3 is tried again. It doubles with each try.
+UPGRADE_DELAY_MIN, UPGRADE_DELAY_MAX = 5.0, 60.0
+# An HTTP/3 connection that has worked for this long resets that delay.
+HTTP3_PROVEN_AFTER = 60.0
 # The maximum number of addresses taken from a `bbq-nodes` header.
 DISCOVERED_MAX = 16
-
-
-class MessageStream(Protocol):
-    """The encoded messages of a server stream. Closing it early cancels the stream."""
-
-    def __aiter__(self) -> AsyncIterator[bytes]: ...
-
-    async def aclose(self) -> None: ...
-
-
-class Transport(Protocol):
-    """One HTTP version to one node. Every failure is a BbqError."""
-
-    @property
-    def alive(self) -> bool: ...
-
-    @property
-    def is_open(self) -> bool:
-        """Whether a connection is open, including a draining one."""
-
-    async def connect(self) -> None: ...
-
-    async def call(self, path: str, request: bytes, timeout: float) -> bytes: ...
-
-    async def open(self, path: str, request: bytes) -> MessageStream: ...
-
-    def drain(self) -> None:
-        """Starts no more calls on the connection, and lets the running ones finish."""
-
-    async def close(self) -> None: ...
-
-
-class Node(NamedTuple):
-    """A server at one address. `kind` is the profile's `transport`: auto, http3 or http2."""
-
-    http3: Transport
-    http2: Transport
-    kind: str
-    address: str = ""
 
 
 class Channel:
@@ -76,18 +37,25 @@ class Channel:
 
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
-        self._credentials = Credentials(profile)
+        self.credentials = Credentials(profile)
+        # Why the latest round failed; None while connected.
+        self.connect_error: BbqError | None = None
         # The profile's nodes, followed by the discovered ones.
-        self._nodes = [self._new_node(node_profile, len(profile.nodes)) for node_profile in profile.nodes]
+        self._nodes = profile.nodes
         self._nodes_header = ""
-        # Removed nodes that may still have running calls.
-        self._replaced: list[Node] = []
-        # The index of the node to try first: the one after the node that was used last.
-        self._first = 0
-        self._chosen: Transport | None = None
-        self._chosen_at = 0.0
-        self._attempt: asyncio.Task[Transport] | None = None
-        self._cancelled_attempts: set[asyncio.Task[Transport]] = set()
+        # The address of the node that was used last. The next round starts after it.
+        self._last_used = ""
+        # The connection for new calls. It is alive.
+        self._current: Connection | None = None
+        # Also those that are draining or abandoned.
+        self._connections: set[Connection] = set()
+        self._waiters: set[asyncio.Future[Connection]] = set()
+        self._rounds: set[asyncio.Task[Connection]] = set()
+        self._round_timer: asyncio.TimerHandle | None = None
+        self._next_round_at = 0.0
+        self._outage_since: float | None = None
+        self._upgrading: asyncio.Task[None] | None = None
+        self._upgrade_delay = UPGRADE_DELAY_MIN
         self._closing = asyncio.Event()
 
     @property
@@ -95,57 +63,54 @@ class Channel:
         """Whether the client was closed."""
         return self._closing.is_set()
 
-    async def connect(self) -> Transport:
-        """Returns the current transport, connecting first if necessary."""
-        if self._chosen is not None and self._chosen.alive:
-            return self._chosen
+    async def connect(self) -> Connection:
+        """Returns the current connection. Without one, waits until a round succeeds or fails.
+
+        After ConnectFailed it may be called again at once, because the rounds are paced here.
+        """
+        if self._current is not None:
+            return self._current
         if self.closed:
             raise Closed("the client is closed", unprocessed=True)
-        if self._attempt is None:
-            self._attempt = asyncio.create_task(self._connect())
-            # All waiters may be cancelled before it fails.
-            self._attempt.add_done_callback(_retrieve_exception)
-        return await asyncio.shield(self._attempt)
+        waiter: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+        self._waiters.add(waiter)
+        try:
+            self._keep_dialing()
+            return await waiter
+        finally:
+            self._waiters.discard(waiter)
 
-    def on_connection_lost(self) -> None:
-        """Reports a lost connection. The next call chooses a node and a transport again."""
-        if asyncio.get_running_loop().time() - self._chosen_at >= STALE_FAILURE_WINDOW:
-            self._chosen = None
+    def fail_over(self, connection: Connection) -> None:
+        """Reports a node or proxy that cannot serve calls. The next call goes to another, if there is one."""
+        if len(self._nodes) > 1:
+            connection.drain()
 
-    def on_no_leader(self, transport: Transport) -> None:
-        """Reports a node that has no leader, so that the next call moves on. Ignores a stale report."""
-        if self._chosen is transport and len(self._nodes) > 1:
-            self._chosen = None
+    def on_unauthenticated(self, connection: Connection) -> None:
+        """Makes the next call use the latest token and client certificate."""
+        self.credentials.read_token()
+        if self.credentials.certificates() is not connection.certificates:
+            connection.drain()
 
-    def update_nodes(self, header: str) -> None:
+    def update_nodes(self, header: str | None) -> None:
         """Replaces the discovered nodes with those of a `bbq-nodes` header: comma-separated host:port."""
-        if header == self._nodes_header or not self._profile.secure or self.closed:
+        if not header or header == self._nodes_header or not self._profile.secure:
             return
-        self._nodes_header = header
-        known = {node.address: node for node in self._nodes}
-        nodes = self._nodes[: len(self._profile.nodes)]
+        self._nodes_header, self._nodes = header, self._profile.nodes
         for address in header.split(",")[:DISCOVERED_MAX]:
             with suppress(ProfileError, ValueError):
-                profile = replace(self._profile, url=f"https://{address.strip()}")
-                if all(profile.address != node.address for node in nodes):
-                    nodes.append(known.get(profile.address) or self._new_node(profile, 2))
-        if len(self._nodes) == 1 and len(nodes) > 1:
-            # Failover is possible now, so reconnect with the shorter keepalive of a cluster.
-            nodes[0] = self._new_node(self._profile, 2)
-        first = self._nodes[self._first]
-        self._first = nodes.index(first) if first in nodes else 0
-        removed = [node for node in self._nodes if node not in nodes]
-        for node in removed:
-            node.http3.drain()
-            node.http2.drain()
-        self._replaced = [node for node in self._replaced + removed if node.http3.is_open]
-        self._nodes = nodes
+                node = replace(self._profile, url=f"https://{address.strip()}")
+                if node.address not in self._addresses():
+                    self._nodes.append(node)
+        if self._current is not None:
+            self._current.ping_interval = self._ping_interval()
+            if self._current.node.address not in self._addresses():
+                self._current.drain()
 
-    def _new_node(self, profile: Profile, count: int) -> Node:
-        """`count` is the number of nodes, which selects the keepalive."""
-        kind = profile.transport if profile.secure else "http2"
-        arguments = profile, self._credentials, count, self.update_nodes
-        return Node(Http3(*arguments), Http2(*arguments), kind, profile.address)
+    def _addresses(self) -> list[str]:
+        return [node.address for node in self._nodes]
+
+    def _ping_interval(self) -> float:
+        return PING_INTERVAL if len(self._nodes) == 1 else FAST_PING_INTERVAL
 
     async def sleep(self, seconds: float) -> None:
         """Sleeps before a retry. Returns early when the channel is closed."""
@@ -156,95 +121,124 @@ class Channel:
     async def close(self) -> None:
         """Ends all calls and connections. Later calls raise Closed."""
         self._closing.set()
-        self._chosen = None
-        if self._attempt is not None:
-            self._attempt.cancel()
-        for node in self._nodes + self._replaced:
-            await node.http3.close()
-            await node.http2.close()
+        rounds, connections = list(self._rounds), list(self._connections)
+        self._stop_dialing()
+        self._wake(Closed("the client is closed", unprocessed=True))
+        for connection in connections:
+            connection.close()
+        for connection in connections:
+            await connection.closed.wait()
+        if rounds:
+            await asyncio.wait(rounds)
 
-    async def _connect(self) -> Transport:
-        try:
-            chosen = await self._connect_any_node()
-            self._chosen, self._chosen_at = chosen, asyncio.get_running_loop().time()
-            return chosen
-        except asyncio.CancelledError:
-            raise Closed("the client is closed", unprocessed=True) from None
-        finally:
-            self._attempt = None
+    def _on_change(self, connection: Connection) -> None:
+        if connection.closed.is_set():
+            self._connections.discard(connection)
+        if connection is self._current and not connection.alive:
+            self._retire(connection)
+            # A server that refuses the client's certificate after each handshake is not redialed at once.
+            if not isinstance(connection.error, ConnectFailed):
+                self._next_round_at = 0.0
+                self._cancel_round_timer()
+        if self._current is not None and not any(other.is_suspect for other in self._connections):
+            self._stop_dialing()
+        else:
+            self._keep_dialing()
 
-    async def _connect_any_node(self) -> Transport:
-        """Tries the nodes in order, each with a head start over the next. The first to connect wins."""
-        waiting = self._nodes[self._first :] + self._nodes[: self._first]
-        running: dict[asyncio.Task[Transport], Node] = {}
-        failed: BaseException | None = None
-        try:
-            while waiting or running:
-                if waiting:
-                    node = waiting.pop(0)
-                    running[asyncio.create_task(self._connect_node(node))] = node
-                timeout = HEAD_START if waiting else None
-                done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                for attempt in done:
-                    node = running.pop(attempt)
-                    if (error := attempt.exception()) is None:
-                        self._use(node)
-                        return attempt.result()
-                    failed = failed or error
-        finally:
-            for unneeded in running:
-                self._cancel(unneeded)
-        assert failed is not None
-        raise failed
+    def _retire(self, connection: Connection) -> None:
+        self._current = None
+        if self._upgrading is not None:
+            self._upgrading.cancel()
+            self._upgrading = None
+        if connection.PROTOCOL == "UDP" and connection.worked_for >= HTTP3_PROVEN_AFTER:
+            self._upgrade_delay = UPGRADE_DELAY_MIN
 
-    def _use(self, used: Node) -> None:
-        if used in self._nodes:
-            self._first = (self._nodes.index(used) + 1) % len(self._nodes)
-        for node in self._nodes:
-            if node is not used:
-                node.http3.drain()
-                node.http2.drain()
+    def _keep_dialing(self) -> None:
+        """Starts a round if one is needed and due, and schedules the next."""
+        is_needed = self._waiters or any(each.is_suspect and each.has_calls for each in self._connections)
+        if not is_needed or self._round_timer is not None or self.closed:
+            return
+        loop = asyncio.get_running_loop()
+        if (now := loop.time()) >= self._next_round_at:
+            self._outage_since = self._outage_since or now
+            interval = ROUND_INTERVAL if now < self._outage_since + LONG_OUTAGE else LATE_ROUND_INTERVAL
+            self._next_round_at = now + interval * random.uniform(0.7, 0.95)
+            addresses = self._addresses()
+            first = addresses.index(self._last_used) + 1 if self._last_used in addresses else 0
+            nodes = self._nodes[first:] + self._nodes[:first]
+            self._rounds.add(task := loop.create_task(dial(nodes, self.credentials.certificates())))
+            task.add_done_callback(self._on_round_ended)
+        self._round_timer = loop.call_at(self._next_round_at, self._on_round_due)
 
-    async def _connect_node(self, node: Node) -> Transport:
-        if node.kind == "auto":
-            return await self._race(node)
-        return await self._connect_transport(node.http3 if node.kind == "http3" else node.http2)
+    def _on_round_due(self) -> None:
+        self._round_timer = None
+        self._keep_dialing()
 
-    async def _race(self, node: Node) -> Transport:
-        """Tries both transports, HTTP/3 with a head start. The first to connect wins."""
-        http3 = asyncio.create_task(self._connect_transport(node.http3))
-        running = {http3}
-        try:
-            done, _ = await asyncio.wait(running, timeout=HEAD_START)
-            if done and http3.exception() is None:
-                return http3.result()
-            http2 = asyncio.create_task(self._connect_transport(node.http2))
-            running.add(http2)
-            await asyncio.wait({http2} if done else running, return_when=asyncio.FIRST_COMPLETED)
-            if http2.done() and http2.exception() is not None and not http3.done():
-                await asyncio.wait({http3}, timeout=HTTP3_GRACE)
-            elif not http2.done() and http3.exception() is not None:
-                await asyncio.wait({http2})
-            if http3.done() and http3.exception() is None:
-                return http3.result()
-            # If both failed, raise HTTP/2's error: TCP reports a refusal, while UDP only times out.
-            return http2.result()
-        finally:
-            for unneeded in running:
-                self._cancel(unneeded)
+    def _cancel_round_timer(self) -> None:
+        if self._round_timer is not None:
+            self._round_timer.cancel()
+            self._round_timer = None
 
-    def _cancel(self, unneeded: asyncio.Task[Transport]) -> None:
-        """Cancels an attempt without waiting for it to end."""
-        unneeded.cancel()
-        self._cancelled_attempts.add(unneeded)
-        unneeded.add_done_callback(self._cancelled_attempts.discard)
-        unneeded.add_done_callback(_retrieve_exception)
+    def _stop_dialing(self) -> None:
+        self._cancel_round_timer()
+        self._outage_since = self.connect_error = None
+        while self._rounds:
+            discard(self._rounds.pop())
 
-    async def _connect_transport(self, transport: Transport) -> Transport:
-        await transport.connect()
-        return transport
+    def _on_round_ended(self, task: asyncio.Task[Connection]) -> None:
+        if task not in self._rounds:
+            return
+        self._rounds.remove(task)
+        if task.cancelled():
+            return
+        if error := task.exception():
+            self.connect_error = error if isinstance(error, BbqError) else None
+            return self._wake(error)
+        new = task.result()
+        if not new.alive:
+            new.close()
+            return self._wake(new)
+        silent = [connection for connection in self._connections if connection.is_suspect]
+        if self._current is None or self._current in silent:
+            self._use(new)
+        else:
+            # Only a draining connection is silent. The new one has shown that the network is not at fault.
+            new.close()
+        for connection in silent:
+            connection.abandon()
+        self._stop_dialing()
+        self._wake(self._current or new)
 
+    def _wake(self, outcome: Connection | BaseException) -> None:
+        while self._waiters:
+            if (waiter := self._waiters.pop()).done():
+                continue
+            if isinstance(outcome, BaseException):
+                waiter.set_exception(outcome)
+            else:
+                waiter.set_result(outcome)
 
-def _retrieve_exception(attempt: asyncio.Task[Transport]) -> BaseException | None:
-    """Retrieves the exception, so that asyncio does not log it as unhandled."""
-    return None if attempt.cancelled() else attempt.exception()
+    def _use(self, connection: Connection) -> None:
+        if self._current is not None:
+            self._retire(self._current)
+        self._current, self._last_used = connection, connection.node.address
+        self._connections.add(connection)
+        connection.on_change, connection.ping_interval = self._on_change, self._ping_interval()
+        if connection.node.transport == "auto" and connection.node.secure and connection.PROTOCOL == "TCP":
+            self._upgrading = asyncio.create_task(self._upgrade(connection))
+
+    async def _upgrade(self, old: Connection) -> None:
+        """Tries HTTP/3 to the same node until it connects. Runs while `old` is the current connection."""
+        loop = asyncio.get_running_loop()
+        tried_at = loop.time()
+        while True:
+            await asyncio.sleep(tried_at + self._upgrade_delay - loop.time())
+            tried_at, self._upgrade_delay = loop.time(), min(2 * self._upgrade_delay, UPGRADE_DELAY_MAX)
+            with suppress(BbqError):
+                new = await dial([replace(old.node, transport="http3")], self.credentials.certificates())
+                if new.alive:
+                    break
+        self._upgrading = None
+        self._use(new)
+        old.move_streams()
+        old.drain()

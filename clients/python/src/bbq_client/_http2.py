@@ -1,217 +1,339 @@
-"""The HTTP/2 transport, on grpcio.
+"""HTTP/2 connections, on h2.
 
-It translates grpcio's errors into `BbqError`s, including whether a failed call was ever sent. Retries are
-left to `_rpc`.
+TLS runs on memory buffers here, not in asyncio, which would hide both the arrival of partial records and how
+much waits to be sent.
+
+Invariants:
+- Large requests take turns frame by frame, and only while the socket takes more. So a small request or a
+  ping never waits behind a whole upload.
+- A ping follows each frame of a large request. Its answer shows end-to-end progress, also through a relay
+  that acknowledges TCP segments early.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Any
+import socket
+import ssl
+import struct
+from collections import OrderedDict
+from contextlib import suppress
+from typing import Any, cast
 
-import grpc
-from grpc import aio
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import ProtocolError
+from h2.settings import SettingCodes, Settings
+from hpack.hpack import Encoder, encode_integer
 
-from . import _tracing
-from ._credentials import Certificates, Credentials
-from .errors import (
-    LEADER_HEADER,
-    NODES_HEADER,
-    BbqError,
-    ConnectFailed,
-    DeadlineExceeded,
-    connect_error,
-    from_status,
-)
+from ._connection import LARGE, UNREAD_MAX, Address, Connection, Headers, describe
+from ._credentials import Certificates
+from .errors import BbqError, Unavailable, client_certificate_error, server_certificate_error
 from .profile import Profile
 
-# Per connection attempt, in seconds.
-CONNECT_TIMEOUT = 5.0
-# The ping interval and the ping timeout, in seconds.
-KEEPALIVE = 5.0, 5.0
-# Shorter in a cluster, where the client can fail over. grpcio's minimum interval is one second.
-CLUSTER_KEEPALIVE = 1.0, 0.5
-# Seconds between reads of the response headers for the node list. grpcio is slow to build them.
-HEADER_CHECK_INTERVAL = 1.0
-# Tests a new connection. It needs no token, and any response counts.
-PROBE = "/grpc.health.v1.Health/Check"
-OPTIONS = [
-    # Clients do not share connections, so closing a client ends its streams.
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.max_receive_message_length", -1),
-    ("grpc.max_send_message_length", -1),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
-    # Short, because this client has its own backoff between retries.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.min_reconnect_backoff_ms", int(CONNECT_TIMEOUT * 1000)),
-]
-# Prefixes of grpcio's error details when a call never had a connection.
-NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
+# Receive windows in bytes. Only those of the streams apply backpressure.
+STREAM_WINDOW = 4 * 1024 * 1024
+CONNECTION_WINDOW = 256 * 1024 * 1024
+# A window is refilled after this many bytes.
+REFILL_AFTER = STREAM_WINDOW // 8
+# The largest frame that the server may send, and that this client sends (RFC 9113, section 4.2).
+RECEIVED_FRAME_MAX = 64 * 1024
+SENT_FRAME_MAX = 16 * 1024
+# The kernel takes no more while this many bytes wait to be sent (TCP_NOTSENT_LOWAT).
+UNSENT_MAX = 32 * 1024
+TLS_RECORD_MAX = 16 * 1024
+STREAM_ID_MAX = 2**31 - 1
+# The payload of a ping: the stream whose frame it follows or 0, and the time in milliseconds modulo 2^32.
+PING = struct.Struct("!II")
 
 
-class Http2:
-    """A grpcio channel to one node.
+class _LiteralEncoder(Encoder):
+    """Encodes headers as never-indexed literals (RFC 7541, section 6.2.3).
 
-    grpcio reconnects automatically but cannot change certificates, so a rotation needs a new channel.
+    hpack's own encoder is slow, and writes each header block to the debug log, including the token.
     """
 
-    def __init__(
-        self,
-        profile: Profile,
-        credentials: Credentials,
-        nodes: int = 1,
-        on_nodes: Callable[[str], None] = lambda header: None,
-    ) -> None:
-        """`nodes` is the number of known nodes. `on_nodes` receives the `bbq-nodes` header of responses."""
-        self._nodes, self._on_nodes = nodes, on_nodes
-        self._headers_checked_at = 0.0
-        interval, timeout = KEEPALIVE if nodes == 1 else CLUSTER_KEEPALIVE
-        # grpcio ignores the keepalive timeout and uses the ping timeout, which defaults to a minute.
-        keepalive = [
-            ("grpc.keepalive_time_ms", int(interval * 1000)),
-            ("grpc.http2.ping_timeout_ms", int(timeout * 1000)),
-        ]
-        self._options = OPTIONS + keepalive
-        self._address = profile.address
-        self._target = f"{profile.address.partition('//')[2]}"
-        self._secure, self._credentials = profile.secure, credentials
-        # The certificates that `_channel` was created with.
-        self._certificates: Certificates | None = None
-        self._channel: aio.Channel | None = None
-        self._methods: dict[str, Any] = {}
+    def encode(self, headers: Any, huffman: bool = False) -> bytes:
+        # An empty dynamic table suits every SETTINGS_HEADER_TABLE_SIZE.
+        block = bytearray(b"\x20")
+        for name, value in headers:
+            block += b"\x10%b%b%b%b" % (_length(name), name, _length(value), value)
+        return bytes(block)
 
-    @property
-    def alive(self) -> bool:
-        if self._channel is None:
-            return False
-        if self._channel.get_state() is grpc.ChannelConnectivity.READY:
-            return True
-        # In a cluster, do not wait for grpcio to reconnect: another node may be available sooner.
-        return self._nodes == 1 and not self._outdated(self._certificates)
 
-    def _outdated(self, certificates: Certificates | None) -> bool:
-        return certificates is not None and certificates is not self._credentials.certificates()
+def _length(text: bytes) -> bytes:
+    return len(text).to_bytes() if len(text) < 127 else bytes(encode_integer(len(text), 7))
 
-    @property
-    def is_open(self) -> bool:
-        return self._channel is not None
 
-    async def connect(self) -> None:
-        if self._outdated(self._certificates):
-            self.drain()
-        if self._channel is None:
-            # Created here because a channel is bound to the running event loop.
-            if not self._secure:
-                self._channel = aio.insecure_channel(self._target, self._options)
-            else:
-                self._certificates = self._credentials.certificates()
-                tls = grpc.ssl_channel_credentials(*self._certificates.texts)
-                self._channel = aio.secure_channel(self._target, tls, self._options)
-        # Raised outside `_probe`: a traceback that references the call would keep the channel reconnecting.
-        if error := await self._probe(self._channel):
-            raise error
+class _H2(H2Connection):
+    """Works around two limits of h2."""
 
-    async def _probe(self, channel: aio.Channel) -> BbqError | None:
-        try:
-            await channel.unary_unary(PROBE)(b"", timeout=CONNECT_TIMEOUT)
-        except aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                return connect_error(self._address, f"no response over TCP within {CONNECT_TIMEOUT:.0f} s")
-            if error.code() is grpc.StatusCode.UNAVAILABLE:
-                return connect_error(self._address, _cause(error.details() or ""))
-        return None
-
-    async def call(self, path: str, request: bytes, timeout: float) -> bytes:
-        channel, certificates = self._channel, self._certificates
-        assert channel is not None
-        call = self._methods.get(path)
-        if call is None:
-            call = self._methods[path] = channel.unary_unary(path)
-        try:
-            running = call(
-                request, timeout=timeout, metadata=self._credentials.headers() + _tracing.headers()
+    def __init__(self) -> None:
+        super().__init__(
+            H2Configuration(
+                validate_outbound_headers=False,
+                normalize_outbound_headers=False,
+                validate_inbound_headers=False,
+                normalize_inbound_headers=False,
             )
-            response: bytes = await running
-            if (now := asyncio.get_running_loop().time()) - self._headers_checked_at >= HEADER_CHECK_INTERVAL:
-                self._headers_checked_at = now
-                self._report_nodes(await running.initial_metadata())
-            return response
-        except aio.AioRpcError as error:
-            raise self._convert_error(error, certificates) from None
+        )
+        self.encoder = _LiteralEncoder()
+        self.local_settings = Settings(
+            initial_values={
+                SettingCodes.ENABLE_PUSH: 0,
+                SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW,
+                SettingCodes.MAX_FRAME_SIZE: RECEIVED_FRAME_MAX,
+            }
+        )
+        self.max_inbound_frame_size = RECEIVED_FRAME_MAX
+        self._sweep_at = 0
 
-    async def open(self, path: str, request: bytes) -> Stream:
-        assert self._channel is not None
-        certificates = self._certificates
-        call = self._channel.unary_stream(path)(request, metadata=self._credentials.headers())
+    @property
+    def open_outbound_streams(self) -> int:
+        """h2 scans all streams for each new one, to count them and to drop the closed ones.
+
+        `Http2` enforces the limit itself, so an occasional scan is enough (python-hyper/h2#1184).
+        """
+        if len(self.streams) >= self._sweep_at:
+            self._sweep_at = 2 * super().open_outbound_streams + 16
+        return 0
+
+    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
+        """h2 would refuse every later frame, although running calls may finish (python-hyper/h2#1181)."""
+        event = events.ConnectionTerminated()
+        event.last_stream_id = frame.last_stream_id
+        return [], [event]
+
+    def is_open(self, stream_id: int) -> bool:
+        """A stream may have closed by a later frame than the one whose event is being handled."""
+        return stream_id in self.streams and not self.streams[stream_id].closed
+
+
+class _Tls:
+    """The client's side of a TLS session, without I/O. Failures raise SSLError."""
+
+    def __init__(self, context: ssl.SSLContext, host: str) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        self.is_ready = False
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Advances the handshake, and returns the plaintext that `data` completes."""
+        self._incoming.write(data)
+        records = []
+        with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+            if not self.is_ready:
+                self._session.do_handshake()
+                self.is_ready = True
+            while record := self._session.read(TLS_RECORD_MAX):
+                records.append(record)
+        return b"".join(records)
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Returns the bytes to send: those of the handshake, then `data`."""
+        if data:
+            self._session.write(data)
+        return self._outgoing.read()
+
+
+class Http2(Connection, asyncio.Protocol):
+    """One TCP connection."""
+
+    PROTOCOL = "TCP"
+    # Longer than for QUIC, because TCP needs at least 0.2 s to repeat a lost segment, and then doubles that.
+    SUSPECT_AFTER = 1.2
+
+    def __init__(self, node: Profile, certificates: Certificates) -> None:
+        super().__init__(node, certificates)
+        self._h2 = _H2()
+        self._tls: _Tls | None = None
+        self._next_stream_id = 1
+        # The requests that have not started, oldest first. They wait while the server's limit is reached.
+        self._waiting: OrderedDict[int, tuple[Headers, bytes]] = OrderedDict()
+        # The unsent rest of each started request, in the order of their turns.
+        self._uploads: OrderedDict[int, memoryview] = OrderedDict()
+        # The received bytes that each window has not been refilled by. Stream 0 is the connection.
+        self._consumed: dict[int, int] = {}
+        self._is_socket_full = False
+        self._smoothed_round_trip = 0.0
+
+    async def _open(self, address: Address) -> None:
+        if self.node.secure:
+            self._tls = _Tls(self.certificates.context, self.node.host.partition("%")[0])
+        tcp, started = socket.socket(address.family, socket.SOCK_STREAM), self._loop.time()
         try:
-            self._report_nodes(await call.initial_metadata())
-        except aio.AioRpcError as error:
-            raise self._convert_error(error, certificates) from None
-        except asyncio.CancelledError:
-            call.cancel()
+            tcp.setblocking(False)
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(AttributeError, OSError):
+                tcp.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_NOTSENT_LOWAT"), UNSENT_MAX)
+            await self._loop.sock_connect(tcp, address.sockaddr)
+        except BaseException:
+            tcp.close()
             raise
-        return Stream(self, call, certificates)
+        self._smoothed_round_trip = self._loop.time() - started
+        self._h2.initiate_connection()
+        self._h2.increment_flow_control_window(CONNECTION_WINDOW)
+        await self._loop.create_connection(lambda: self, sock=tcp)
 
-    def _report_nodes(self, metadata: Iterable[tuple[str, Any]] | None) -> None:
-        if header := next((value for key, value in metadata or () if key == NODES_HEADER), None):
-            self._on_nodes(header)
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        cast(asyncio.Transport, transport).set_write_buffer_limits(high=0)
+        if self._tls is not None:
+            self._tls.decrypt(b"")
+        self._flush_now()
 
-    def drain(self) -> None:
-        # Running calls keep the connection open until they end.
-        self._channel = None
-        self._methods.clear()
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        why = "the server closed it" if error is None else describe(error)
+        if self._tls is not None and self._tls.is_ready and not self._is_established:
+            # The server checks the client's certificate last, and its alert may be lost to a reset.
+            why += " after the TLS handshake; if that repeats, check the profile's `client_certificate`"
+        self._fail(why)
 
-    async def close(self) -> None:
-        self._methods.clear()
-        if channel := self._channel:
-            self._channel = None
-            await channel.close()
+    def pause_writing(self) -> None:
+        self._is_socket_full = True
 
-    def _convert_error(self, error: aio.AioRpcError, certificates: Certificates | None) -> BbqError:
-        text = error.details() or ""
-        if error.code() is grpc.StatusCode.UNAVAILABLE and text.startswith(NOT_SENT):
-            if self._outdated(certificates):
-                # grpcio reconnected with outdated certificates. The retry will use the new ones.
-                return ConnectFailed(f"cannot reach {self._address}: {_cause(text)}")
-            return connect_error(self._address, _cause(text))
-        metadata = error.trailing_metadata() or ()
-        details = next((value for key, value in metadata if key == "grpc-status-details-bin"), b"")
-        if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not details:
-            return DeadlineExceeded("no response before the deadline")
-        if (
-            error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED)
-            and not details
-            and "RST_STREAM" in text
-        ):
-            # A proxy resets the stream when it loses the server.
-            return from_status(grpc.StatusCode.UNAVAILABLE.value[0], text, details, None)
-        self._report_nodes(metadata)
-        leader = next((value for key, value in metadata if key == LEADER_HEADER), None)
-        return from_status(error.code().value[0], text, details, leader)
+    def resume_writing(self) -> None:
+        self._is_socket_full = False
+        self._flush_soon()
 
-
-class Stream:
-    """The messages of a server stream."""
-
-    def __init__(self, http2: Http2, call: Any, certificates: Certificates | None) -> None:
-        self._http2, self._call, self._certificates = http2, call, certificates
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
+    def data_received(self, data: bytes) -> None:
+        if self.error is not None:
+            return
+        self._on_heard()
         try:
-            async for message in self._call:
-                yield message
-        except aio.AioRpcError as error:
-            raise self._http2._convert_error(error, self._certificates) from None
+            for event in self._h2.receive_data(data if self._tls is None else self._tls.decrypt(data)):
+                self._on_event(event)
+        except ssl.SSLCertVerificationError as error:
+            self._write()
+            self._lose(server_certificate_error(self.node.address, error.verify_message))
+        except ssl.SSLError as error:
+            why = (error.reason or str(error)).lower().replace("_", " ")
+            if "alert" in why and ("certificate" in why or "unknown ca" in why) and not self._is_established:
+                self._lose(client_certificate_error(self.node.address, why))
+            else:
+                self._fail(f"TLS failed: {why}")
+        except ProtocolError as error:
+            self._fail(f"the server does not speak valid HTTP/2: {error}")
+        else:
+            self._flush_now()
 
-    async def aclose(self) -> None:
-        self._call.cancel()
+    def _on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.DataReceived):
+            self._refill(0, event.flow_controlled_length)
+            if response := self._responses.get(event.stream_id):
+                response.on_data(event.data)
+                self._refill(event.stream_id, event.flow_controlled_length)
+        elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+            if response := self._responses.get(event.stream_id):
+                response.on_headers(event.headers)
+        elif isinstance(event, events.StreamEnded):
+            self._finish(event.stream_id)
+        elif isinstance(event, events.StreamReset):
+            refused = event.error_code == ErrorCodes.REFUSED_STREAM
+            self._on_reset(event.stream_id, event.error_code, refused=refused)
+        elif isinstance(event, events.PingAckReceived):
+            stream_id, sent_at = PING.unpack(event.ping_data)
+            sample = (self._milliseconds() - sent_at) % 2**32 / 1000
+            self._smoothed_round_trip += (sample - self._smoothed_round_trip) / 8
+            if response := self._responses.get(stream_id):
+                response.on_progress()
+        elif isinstance(event, events.RemoteSettingsChanged):
+            self._on_established()
+        elif isinstance(event, events.ConnectionTerminated):
+            self._on_goaway(min(event.last_stream_id or 0, self._h2.highest_outbound_stream_id) + 1)
 
+    def _refill(self, stream_id: int, received: int) -> None:
+        """Returns flow-control credit to the server, unless the stream's reader is behind."""
+        consumed = self._consumed[stream_id] = self._consumed.get(stream_id, 0) + received
+        if consumed < REFILL_AFTER:
+            return
+        if not stream_id or (self._responses[stream_id].unread <= UNREAD_MAX and self._h2.is_open(stream_id)):
+            self._consumed[stream_id] = 0
+            self._h2.increment_flow_control_window(consumed, stream_id or None)
+            self._flush_soon()
 
-def _cause(text: str) -> str:
-    """Extracts the cause from grpcio's error details."""
-    if "CERTIFICATE_VERIFY_FAILED" in text or "Peer name" in text:
-        return "the certificate is not trusted"
-    return text.rpartition(": ")[2] if "refused" in text else text
+    def _on_read(self, stream_id: int) -> None:
+        self._refill(stream_id, 0)
+
+    def _start_stream(self, headers: Headers, body: bytes) -> int:
+        stream_id = self._next_stream_id
+        self._next_stream_id += 2
+        if self._next_stream_id > STREAM_ID_MAX:
+            self.alive = False
+            self.on_change(self)
+        self._waiting[stream_id] = headers, body
+        return stream_id
+
+    def _release_stream(self, stream_id: int, *, cancel: bool) -> None:
+        for state in (self._waiting, self._uploads, self._consumed):
+            state.pop(stream_id, None)
+        if self._h2.is_open(stream_id):
+            self._h2.reset_stream(stream_id, ErrorCodes.CANCEL)
+            self._flush_soon()
+
+    def _end(self, error: BbqError) -> None:
+        while self._waiting:
+            unsent = self._responses.pop(self._waiting.popitem()[0])
+            unsent.end(Unavailable(error.message, unprocessed=True))
+        self._uploads.clear()
+        super()._end(error)
+
+    def _ping(self, stream_id: int = 0) -> None:
+        self._h2.ping(PING.pack(stream_id, self._milliseconds()))
+        self._expect_answer()
+
+    def _milliseconds(self) -> int:
+        return int(self._loop.time() * 1000) % 2**32
+
+    def _round_trip(self) -> float:
+        return self._smoothed_round_trip
+
+    def _flush(self) -> None:
+        waiting, uploads = self._waiting, self._uploads
+        streams_max = self._h2.remote_settings.max_concurrent_streams
+        while waiting and len(self._responses) - len(waiting) < streams_max:
+            stream_id, (headers, body) = waiting.popitem(last=False)
+            self._h2.send_headers(stream_id, headers)
+            if len(body) <= LARGE:
+                self._send_frame(stream_id, memoryview(body))
+            else:
+                uploads[stream_id] = memoryview(body)
+        self._write()
+        # The number of uploads in a row that flow control has held back.
+        blocked = 0
+        while blocked < len(uploads) and not self._is_socket_full:
+            blocked = 0 if self._send_frame(*uploads.popitem(last=False)) else blocked + 1
+            self._write()
+
+    def _send_frame(self, stream_id: int, rest: memoryview) -> bool:
+        """Sends the next frame of a request, and queues the remainder. False if its window is empty."""
+        size = max(min(len(rest), SENT_FRAME_MAX, self._h2.local_flow_control_window(stream_id)), 0)
+        if size:
+            self._h2.send_data(stream_id, bytes(rest[:size]), end_stream=size == len(rest))
+        if size < len(rest):
+            self._uploads[stream_id] = rest[size:]
+            if size:
+                self._ping(stream_id)
+        return size > 0
+
+    def _write(self) -> None:
+        if self._tls is None:
+            data = self._h2.data_to_send()
+        else:
+            try:
+                data = self._tls.encrypt(self._h2.data_to_send() if self._tls.is_ready else b"")
+            except ssl.SSLError as error:
+                return self._fail(f"TLS failed: {error}")
+        transport = cast(asyncio.Transport, self._transport)
+        if data and not transport.is_closing():
+            transport.write(data)
+
+    def _say_goodbye(self) -> None:
+        self._h2.close_connection()
+        self._write()
+        # A forked child may hold the socket too, so closing it would not send a FIN.
+        with suppress(OSError):
+            cast(asyncio.Transport, self._transport).write_eof()

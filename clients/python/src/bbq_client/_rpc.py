@@ -16,13 +16,16 @@ import random
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 
-from ._channel import Channel, MessageStream, Transport
+from . import _connection, _tracing
+from ._channel import Channel
+from ._connection import Connection
 from ._schema import METHODS, Request, StreamRequest
 from .errors import (
+    NODES_HEADER,
     BbqError,
     Closed,
     ConnectFailed,
@@ -48,6 +51,34 @@ TRANSACTION_RETRY_WINDOW = 55 * 60.0
 UNCONFIRMED_MAX = 10_000
 # A call is not retried with less time left than this, in seconds.
 ATTEMPT_TIME_MIN = 0.05
+# Progress is recorded at most once in this many seconds.
+PROGRESS_INTERVAL = 0.02
+# Seconds between warnings while the client waits for the server or for a renewed credential.
+WARN_EVERY = 10.0
+RENEWAL_WARNING = "%s; waiting for the credential's file to be renewed"
+# The largest number in a `grpc-timeout` header.
+GRPC_TIMEOUT_MAX = 99_999_999
+
+
+class StallTimeout(float):
+    """A timeout in seconds whose clock stops while the call's request or response is moving.
+
+    A plain number is an absolute deadline.
+    """
+
+    def __add__(self, seconds: float) -> StallTimeout:
+        return StallTimeout(float(self) + seconds)
+
+
+class Deadline(NamedTuple):
+    """When a call ends, by the loop's clock. Unless `is_absolute`, progress postpones it."""
+
+    at: float
+    is_absolute: bool
+
+    @classmethod
+    def after(cls, timeout: float) -> Deadline:
+        return cls(asyncio.get_running_loop().time() + timeout, not isinstance(timeout, StallTimeout))
 
 
 class Backoff:
@@ -67,6 +98,9 @@ class Backoff:
 
     def delay(self, error: BbqError, jitter_max: float = math.inf) -> float:
         """The seconds to wait before retrying after `error`."""
+        if isinstance(error, ConnectFailed):
+            # The channel paces its connection attempts.
+            return 0
         jittered = random.uniform(0, min(self._bound, jitter_max))
         self._bound = min(self._bound * 2 or 0.1, 2.0)
         return (error.retry_after or 0) + jittered
@@ -105,6 +139,9 @@ class Rpc:
     def __init__(self, profile: Profile) -> None:
         self.channel = Channel(profile)
         self.producer = Producer()
+        # When a large request or response last moved, by the loop's clock.
+        self.moved_at = -math.inf
+        self._warn_at = -math.inf
 
     async def connect(self, wait: float) -> None:
         """Waits up to `wait` seconds for the first connection. Closes the channel on failure."""
@@ -119,44 +156,53 @@ class Rpc:
                     delay = backoff.delay_within(end - loop.time(), error)
                     if delay is None:
                         raise
-                    _log.warning("%s; retrying for up to %.0f s", error, wait)
+                    self.warn("%s; retrying for up to %.0f s", error, wait)
                     await self.channel.sleep(delay)
         except BaseException:
             await self.channel.close()
             raise
 
+    def warn(self, text: str, *arguments: object) -> None:
+        """Logs a warning, unless this client has logged one recently."""
+        if (now := asyncio.get_running_loop().time()) >= self._warn_at:
+            self._warn_at = now + WARN_EVERY
+            _log.warning(text, *arguments)
+
     async def call(self, request: Request[Response], timeout: float) -> Response:
-        """Makes a unary call, with retries for up to `timeout` seconds."""
-        return await Call(self, request, asyncio.get_running_loop().time() + timeout).run()
+        """Makes a unary call, with retries for up to `timeout` seconds; see also `StallTimeout`."""
+        return await Call(self, request, Deadline.after(timeout)).run()
 
     async def open(self, request: StreamRequest[Response]) -> Stream[Response]:
         """Opens a stream, without retries, and returns when the server has accepted it."""
-        method = METHODS[type(request)]
-        transport: Transport | None = None
+        method, channel = METHODS[type(request)], self.channel
+        connection = await channel.connect()
         try:
-            transport = await self.channel.connect()
-            messages = await transport.open(method.path, request.SerializeToString())
-        except asyncio.CancelledError:
-            raise self._cancellation_error() from None
-        except Unavailable as error:
-            raise self._on_unavailable(error, transport) from None
-        return Stream(self, transport, messages, cast("type[Response]", method.response))
+            encoded = request.SerializeToString()
+            response = connection.send(method.path, encoded, channel.credentials.headers())
+            try:
+                await response.wait_for_headers()
+            except BaseException:
+                response.close()
+                raise
+            finally:
+                channel.update_nodes(response.header(NODES_HEADER))
+        except BbqError as error:
+            raise self._on_error(error, connection) from None
+        channel.credentials.were_accepted = True
+        return Stream(self, connection, response, cast("type[Response]", method.response))
 
-    def _cancellation_error(self) -> BaseException:
-        """grpcio cancels all calls of a closed channel. That is Closed, unless this task was cancelled."""
-        task = asyncio.current_task()
-        if self.channel.closed and not (task and task.cancelling()):
-            return Closed("the client was closed")
-        return asyncio.CancelledError()
-
-    def _on_unavailable(self, error: Unavailable, transport: Transport | None) -> BbqError:
-        """Tells the channel about a failed connection or node, and returns the error for the caller."""
-        if self.channel.closed:
-            return Closed("the client was closed", unprocessed=error.is_unprocessed)
-        if error._is_leaderless and transport is not None:
-            self.channel.on_no_leader(transport)
-        elif error.reason is None:
-            self.channel.on_connection_lost()
+    def _on_error(self, error: BbqError, connection: Connection) -> BbqError:
+        """Tells the channel what a call's error says about its connection. Returns the caller's error."""
+        if isinstance(error, Unavailable):
+            if self.channel.closed:
+                return Closed("the client was closed", unprocessed=error.is_unprocessed)
+            if error._is_leaderless or error.reason is None:
+                self.channel.fail_over(connection)
+        elif isinstance(error, Unauthenticated):
+            self.channel.on_unauthenticated(connection)
+        elif error.reason is not None and error.is_unprocessed and error.retry_after is None:
+            # The server authenticates a call before it judges the request.
+            self.channel.credentials.were_accepted = True
         return error
 
 
@@ -164,14 +210,19 @@ class Call(Generic[Response]):
     """One unary call, across all its attempts."""
 
     def __init__(
-        self, rpc: Rpc, request: Request[Response], end: float, rebuild: Callable[[], bool] | None = None
+        self,
+        rpc: Rpc,
+        request: Request[Response],
+        deadline: Deadline,
+        rebuild: Callable[[], bool] | None = None,
     ) -> None:
-        """`end` is the deadline by the loop's clock.
+        """`rebuild` runs before each attempt until one may have been processed.
 
-        `rebuild` runs before each attempt until one may have been processed. It may change the request, or
-        return False to abandon the call.
+        It may change the request, or return False to abandon the call.
         """
-        self._rpc, self._request, self._end, self._rebuild = rpc, request, end, rebuild
+        self._rpc, self._request, self._rebuild = rpc, request, rebuild
+        self._end, self._is_absolute = deadline
+        self._moved_at = 0.0
         self._sent = False
         # Whether an earlier attempt failed without proof that it had no effect.
         self._maybe_processed = False
@@ -197,7 +248,7 @@ class Call(Generic[Response]):
                 error: BbqError = Internal("cannot decode the response")
             except DeadlineExceeded as late:
                 # The previous attempt's error is more informative than a timeout.
-                error = copy.copy(self._last_error or late)
+                error = copy.copy(self._last_error or self._connect_error() or late)
                 error.is_unprocessed = late.is_unprocessed
             except BbqError as failed:
                 # Copied, because all calls that waited for a connection get the same error object.
@@ -217,32 +268,64 @@ class Call(Generic[Response]):
                 or loop.time() + delay - uncertain_since >= retry_window
             ):
                 raise _with_outcome(error, self._request)
+            if isinstance(error, Unauthenticated):
+                self._rpc.warn(RENEWAL_WARNING, error)
             self._last_error = error
             await channel.sleep(delay)
 
     def _is_retryable(self, error: BbqError) -> bool:
-        return isinstance(error, Unavailable) or (error.is_unprocessed and error.retry_after is not None)
+        return (
+            isinstance(error, Unavailable)
+            or (error.is_unprocessed and error.retry_after is not None)
+            or self._rpc.channel.credentials.may_be_renewed(error)
+        )
+
+    def _connect_error(self) -> BbqError | None:
+        return None if self._sent else self._rpc.channel.connect_error
 
     async def _attempt(self, path: str, request: bytes) -> bytes:
-        rpc, end = self._rpc, self._end
-        transport: Transport | None = None
-        if end <= asyncio.get_running_loop().time():
+        channel = self._rpc.channel
+        connection: Connection | None = None
+        if self._end <= asyncio.get_running_loop().time():
             raise DeadlineExceeded("the deadline passed before the call was sent", unprocessed=True)
         try:
-            async with asyncio.timeout_at(end):
-                transport = await rpc.channel.connect()
-                self._sent = True
-                return await transport.call(path, request, end - asyncio.get_running_loop().time())
+            async with asyncio.timeout_at(self._end) as timeout:
+                connection = await channel.connect()
+                response = connection.send(path, request, self._metadata())
+                self._sent, self._moved_at = True, asyncio.get_running_loop().time()
+                response.on_progress = lambda: self._on_progress(timeout)
+                try:
+                    message = await response.single_message()
+                finally:
+                    response.close()
+                    channel.update_nodes(response.header(NODES_HEADER))
         except TimeoutError:
-            raise DeadlineExceeded("no response before the deadline", unprocessed=transport is None) from None
-        except asyncio.CancelledError:
-            raise rpc._cancellation_error() from None
-        except Unavailable as error:
-            raise rpc._on_unavailable(error, transport) from None
+            raise DeadlineExceeded("no response before the deadline", unprocessed=not self._sent) from None
+        except BbqError as error:
+            raise error if connection is None else self._rpc._on_error(error, connection) from None
+        channel.credentials.were_accepted = True
+        return message
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        metadata = self._rpc.channel.credentials.headers() + _tracing.headers()
+        milliseconds = (self._end - asyncio.get_running_loop().time()) * 1000
+        # The server cannot postpone a deadline. Without the header, cancelling the call ends it there.
+        if self._is_absolute and milliseconds <= GRPC_TIMEOUT_MAX:
+            metadata += (("grpc-timeout", f"{max(math.ceil(milliseconds), 1)}m"),)
+        return metadata
+
+    def _on_progress(self, timeout: asyncio.Timeout) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= self._moved_at + PROGRESS_INTERVAL:
+            if not self._is_absolute and not timeout.expired():
+                self._end += now - self._moved_at
+                timeout.reschedule(self._end)
+            self._moved_at = self._rpc.moved_at = now
 
     def deadline_error(self) -> BbqError:
         """The error for one caller whose deadline passes while the shared call continues."""
-        error = copy.copy(self._last_error) or DeadlineExceeded("no response before the deadline")
+        cause = self._last_error or self._connect_error()
+        error = copy.copy(cause) or DeadlineExceeded("no response before the deadline")
         error.is_unprocessed = not (self._sent or self._maybe_processed)
         return _with_outcome(error, self._request)
 
@@ -251,22 +334,24 @@ class Stream(Generic[Response]):
     """The decoded responses of a server stream."""
 
     def __init__(
-        self, rpc: Rpc, transport: Transport, messages: MessageStream, response: type[Response]
+        self, rpc: Rpc, connection: Connection, messages: _connection.Response, response: type[Response]
     ) -> None:
-        self._rpc, self._transport, self._messages, self._response = rpc, transport, messages, response
+        self._rpc, self._connection, self._messages, self._response = rpc, connection, messages, response
 
     async def __aiter__(self) -> AsyncIterator[Response]:
         try:
             async for message in self._messages:
                 yield self._response.FromString(message)
-        except asyncio.CancelledError:
-            raise self._rpc._cancellation_error() from None
-        except Unavailable as error:
-            raise self._rpc._on_unavailable(error, self._transport) from None
+        except BbqError as error:
+            raise self._rpc._on_error(error, self._connection) from None
+
+    def when_moved(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` when the client has a better connection. This stream goes on until it is ended."""
+        self._messages.when_moved(callback)
 
     async def aclose(self) -> None:
         """Cancels the stream unless it has ended."""
-        await self._messages.aclose()
+        self._messages.close()
 
 
 def _retry_window(request: Any) -> float:

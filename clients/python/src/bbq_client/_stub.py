@@ -14,7 +14,7 @@ from typing import Any
 
 from . import _tracing, proto
 from ._batcher import Batcher
-from ._rpc import Call, Rpc
+from ._rpc import Call, Deadline, Rpc
 from .errors import BbqError, Closed, DeadlineExceeded, Internal, ReceiptError
 from .message import Nack, Published, Seconds, duration
 
@@ -189,10 +189,10 @@ class Transactions:
     async def commit(self, queue: str, receipt: str, publish: proto.PublishRequest, deadline: float) -> None:
         """Acks and publishes atomically. `receipt` is empty for a message of an at-most-once queue."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + deadline
+        end = Deadline.after(deadline)
         # The receipt makes a second commit impossible, even under another transaction id.
         if receipt and publish.ByteSize() <= SHARED_BYTES_MAX:
-            key = queue, publish.queue, publish.topic, deadline
+            key = queue, publish.queue, publish.topic, deadline, end.is_absolute
             if key not in self._pending:
                 loop.call_soon(self._send, key, queue, end)
             committed: asyncio.Future[bool] = loop.create_future()
@@ -201,7 +201,7 @@ class Transactions:
                 return
         await Call(self._rpc, _request(queue, [receipt] if receipt else [], [publish]), end).run()
 
-    def _send(self, key: object, queue: str, end: float) -> None:
+    def _send(self, key: object, queue: str, end: Deadline) -> None:
         members = self._pending.pop(key)
         if len(members) == 1:
             _resolve(members, False)
@@ -211,7 +211,7 @@ class Transactions:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _commit_shared(self, queue: str, members: list[Member], end: float) -> None:
+    async def _commit_shared(self, queue: str, members: list[Member], end: Deadline) -> None:
         members = [
             (receipt, publish, committed)
             for receipt, publish, committed in members

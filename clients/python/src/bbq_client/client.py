@@ -17,7 +17,7 @@ from typing import Any, TypeVar, Unpack
 from google.protobuf.message import Message as WireMessage
 
 from . import _tracing, proto, settings
-from ._rpc import Rpc, Stream
+from ._rpc import Rpc, StallTimeout, Stream
 from ._schema import Request, StreamRequest
 from ._stub import CALLS_MAX, ITEMS_MAX, QueueStub
 from .delivery import AsyncDelivery
@@ -31,7 +31,7 @@ from .worker import GRACE, Handler, Worker
 Response = TypeVar("Response", bound=WireMessage)
 
 # The default deadline of a call, including retries, in seconds.
-DEADLINE = 30.0
+DEADLINE = StallTimeout(30)
 # The default size limit of a batch of published messages.
 BYTES_MAX = 1024 * 1024
 # Seconds that `close` waits for publishers, whose pending messages would otherwise be lost.
@@ -69,7 +69,11 @@ class AsyncClient:
 
     @property
     def deadline(self) -> float:
-        """The seconds that a call may take, including retries. Default: 30."""
+        """The seconds that a call may take, including retries.
+
+        Default: 30, not counting the time in which a large request or response is moving. A value that you
+        set is absolute.
+        """
         return self._stub.deadline
 
     @deadline.setter

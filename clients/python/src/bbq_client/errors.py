@@ -60,6 +60,8 @@ class BbqError(Exception):
     _implies_unprocessed = False
     # Whether the error came from a node that has no leader.
     _is_leaderless = False
+    # Of several failed connection attempts, the error with the highest value is reported.
+    _relevance = 0
 
     def __init__(
         self,
@@ -284,25 +286,36 @@ def _fields(message: bytes) -> Iterator[tuple[int, bytes]]:
             offset += 8 if key & 7 == 1 else 4
 
 
-CLIENT_CERTIFICATE_HINT = (
-    "the profile's `client_certificate`: it may be missing, expired, revoked or from another authority"
-)
-
-
 def connect_error(address: str, why: str) -> BbqError:
     """Converts the cause of a failed connection attempt into an error with a remedy."""
-    lower = why.lower()
-    text = f"cannot reach {address}: {why}"
-    if "tsi_data_corrupted" in lower:
-        # This is all that grpcio reports of a TLS alert after the handshake.
-        return ConnectFailed(f"{text}; the server probably refused {CLIENT_CERTIFICATE_HINT}")
-    if "certificate" in lower:
-        hint = (
-            "the profile's `ca` did not sign the server's certificate, or the certificate is for another host"
-        )
-        return CertificateError(f"{text}; {hint}")
-    if "refused" in lower:
-        text += "; is the server running? start it with `bbq serve`"
-    elif "over udp" in lower:
-        text += '; is UDP blocked? transport = "auto" in the profile falls back to HTTP/2'
-    return ConnectFailed(text)
+    error = ConnectFailed(f"cannot reach {address}: {why}")
+    if why == "connection refused":
+        error._append("is the server running? start it with `bbq serve`")
+        error._relevance = 2
+    elif why.startswith("no response"):
+        if "over UDP" in why:
+            error._append('is UDP blocked? transport = "auto" in the profile falls back to HTTP/2')
+        error._relevance = 1
+    elif "TLS" in why or "HTTP/2" in why:
+        error._relevance = 3
+    return error
+
+
+def client_certificate_error(address: str, why: str) -> BbqError:
+    """The error for a server that refused the client's certificate. A renewed one may succeed."""
+    error = ConnectFailed(
+        f"cannot reach {address}: {why}; the server refused the profile's `client_certificate`: "
+        "it may be missing, expired, revoked or from another authority"
+    )
+    error._relevance = 4
+    return error
+
+
+def server_certificate_error(address: str, why: str) -> BbqError:
+    """The error for a server whose certificate is not trusted."""
+    error = CertificateError(
+        f"cannot reach {address}: certificate refused: {why}; the profile's `ca` did not sign the server's "
+        "certificate, or the certificate is for another host"
+    )
+    error._relevance = 5
+    return error

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from . import _tracing, proto
 from ._batcher import Batcher
-from ._rpc import Call, Rpc
+from ._rpc import Call, Deadline, Rpc, StallTimeout
 from ._stub import QueueStub
 from .errors import BbqError, Closed, DeadlineExceeded, Internal, InvalidArgument
 from .message import Message, Published, to_wire
@@ -137,12 +137,16 @@ class AsyncPublisher:
 class PendingPublish:
     """A message of `AsyncClient.publish`, with its deadline and the latest call that carried it."""
 
-    __slots__ = ("call", "end", "message", "result")
+    __slots__ = ("call", "end", "message", "result", "timeout")
 
-    def __init__(self, message: proto.Message, end: float) -> None:
-        self.message, self.end = message, end
+    def __init__(self, message: proto.Message, now: float, timeout: float) -> None:
+        self.message, self.end, self.timeout = message, now + timeout, timeout
         self.call: Call[proto.PublishResponse] | None = None
         self.result: asyncio.Future[Published]
+
+    def due(self, moved_at: float) -> float:
+        """When it expires. The default deadline waits for large calls: its own, or those ahead of it."""
+        return max(self.end, moved_at + self.timeout) if isinstance(self.timeout, StallTimeout) else self.end
 
     def expire(self) -> None:
         text = "earlier publishes to this queue were still pending at the deadline; nothing was stored"
@@ -183,7 +187,7 @@ class PublishCoalescer:
 
     def put(self, message: proto.Message, deadline: float) -> asyncio.Future[Published]:
         """Enqueues a message. The future resolves on confirmation, or fails after `deadline` seconds."""
-        entry = PendingPublish(message, self._loop.time() + deadline)
+        entry = PendingPublish(message, self._loop.time(), deadline)
         entry.result = self._batcher.put(entry, message.ByteSize())
         if not self._pending:
             self._loop.call_later(EXPIRY_SCAN_INTERVAL, self._expire_overdue)
@@ -193,7 +197,7 @@ class PublishCoalescer:
     def _expire_overdue(self) -> None:
         now = self._loop.time()
         for entry in self._pending:
-            if entry.end <= now and not entry.result.done():
+            if entry.end <= now and not entry.result.done() and entry.due(self._rpc.moved_at) <= now:
                 entry.expire()
         self._pending = [entry for entry in self._pending if not entry.result.done()]
         if self._pending:
@@ -210,7 +214,9 @@ class PublishCoalescer:
             request.messages.extend(entry.message for entry in sent)
             return bool(sent)
 
-        call = Call(self._rpc, request, max(entry.end for entry in entries), rebuild)
+        end = max(entry.due(self._rpc.moved_at) for entry in entries)
+        is_absolute = not any(isinstance(entry.timeout, StallTimeout) for entry in entries)
+        call = Call(self._rpc, request, Deadline(end, is_absolute), rebuild)
         for entry in entries:
             entry.call = call
         async with self._rpc.producer.sequenced(request):

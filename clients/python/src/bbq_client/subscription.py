@@ -16,13 +16,14 @@ import sys
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import takewhile
 from typing import TypedDict
 
 from . import _tracing, proto
-from ._rpc import Backoff
+from ._rpc import RENEWAL_WARNING, Backoff
 from ._stub import ITEMS_MAX, QueueStub
 from .delivery import LEASE_MIN, AsyncDelivery
-from .errors import BbqError, ConnectFailed, ReceiptError, Unavailable
+from .errors import BbqError, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
 from .message import Nack, Seconds, describe, duration, seconds
 
 _log = logging.getLogger("bbq_client")
@@ -321,7 +322,13 @@ class AsyncSubscription:
         if self._readers and not self._is_open:
             self._readers[-1].cancel()
         self._is_open = False
+        self._readers = [reader for reader in self._readers if not reader.done()]
         self._readers.append(asyncio.create_task(self._read()))
+
+    def _move(self, reader: object) -> None:
+        """Resumes on the client's new connection, unless `reader` has been replaced already."""
+        if reader is self._readers[-1] and self._leaving is None:
+            self._replace_stream()
 
     async def _read(self) -> None:
         """Reads and reopens the stream, until the session has ended or another reader has taken over."""
@@ -340,9 +347,11 @@ class AsyncSubscription:
                 return
             was_stable = self._is_open and loop.time() - opened_at >= BACKOFF_RESET_AFTER
             self._is_open, self._is_unreachable = False, isinstance(error, ConnectFailed)
-            if not isinstance(error, BbqError) or not _should_reopen(error):
+            if not isinstance(error, BbqError) or not self._should_reopen(error):
                 self._error = error
                 return self._wake(len(self._waiters))
+            if isinstance(error, Unauthenticated):
+                self._stub.rpc.warn(RENEWAL_WARNING, error)
             if was_stable or broke_at < 0:
                 # A single failure is normal, because the server drains connections.
                 backoff, broke_at, warn_at = Backoff(0), loop.time(), 0.0
@@ -353,7 +362,9 @@ class AsyncSubscription:
             await self._stub.rpc.channel.sleep(backoff.delay(error, FAST_RETRY if is_awaited else math.inf))
 
     async def _read_stream(self) -> None:
-        leases, sent_at = self._leases, self._loop.time()
+        # The receipts are listed after connecting, which may take long.
+        await self._stub.rpc.channel.connect()
+        leases, sent_at, reader = self._leases, self._loop.time(), asyncio.current_task()
         listed = list(leases.held.values())[:ITEMS_MAX]
         request = proto.SubscribeRequest(receipts=[delivery.receipt for delivery in listed])
         request.MergeFrom(self._request)
@@ -364,9 +375,15 @@ class AsyncSubscription:
                 leases.renew(delivery, sent_at, leases.length)
                 # The server has renewed it by the queue's current setting, which may be shorter.
                 leases.extend_by(sent_at)
+            stream.when_moved(lambda: self._move(reader))
             async for response in stream:
+                is_leased = not response.deliveries or bool(response.deliveries[0].receipt)
+                if not is_leased and (earlier := self._readers_before(reader)):
+                    # At-most-once messages are not sent again, so those of the previous stream come first.
+                    await asyncio.wait(earlier)
                 leases.heard_at = self._loop.time()
-                if not self._request.closing:
+                # The server takes back the leases that a newer stream has not listed.
+                if not self._request.closing and (reader is self._readers[-1] or not is_leased):
                     self._ready.extend(map(self._hold, response.deliveries))
                 self._on_answer(map(ReceiptError.of, response.lost))
                 while len(self._ready) > self._ready_max:
@@ -374,6 +391,10 @@ class AsyncSubscription:
                     await self._buffer_has_space.wait()
         finally:
             await stream.aclose()
+
+    def _readers_before(self, reader: object) -> list[asyncio.Task[None]]:
+        earlier = takewhile(lambda other: other is not reader, self._readers)
+        return [other for other in earlier if not other.done()]
 
     def _hold(self, wire: proto.Delivery) -> AsyncDelivery:
         delivery = AsyncDelivery(self._queue, wire, self._stub, self._leases)
@@ -395,7 +416,11 @@ class AsyncSubscription:
         self._buffer_has_space.set()
         self._wake(len(self._ready))
 
-
-def _should_reopen(error: BbqError) -> bool:
-    # SESSION_TAKEN comes from an earlier request of this subscription that reached the server late.
-    return isinstance(error, Unavailable) or error.retry_after is not None or error.reason == "SESSION_TAKEN"
+    def _should_reopen(self, error: BbqError) -> bool:
+        return (
+            isinstance(error, Unavailable)
+            or error.retry_after is not None
+            # It comes from an earlier request of this subscription that reached the server late.
+            or error.reason == "SESSION_TAKEN"
+            or self._stub.rpc.channel.credentials.may_be_renewed(error)
+        )
