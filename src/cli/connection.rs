@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use bbq_client::{Client, PROFILE_PATH, PROFILE_VARIABLE, Profile, Transport};
+use bbq_client::{Client, Profile, ProfileSource, Transport};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::filter::EnvFilter;
@@ -41,16 +41,15 @@ pub(super) async fn with_client(
     outcome
 }
 
-/// Loads the profile from `explicit_path` if given, otherwise from the path in `$BBQ_PROFILE`, otherwise from
-/// the default path. Returns the path and the profile.
-pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Profile)> {
-    let path_from_env = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let (path, origin) = match explicit_path.or(path_from_env.as_deref()) {
-        Some(path) => (path, FileOrigin::Explicit),
-        None => (Path::new(PROFILE_PATH), FileOrigin::DefaultPath),
-    };
-    trust::verify(path, origin)?;
-    Ok((path.to_owned(), Profile::find(explicit_path)?))
+/// Finds the profile as every client does, but refuses a file that another user could have written. Returns
+/// the file's path too, unless the profile comes from variables alone.
+pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(Option<PathBuf>, Profile)> {
+    let source = ProfileSource::of(explicit_path);
+    if let Some(path) = source.path() {
+        let is_default = source == ProfileSource::Default;
+        trust::verify(path, if is_default { FileOrigin::DefaultPath } else { FileOrigin::Explicit })?;
+    }
+    Ok((source.path().map(Path::to_owned), Profile::find(explicit_path)?))
 }
 
 /// Returns a token that is cancelled on the first SIGINT or SIGTERM. A second signal exits immediately.

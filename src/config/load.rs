@@ -216,8 +216,9 @@ fn flatten_to_one_line(text: &str) -> String {
 }
 
 const PREFIX: &str = "BBQ_";
-/// Variables that correspond to CLI flags instead of settings.
-const FLAG_VARIABLES: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
+/// Variables that are not settings: they stand for CLI flags, or configure clients and their test helpers.
+const OTHER_VARIABLES: [&str; 9] =
+    ["config", "join", "join_file", "profile", "url", "ca_file", "token", "token_file", "binary"];
 /// A variable name that is a prefix of a key is reported as a misspelling if it has at least this length.
 const TRUNCATED_LEN_MIN: usize = 3;
 
@@ -246,7 +247,7 @@ impl ConfigKeys {
     /// The suggested variable name, if `variable` looks like a misspelled setting.
     fn key_for_variable(&self, variable: &str) -> Result<Option<String>, String> {
         let Some(name) = variable.strip_prefix(PREFIX).map(str::to_lowercase) else { return Ok(None) };
-        if FLAG_VARIABLES.contains(&name.as_str()) {
+        if OTHER_VARIABLES.contains(&name.as_str()) {
             return Ok(None);
         }
         if name.contains("__") || self.0.contains(&name) {

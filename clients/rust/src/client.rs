@@ -4,6 +4,7 @@
 //! `subscription`, `work`, `ensure` and `admin`. All go through [`Rpc`], which applies the deadline and
 //! retries.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,14 +122,19 @@ impl Client {
     }
 
     /// A clone whose consumers appear under `name` (at most 128 bytes) in `bbq leases`. A subscription or a
-    /// worker can override it.
+    /// worker can override it. An empty name stands for the default, `PROGRAM@HOST:PID`.
     #[must_use]
     pub fn with_consumer_name(&self, name: &str) -> Self {
         Self { consumer_name: name.into(), ..self.clone() }
     }
 
-    pub(crate) fn consumer_name(&self) -> &str {
-        &self.consumer_name
+    pub(crate) fn consumer_name(&self) -> String {
+        if !self.consumer_name.is_empty() {
+            return self.consumer_name.to_string();
+        }
+        let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+        let (program, host) = (program.file_name().unwrap_or_default(), hostname::get().unwrap_or_default());
+        default_consumer_name(&program.to_string_lossy(), &host.to_string_lossy(), std::process::id())
     }
 
     /// The profile's URL.
@@ -169,8 +175,24 @@ impl Client {
     }
 }
 
+/// `PROGRAM@HOST:PID`, with program and host cut so that it stays within the server's 128 bytes.
+fn default_consumer_name(program: &str, host: &str, pid: u32) -> String {
+    let (program, host) =
+        (&program[..program.floor_char_boundary(52)], &host[..host.floor_char_boundary(64)]);
+    format!("{program}@{host}:{pid}")
+}
+
 /// Waits until `pending` is empty for the first time.
 async fn wait_until_empty(pending: &TaskTracker) {
     pending.close();
     pending.wait().await;
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_default_consumer_name_fits_and_keeps_its_process_id() {
+        let name = super::default_consumer_name(&"€".repeat(99), &"h".repeat(255), u32::MAX);
+        assert!(name.len() <= 128 && name.ends_with("h:4294967295"), "{name}");
+    }
 }

@@ -14,6 +14,7 @@ use crate::leases::LeaseGuard;
 use crate::producer::random_id;
 use crate::proto::publish_request::Target;
 use crate::settle::{AckHandle, Disposition, Settlement, Settler};
+use crate::testing::Recording;
 use crate::{Client, Error, Message, Nack, proto, spans};
 
 /// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
@@ -25,12 +26,61 @@ use crate::{Client, Error, Message, Nack, proto, spans};
 /// A delivery from an at-most-once queue is already settled, so acking it does nothing.
 #[derive(Debug)]
 pub struct Delivery {
-    source: Arc<SourceQueue>,
+    source: Source,
     handle: Arc<AckHandle>,
     last_attempt: bool,
     published_at: Option<SystemTime>,
     lease_expires_at: Option<SystemTime>,
     message: Message,
+}
+
+/// Where a delivery came from, and so where its settlement goes.
+#[derive(Clone, Debug)]
+pub(crate) enum Source {
+    Server(Arc<SourceQueue>),
+    Test(Recording),
+}
+
+impl Source {
+    pub(crate) fn queue(&self) -> &str {
+        match self {
+            Self::Server(source) => &source.queue,
+            Self::Test(recording) => recording.queue(),
+        }
+    }
+
+    fn settle(&self, disposition: Disposition, handle: Arc<AckHandle>) -> Settlement {
+        match self {
+            Self::Server(source) => source.settler.settle(disposition, handle),
+            Self::Test(recording) => {
+                recording.record_settlement(disposition);
+                Settlement::done()
+            }
+        }
+    }
+
+    pub(crate) fn settle_later(&self, disposition: Disposition, handle: Arc<AckHandle>) {
+        match self {
+            Self::Server(source) => source.settler.settle_later(disposition, handle),
+            Self::Test(recording) => recording.record_settlement(disposition),
+        }
+    }
+
+    async fn transact(&self, request: proto::TransactRequest) -> Result<Vec<proto::PublishResponse>, Error> {
+        match self {
+            Self::Server(source) => source.client.transact(request).await,
+            Self::Test(recording) => {
+                recording.record_transaction(request);
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+impl From<Arc<SourceQueue>> for Source {
+    fn from(source: Arc<SourceQueue>) -> Self {
+        Self::Server(source)
+    }
 }
 
 /// The queue that deliveries came from, with the client and the [`Settler`] that settle them.
@@ -55,7 +105,7 @@ impl std::fmt::Debug for SourceQueue {
 
 impl Delivery {
     pub(crate) fn new(
-        source: Arc<SourceQueue>,
+        source: impl Into<Source>,
         delivery: proto::Delivery,
         lease: Option<LeaseGuard>,
     ) -> Self {
@@ -64,7 +114,7 @@ impl Delivery {
         let lease_expires_at = delivery.lease_expires_at.and_then(to_system_time);
         let last_attempt = delivery.last_attempt;
         let (handle, message) = AckHandle::new(delivery, lease);
-        Self { source, handle, last_attempt, published_at, lease_expires_at, message }
+        Self { source: source.into(), handle, last_attempt, published_at, lease_expires_at, message }
     }
 
     /// The message as it was published.
@@ -88,7 +138,7 @@ impl Delivery {
     /// The name of the queue that the message came from.
     #[must_use]
     pub fn queue(&self) -> &str {
-        &self.source.queue
+        self.source.queue()
     }
 
     /// Identifies this delivery attempt. Any client can settle the message with it. Empty in an at-most-once
@@ -178,10 +228,11 @@ impl Delivery {
     /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. If
     /// [`Error::is_unprocessed`] is true, nothing was acked or published; otherwise the outcome is unknown.
     pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<(), Error> {
-        self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await
+        self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await.map(drop)
     }
 
-    /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`.
+    /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`. Returns
+    /// the queues that got the message, which are none if no binding matches.
     ///
     /// # Errors
     /// Those of [`Delivery::ack_and_publish`].
@@ -190,7 +241,7 @@ impl Delivery {
         topic: &str,
         routing_key: &str,
         message: impl Into<Message>,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<proto::RoutedMessage>, Error> {
         self.ack_and_publish_to(Target::Topic(topic.to_owned()), routing_key, message.into()).await
     }
 
@@ -199,11 +250,9 @@ impl Delivery {
         target: Target,
         routing_key: &str,
         message: Message,
-    ) -> Result<(), Error> {
-        let ack = proto::AckRequest {
-            queue: self.source.queue.clone(),
-            receipts: vec![self.handle.receipt.clone()],
-        };
+    ) -> Result<Vec<proto::RoutedMessage>, Error> {
+        let ack =
+            proto::AckRequest { queue: self.queue().to_owned(), receipts: vec![self.handle.receipt.clone()] };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
         let send_span = spans::start_send(destination, &mut messages, false);
@@ -216,18 +265,18 @@ impl Delivery {
         // A message from an at-most-once queue has no receipt to ack.
         let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
         let ack_span =
-            (!acks.is_empty()).then(|| spans::start_settle("ack", &self.source.queue, &self.handle.trace));
+            (!acks.is_empty()).then(|| spans::start_settle("ack", self.queue(), &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
         self.handle.start_settling();
-        let result = send_span.instrument(self.source.client.transact(request)).await;
+        let result = send_span.instrument(self.source.transact(request)).await;
         send_span.end(&result);
         if let Some(ack_span) = ack_span {
             ack_span.end(&result);
         }
-        result?;
+        let results = result?.into_iter().flat_map(|response| response.results);
         self.handle.mark_settled();
         self.handle.release();
-        Ok(())
+        Ok(results.flat_map(|result| result.routed).collect())
     }
 
     /// Sets the lease's deadline to `lease` (1 s to 12 h) from now.
@@ -237,11 +286,12 @@ impl Delivery {
     /// # Errors
     /// [`Error::Receipt`] if the lease is no longer held, and those of any call.
     pub async fn extend(&self, lease: Duration) -> Result<(), Error> {
+        let Source::Server(source) = &self.source else { return Ok(()) };
         if self.handle.receipt.is_empty() {
             return Ok(());
         }
         let receipt = [&self.handle.receipt];
-        let failed = self.source.client.extend(&self.source.queue, &receipt, Some(lease)).await?;
+        let failed = source.client.extend(&source.queue, &receipt, Some(lease)).await?;
         let Some(failed) = failed.into_iter().next() else { return Ok(()) };
         self.handle.lost.cancel();
         Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason })
@@ -257,17 +307,17 @@ impl Delivery {
         &self.handle
     }
 
-    pub(crate) fn source(&self) -> &Arc<SourceQueue> {
+    pub(crate) fn source(&self) -> &Source {
         &self.source
     }
 
     fn settle(self, disposition: Disposition) -> Settlement {
         self.handle.mark_settled();
-        self.source.settler.settle(disposition, self.handle)
+        self.source.settle(disposition, self.handle)
     }
 
     fn settle_later(self, disposition: Disposition) {
         self.handle.mark_settled();
-        self.source.settler.settle_later(disposition, self.handle);
+        self.source.settle_later(disposition, self.handle);
     }
 }

@@ -3,9 +3,13 @@
 //! [`Permanent`], [`RetryAfter`] and [`Snooze`] are recognised anywhere in an error's source chain, so they
 //! can be wrapped, for example by `anyhow`. Any other error requeues the message with the queue's backoff.
 
-use std::{borrow::Cow, error::Error as StdError, fmt, time::Duration};
+use std::{error::Error as StdError, fmt, time::Duration};
 
-use crate::Nack;
+use crate::report::Report;
+use crate::{Nack, panic};
+
+/// How far a chain of causes is followed. A faulty `source` can make it endless.
+const CAUSES_MAX: usize = 64;
 
 /// The error of a handler. Any error converts into it.
 pub type HandlerError = Box<dyn StdError + Send + Sync>;
@@ -64,7 +68,7 @@ pub struct Snooze(#[source] Action);
 /// The handler's choice for the message. It is the `source` of the errors above, because some wrappers, such
 /// as `io::Error`, hide the wrapped error and expose only its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Action {
+pub(crate) enum Action {
     #[error("do not retry")]
     DeadLetter,
     #[error("retry after {0:?}")]
@@ -77,7 +81,7 @@ impl Permanent {
     /// `reason` is stored with the dead-lettered message. It may be another error.
     #[must_use]
     pub fn new(reason: impl fmt::Display) -> Self {
-        Self { reason: reason.to_string(), action: Action::DeadLetter }
+        Self { reason: format!("{reason:#}"), action: Action::DeadLetter }
     }
 }
 
@@ -85,7 +89,7 @@ impl RetryAfter {
     /// Retries after `delay`. `reason` is logged, and may be another error.
     #[must_use]
     pub fn new(delay: Duration, reason: impl fmt::Display) -> Self {
-        Self { reason: reason.to_string(), action: Action::RetryAfter(delay) }
+        Self { reason: format!("{reason:#}"), action: Action::RetryAfter(delay) }
     }
 }
 
@@ -97,37 +101,34 @@ impl Snooze {
     }
 }
 
-/// The nack for a message whose handler failed with `error`.
-pub(crate) fn nack_for_error(error: &(dyn StdError + 'static)) -> Nack {
-    let mut nack = Nack { reason: format_error_chain(error), ..Nack::new() };
-    match causes(error).find_map(<dyn StdError>::downcast_ref::<Action>) {
-        Some(Action::DeadLetter) => nack.dead_letter = true,
-        Some(Action::RetryAfter(delay)) => nack.delay = Some(*delay),
-        Some(Action::Snooze(delay)) => return Nack::snooze(*delay),
-        None => {}
-    }
-    nack
+/// How a handler failed.
+pub(crate) struct Failure {
+    pub(crate) nack: Nack,
+    pub(crate) report: Report,
 }
 
-/// Formats `error` and its causes on one line, skipping causes that the text already contains.
-fn format_error_chain(error: &(dyn StdError + 'static)) -> String {
-    let mut text = String::new();
-    for cause in causes(error).filter(|cause| !cause.is::<Action>()) {
-        let message = cause.to_string();
-        let message: Cow<'_, str> = if message.contains('\n') {
-            message.lines().map(str::trim).collect::<Vec<_>>().join(" ").into()
-        } else {
-            message.into()
+impl Failure {
+    /// Reads a handler's error. Its methods and its `Drop` are the application's code, so each may panic.
+    pub(crate) fn of(error: HandlerError) -> Self {
+        let action =
+            panic::catch(|| causes(&*error).find_map(<dyn StdError>::downcast_ref::<Action>).copied());
+        let report = panic::catch(|| Report::of(&*error)).unwrap_or_else(|_| Report::unprintable());
+        let _ = panic::catch(|| drop(error));
+        let nack = match action.ok().flatten() {
+            Some(Action::DeadLetter) => Nack::dead_letter(report.reason()),
+            Some(Action::RetryAfter(delay)) => Nack { reason: report.reason(), ..Nack::after(delay) },
+            Some(Action::Snooze(delay)) => Nack::snooze(delay),
+            None => Nack { reason: report.reason(), ..Nack::new() },
         };
-        if !text.contains(message.as_ref()) {
-            text = if text.is_empty() { message.into_owned() } else { format!("{text}: {message}") };
-        }
+        Self { nack, report }
     }
-    text
 }
 
-fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
+/// `error`, its source, and so on.
+pub(crate) fn causes<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source()).take(CAUSES_MAX)
 }
 
 #[cfg(test)]
@@ -137,7 +138,9 @@ mod tests {
     use super::*;
 
     fn nack_for(error: impl Into<HandlerError>) -> Nack {
-        nack_for_error(error.into().as_ref())
+        let nack = Failure::of(error.into()).nack;
+        // `anyhow` adds frames if RUST_BACKTRACE is set.
+        Nack { reason: nack.reason.lines().next().unwrap_or_default().to_owned(), ..nack }
     }
 
     #[test]

@@ -22,6 +22,7 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use crate::{
     Client, Error, Message, Published, proto,
     spans::{self, Span},
+    unsent::{self, ReportOnDrop, Unsent},
 };
 
 /// The limits of a publisher.
@@ -43,7 +44,9 @@ pub struct PublisherOptions {
 /// Publishes to one queue in batches; created by [`Client::publisher`]. Clones share one ordered buffer.
 ///
 /// Messages that `publish` has accepted are still sent after the publisher is dropped, as long as the runtime
-/// is running. Call [`Publisher::flush`] to wait for them.
+/// is running. Await [`Publisher::flush`] or [`Client::close`] before `main` returns. Otherwise the number of
+/// messages that may be lost is written to standard error. Failed messages whose [`Confirmation`] was dropped
+/// are logged.
 #[derive(Clone)]
 pub struct Publisher {
     queue: Arc<str>,
@@ -52,6 +55,7 @@ pub struct Publisher {
     unconfirmed_max: u32,
     first_error: Arc<Mutex<Option<Error>>>,
     pending: TaskTracker,
+    unsent: Unsent,
 }
 
 /// Resolves when the server has confirmed or rejected one message. The message is published even if this is
@@ -76,9 +80,10 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    fn complete(self, result: Result<Published, Error>) {
+    /// Returns whether the message's `Confirmation` still exists.
+    fn complete(self, result: Result<Published, Error>) -> bool {
         self.span.end_publish(result.as_ref().map(|published| published.sequence));
-        let _ = self.result_sender.send(result);
+        self.result_sender.send(result).is_ok()
     }
 }
 
@@ -108,7 +113,10 @@ impl Client {
         let (inbox, entries) = mpsc::unbounded_channel();
         let first_error = Arc::new(Mutex::new(None));
         let queue: Arc<str> = queue.into().into();
+        let unsent = Unsent::default();
         let sender = BatchSender {
+            report: unsent
+                .report_on_drop(format!("messages for queue {queue} are unconfirmed and may not be stored")),
             client: self.clone(),
             queue: Arc::clone(&queue),
             options,
@@ -119,7 +127,7 @@ impl Client {
         let unconfirmed_permits =
             Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
         let pending = self.unconfirmed.clone();
-        Publisher { queue, inbox, unconfirmed_permits, unconfirmed_max, first_error, pending }
+        Publisher { queue, inbox, unconfirmed_permits, unconfirmed_max, first_error, pending, unsent }
     }
 }
 
@@ -135,15 +143,15 @@ impl Publisher {
         if let Ok(permit) = Arc::clone(&self.unconfirmed_permits).acquire_owned().await {
             let span = spans::start_send(&self.queue, std::slice::from_mut(&mut message), false);
             let bytes = framed_size(message.encoded_len());
-            // The permits bound the channel's length. The send fails only if the runtime is shutting down.
-            let _ = self.inbox.send(QueuedMessage {
-                message,
-                bytes,
-                span,
-                result_sender,
-                _permit: permit,
-                _pending: self.pending.token(),
-            });
+            let _pending = self.pending.token();
+            self.unsent.add();
+            // The permits bound the channel's length.
+            let entry = QueuedMessage { message, bytes, span, result_sender, _permit: permit, _pending };
+            if self.inbox.send(entry).is_err() {
+                let error = Error::unprocessed("the runtime that created the publisher has stopped");
+                unsent::warn(&format!("a message for queue {} was not published: {error}", self.queue));
+                self.first_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+            }
         }
         Confirmation { result }
     }
@@ -189,6 +197,7 @@ fn framed_size(bytes: usize) -> usize {
 
 /// The background task of a publisher, which collects messages into batches and sends them.
 struct BatchSender {
+    report: ReportOnDrop,
     client: Client,
     queue: Arc<str>,
     options: PublisherOptions,
@@ -241,6 +250,7 @@ impl BatchSender {
             let Some(trace) = messages.first().map(spans::context_of_message) else { continue };
             match trace.instrument(self.client.publish_proto(&self.queue, messages)).await {
                 Ok(published) => {
+                    self.report.unsent().complete(part.len());
                     for (entry, published) in part.into_iter().zip(published) {
                         entry.complete(Ok(published));
                     }
@@ -256,8 +266,13 @@ impl BatchSender {
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
                         .get_or_insert_with(|| error.clone());
-                    for entry in part {
-                        entry.complete(Err(error.clone()));
+                    self.report.unsent().complete(part.len());
+                    // Keeps `Client::close` waiting until the warning is out.
+                    let _pending = self.client.unconfirmed.token();
+                    let seen = part.into_iter().map(|entry| entry.complete(Err(error.clone())));
+                    let unseen = seen.filter(|is_seen| !is_seen).count();
+                    if unseen > 0 {
+                        unsent::warn(&format!("{unseen} messages for queue {} failed: {error}", self.queue));
                     }
                 }
             }

@@ -32,7 +32,7 @@ impl Client {
             max_messages: max,
             wait: Some(proto_duration(wait)),
             lease_duration: lease.map(proto_duration),
-            consumer_name: self.consumer_name().to_owned(),
+            consumer_name: self.consumer_name(),
         };
         let rpc = self.rpc.with_deadline(self.rpc.deadline + wait);
         let span = spans::start_receive(queue);

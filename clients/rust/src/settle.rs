@@ -20,12 +20,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tracing::subscriber::NoSubscriber;
 
 use crate::leases::LeaseGuard;
 use crate::receipts::RECEIPTS_MAX;
 use crate::rpc::Rpc;
 use crate::spans::{MessageTrace, Span};
+use crate::unsent::{self, ReportOnDrop, Unsent};
 use crate::{Error, FailedReceipt, Message, Nack, proto, spans};
 
 /// The least time that a batch gets, however long it has waited for the one before it.
@@ -58,13 +58,12 @@ impl AckHandle {
     }
 
     /// Logs a warning about the message, or prints it to stderr if no `tracing` subscriber is installed.
-    #[expect(clippy::print_stderr, reason = "a failure must not get lost")]
     pub(crate) fn warn(&self, queue: &str, message: &str) {
         let Self { sequence, attempt, .. } = *self;
-        if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
-            eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {message}");
-        } else {
+        if unsent::has_subscriber() {
             tracing::warn!(queue, sequence, attempt, "{message}");
+        } else {
+            unsent::print(&format!("queue {queue}, message {sequence}, attempt {attempt}: {message}"));
         }
     }
 
@@ -101,10 +100,15 @@ impl std::fmt::Debug for AckHandle {
 /// A queue name and a call deadline. Clients with different deadlines must not share a batch.
 type TaskKey = (String, Duration);
 
+struct Task {
+    commands: mpsc::WeakUnboundedSender<Command>,
+    unsent: Unsent,
+}
+
 /// The batching tasks of a client and its clones.
 #[derive(Clone, Default)]
 pub(crate) struct SettlerRegistry {
-    tasks: Arc<Mutex<HashMap<TaskKey, mpsc::WeakUnboundedSender<Command>>>>,
+    tasks: Arc<Mutex<HashMap<TaskKey, Task>>>,
     /// Tracks the settlements that have no response yet.
     pub(crate) pending: TaskTracker,
 }
@@ -117,6 +121,7 @@ pub(crate) struct SettlerRegistry {
 pub(crate) struct Settler {
     queue: Arc<str>,
     commands: mpsc::UnboundedSender<Command>,
+    unsent: Unsent,
     pending: TaskTracker,
 }
 
@@ -164,25 +169,35 @@ pub struct Settlement {
 impl SettlerRegistry {
     /// A handle to the task for `queue`, which is spawned if it is not running.
     pub(crate) fn settler_for(&self, rpc: &Rpc, queue: &str) -> Settler {
-        let settler = |commands| Settler { queue: queue.into(), commands, pending: self.pending.clone() };
+        let settler = |commands, unsent| Settler {
+            queue: queue.into(),
+            commands,
+            unsent,
+            pending: self.pending.clone(),
+        };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (queue.to_owned(), rpc.deadline);
-        if let Some(commands) = tasks.get(&key).and_then(mpsc::WeakUnboundedSender::upgrade) {
-            return settler(commands);
+        if let Some(task) = tasks.get(&key)
+            && let Some(commands) = task.commands.upgrade()
+        {
+            return settler(commands, task.unsent.clone());
         }
-        tasks.retain(|_, commands| commands.strong_count() > 0);
-        let (commands, inbox) = mpsc::unbounded_channel();
-        tasks.insert(key, commands.downgrade());
+        tasks.retain(|_, task| task.commands.strong_count() > 0);
+        let ((commands, inbox), unsent) = (mpsc::unbounded_channel(), Unsent::default());
+        tasks.insert(key, Task { commands: commands.downgrade(), unsent: unsent.clone() });
+        let report = unsent.report_on_drop(format!(
+            "acks and nacks for queue {queue} are unconfirmed, so their messages may be redelivered"
+        ));
         // The task ends once every handle is dropped and all settlements have completed.
-        tokio::spawn(run_batching_task(rpc.clone(), queue.to_owned(), inbox));
-        settler(commands)
+        tokio::spawn(run_batching_task(rpc.clone(), queue.to_owned(), inbox, report));
+        settler(commands, unsent)
     }
 }
 
 impl Settler {
     pub(crate) fn settle(&self, disposition: Disposition, handle: Arc<AckHandle>) -> Settlement {
         if handle.receipt.is_empty() {
-            return Settlement { result: None };
+            return Settlement::done();
         }
         let (result_sender, result) = oneshot::channel();
         self.enqueue(disposition, handle, Some(result_sender));
@@ -212,8 +227,16 @@ impl Settler {
         handle.start_settling();
         let (queued_at, _pending) = (Instant::now(), self.pending.token());
         let entry = QueuedSettlement { handle, span, queued_at, _pending, result_sender };
+        self.unsent.add();
         // Fails only if the runtime is shutting down, which the `Settlement` then reports.
         let _ = self.commands.send(Command::Settle { disposition, entry });
+    }
+}
+
+impl Settlement {
+    /// A settlement that has nothing to send.
+    pub(crate) fn done() -> Self {
+        Self { result: None }
     }
 }
 
@@ -231,7 +254,12 @@ impl Future for Settlement {
 }
 
 /// The batching task of one queue. Acks share a call, and so do nacks with equal options.
-async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedReceiver<Command>) {
+async fn run_batching_task(
+    rpc: Rpc,
+    queue: String,
+    mut inbox: mpsc::UnboundedReceiver<Command>,
+    report: ReportOnDrop,
+) {
     let mut commands = Vec::new();
     while inbox.recv_many(&mut commands, RECEIPTS_MAX).await > 0 {
         let mut groups: Vec<(Disposition, Vec<QueuedSettlement>)> = Vec::new();
@@ -248,7 +276,9 @@ async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedRe
             }
         }
         join_all(
-            groups.into_iter().map(|(disposition, entries)| send_batch(&rpc, &queue, disposition, entries)),
+            groups.into_iter().map(|(disposition, entries)| {
+                send_batch(&rpc, &queue, disposition, entries, report.unsent())
+            }),
         )
         .await;
         for result_sender in flushes {
@@ -258,7 +288,13 @@ async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedRe
 }
 
 /// Sends one batch, and reports each receipt's result to its `Settlement`.
-async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<QueuedSettlement>) {
+async fn send_batch(
+    rpc: &Rpc,
+    queue: &str,
+    disposition: Disposition,
+    entries: Vec<QueuedSettlement>,
+    unsent: &Unsent,
+) {
     // Otherwise, in an outage, a settlement would wait for its own deadline and that of the batch before it.
     let waited = entries.last().map(|entry| entry.queued_at.elapsed()).unwrap_or_default();
     let deadline = rpc.deadline.saturating_sub(waited).max(BATCH_DEADLINE_MIN).min(rpc.deadline);
@@ -273,6 +309,7 @@ async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: V
     // The call belongs to the trace of its first receipt.
     let Some(first) = entries.first() else { return };
     let result = first.span.instrument(call).await;
+    unsent.complete(entries.len());
     let failed: HashMap<String, _> = result
         .as_ref()
         .map(|failed| {

@@ -54,7 +54,7 @@ impl Client {
     pub fn subscribe(&self, queue: impl Into<String>) -> SubscribeBuilder {
         let request = proto::SubscribeRequest {
             queue: queue.into(),
-            consumer_name: self.consumer_name().to_owned(),
+            consumer_name: self.consumer_name(),
             session: random_id(),
             ..Default::default()
         };
@@ -90,7 +90,7 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Sets the consumer name that `bbq leases` shows; at most 128 bytes.
+    /// Sets the consumer name that `bbq leases` shows: at most 128 bytes, `PROGRAM@HOST:PID` by default.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.request.consumer_name = name.into();
         self

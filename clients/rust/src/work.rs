@@ -1,15 +1,12 @@
 //! Workers: run a handler for each message, with bounded concurrency and graceful shutdown.
 //!
 //! Invariants:
-//! - The worker acks a message only after its handler has returned `Ok` without having been cancelled.
+//! - No handler can end the worker; the `handler` module settles each message.
 //! - At shutdown, every unfinished message is requeued without counting an attempt.
 //! - A lost connection or a server restart never ends a worker.
 
-use std::any::Any;
 use std::future::IntoFuture;
 use std::io;
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -18,9 +15,8 @@ use futures_util::{FutureExt, StreamExt, stream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::HandlerError;
-use crate::settle::Disposition;
-use crate::{Client, Delivery, Error, SubscribeBuilder, failure, spans};
+use crate::handler::{Middleware, Next};
+use crate::{Client, Delivery, Error, HandlerError, SubscribeBuilder};
 
 /// The default time for handlers to finish at shutdown. Together with `SETTLE_TIMEOUT`, it stays within
 /// Kubernetes' default termination grace period of 30 s.
@@ -30,14 +26,13 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The default number of concurrent handlers.
 const DEFAULT_CONCURRENCY: u32 = 8;
 
-type Handler = Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerError>> + Send>;
-
 /// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after a graceful
 /// shutdown, or to the error that ended its [`Subscription`](crate::Subscription).
 #[must_use = "the worker does not run until it is awaited"]
 pub struct Work {
     subscribe: SubscribeBuilder,
-    handler: Handler,
+    handler: Next,
+    middleware: Middleware,
     grace: Duration,
     until: Option<BoxFuture<'static, ()>>,
 }
@@ -82,9 +77,8 @@ impl Client {
     {
         Work {
             subscribe: self.subscribe(queue).concurrency(DEFAULT_CONCURRENCY),
-            handler: Box::new(move |delivery| {
-                handler(delivery).map(|result| result.map_err(Into::into)).boxed()
-            }),
+            handler: Next::handler(handler),
+            middleware: Middleware::default(),
             grace: DEFAULT_GRACE,
             until: None,
         }
@@ -112,9 +106,34 @@ impl Work {
         self
     }
 
-    /// Sets the consumer name that `bbq leases` shows; at most 128 bytes.
+    /// Sets the consumer name that `bbq leases` shows: at most 128 bytes, `PROGRAM@HOST:PID` by default.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.subscribe = self.subscribe.consumer_name(name);
+        self
+    }
+
+    /// Wraps the handler, for example for logging or error reporting. The first middleware is the outermost.
+    /// `next.run(job)` returns the handler's result, with a panic as the error [`Panic`](crate::Panic). What
+    /// the outermost middleware returns settles the message.
+    ///
+    /// ```no_run
+    /// # async fn example(work: bbq_client::Work) -> Result<(), bbq_client::Error> {
+    /// use bbq_client::{Delivery, HandlerError, Next};
+    ///
+    /// async fn report(job: Delivery, next: Next) -> Result<(), HandlerError> {
+    ///     let sequence = job.sequence();
+    ///     next.run(job).await.inspect_err(|error| eprintln!("job {sequence}: {error}"))
+    /// }
+    /// work.middleware(report).await
+    /// # }
+    /// ```
+    pub fn middleware<F, T, E>(mut self, middleware: F) -> Self
+    where
+        F: Fn(Delivery, Next) -> T + Send + Sync + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        self.middleware.push(middleware);
         self
     }
 
@@ -124,14 +143,17 @@ impl Work {
         self
     }
 
-    /// Shuts the worker down when `stop` resolves, instead of on SIGTERM or Ctrl-C.
+    /// Shuts the worker down when `stop` resolves, instead of on SIGTERM or Ctrl-C. The worker then installs
+    /// no signal handlers. Use it if the program goes on after the worker, because tokio never gives a signal
+    /// its default action back.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
         self.until = Some(stop.boxed());
         self
     }
 
     async fn run(self) -> Result<(), Error> {
-        let Self { mut subscribe, handler, grace, until } = self;
+        let Self { mut subscribe, handler, middleware, grace, until } = self;
+        let handler = middleware.around(handler);
         let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
         let concurrency = subscribe.request.concurrency;
         if subscribe.request.max_in_flight == 0 {
@@ -148,7 +170,7 @@ impl Work {
                 _ = stop_requests.next() => break,
                 Some(_) = running.join_next() => {}
                 next = subscription.next_untraced(), if running.len() < limit => match next {
-                    Some(Ok(delivery)) => _ = running.spawn(run_handler(&handler, delivery, &shutdown)),
+                    Some(Ok(delivery)) => _ = running.spawn(handler.handle(delivery, &shutdown)),
                     Some(Err(error)) => return Err(error),
                     None => return Err(Error::closed()),
                 },
@@ -156,7 +178,7 @@ impl Work {
         }
         // Prefetched at-most-once messages cannot be requeued, so handle them now.
         for delivery in subscription.drain() {
-            running.spawn(run_handler(&handler, delivery, &shutdown));
+            running.spawn(handler.handle(delivery, &shutdown));
         }
         let all_finished = async { while running.join_next().await.is_some() {} };
         tokio::select! {
@@ -185,72 +207,6 @@ impl std::fmt::Debug for Work {
         let crate::proto::SubscribeRequest { queue, concurrency, .. } = &self.subscribe.request;
         f.debug_struct("Work").field("queue", queue).field("concurrency", concurrency).finish_non_exhaustive()
     }
-}
-
-/// Runs the handler on one delivery, and settles the message according to the result.
-fn run_handler(
-    handler: &Handler,
-    delivery: Delivery,
-    shutdown: &CancellationToken,
-) -> impl Future<Output = ()> + Send + 'static + use<> {
-    let (handle, source) = (Arc::clone(delivery.handle()), Arc::clone(delivery.source()));
-    let last_attempt = delivery.last_attempt();
-    let shutdown = shutdown.clone();
-    let span = spans::start_process(&source.queue, &handle.trace);
-    // The handler may panic before it even returns a future.
-    let handler_future = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
-    async move {
-        // If this future is dropped, notify the tasks that the handler has spawned.
-        let cancel_on_drop = handle.lost.clone().drop_guard();
-        let handler_future = async { AssertUnwindSafe(handler_future?).catch_unwind().await };
-        // The handler is polled first, so that one which has finished just before the deadline is acked.
-        let outcome = tokio::select! {
-            biased;
-            result = span.instrument(handler_future) => {
-                Some(result.unwrap_or_else(|panic| Err(describe_panic(&*panic).into())))
-            }
-            () = handle.lost.cancelled() => None,
-            () = shutdown.cancelled() => None,
-        };
-        let disposition = match outcome {
-            Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
-            Some(Err(error)) if !handle.lost.is_cancelled() && !shutdown.is_cancelled() => {
-                let nack = failure::nack_for_error(error.as_ref());
-                if !nack.snooze {
-                    span.fail("handler", &nack.reason);
-                    let consequence = match (handle.is_settled(), nack.dead_letter || last_attempt) {
-                        (true, _) => "but it had already settled the message",
-                        (false, true) => "so the message will not be retried",
-                        (false, false) => "so the message will be redelivered",
-                    };
-                    handle
-                        .warn(&source.queue, &format!("the handler failed, {consequence}: {}", nack.reason));
-                }
-                Disposition::Nack(nack)
-            }
-            // A cancelled handler may have returned unfinished, so its result settles nothing.
-            _ => {
-                let (kind, cause) = if shutdown.is_cancelled() {
-                    ("handler", "the worker shut down before it finished")
-                } else {
-                    ("lease_lost", "the lease was lost")
-                };
-                span.fail(kind, &cause);
-                return handle.warn(&source.queue, &format!("{cause}, so the handler was cancelled"));
-            }
-        };
-        cancel_on_drop.disarm();
-        span.finish();
-        if !handle.is_settled() {
-            span.enter(|| source.settler.settle_later(disposition, handle));
-        }
-    }
-}
-
-fn describe_panic(panic: &(dyn Any + Send)) -> String {
-    let message =
-        panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    format!("the handler panicked: {}", message.unwrap_or("no message"))
 }
 
 /// Yields an item for each request to stop the worker.

@@ -32,17 +32,16 @@ struct SpawnedServer {
 
 impl BenchServer {
     pub(super) async fn open(target_args: &TargetArgs, global: &GlobalArgs) -> Result<Self> {
-        let (spawned, path) = if target_args.spawn {
+        let (spawned, mut profile) = if target_args.spawn {
             let spawned = SpawnedServer::start(
                 tempfile::tempdir().context("cannot create a temporary data directory")?,
             )
             .await?;
-            let path = spawned.profile_path();
-            (Some(spawned), Some(path))
+            let profile = Profile::load(spawned.profile_path())?;
+            (Some(spawned), profile)
         } else {
-            (None, global.profile.clone())
+            (None, load_profile(global.profile.as_deref())?.1)
         };
-        let mut profile = Profile::find(path.as_deref())?;
         // Pin the transport: a silent fallback to HTTP/2 would make the results misleading.
         if global.http2 {
             profile.transport = Transport::Http2;

@@ -1,9 +1,10 @@
 //! Shared by all scenarios: a client, a queue name, the command-line parameters, and helpers that wait.
 
+use std::process::Stdio;
 use std::time::Duration;
 
-use bbq_client::proto::QueueSettings;
-use bbq_client::{Client, Delivery, Profile, SubscribeBuilder, Subscription, Transport};
+use bbq_client::proto::{MessageState, PeekedMessage, QueueSettings};
+use bbq_client::{Client, Delivery, PageRequest, Profile, SubscribeBuilder, Subscription, Transport};
 
 use crate::{Failure, Outcome};
 
@@ -75,6 +76,34 @@ impl Context {
         .await
     }
 
+    /// Waits until `QUEUE.dead` has `count` messages, and returns them.
+    pub async fn dead_letters(&self, count: usize) -> Result<Vec<PeekedMessage>, Failure> {
+        let queue = format!("{}.dead", self.queue);
+        let polling = async {
+            loop {
+                match self.client.peek(&queue, MessageState::Unspecified, PageRequest::default()).await {
+                    Ok(page) if page.items.len() >= count => return page.items,
+                    Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        };
+        tokio::time::timeout(TIMEOUT, polling).await.map_err(|_| format!("never {count} dead letters").into())
+    }
+
+    /// Runs another scenario of this runner in a child process, which must succeed. Returns its process id
+    /// and its standard error.
+    pub async fn child(&self, scenario: &str, variables: &[(&str, &str)]) -> Result<(u32, String), Failure> {
+        let mut command = tokio::process::Command::new(std::env::current_exe()?);
+        // The first occurrence of a flag counts.
+        command.args(["--scenario", scenario]).args(std::env::args().skip(1)).envs(variables.iter().copied());
+        let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let id = child.id().ok_or("the child has no id")?;
+        let output = tokio::time::timeout(2 * TIMEOUT, child.wait_with_output()).await??;
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        expect(output.status.success(), "the child failed", &printed)?;
+        Ok((id, printed))
+    }
+
     /// Waits until the queue has `count` consumers.
     pub async fn consumers(&self, count: u64) -> Outcome {
         self.until(&format!("{count} consumers"), |stats| stats.consumers == count).await
@@ -118,4 +147,9 @@ pub async fn take(subscription: &mut Subscription, count: usize) -> Result<Vec<D
 #[expect(clippy::needless_pass_by_value, reason = "it reads like assert_eq")]
 pub fn expect_eq<T: PartialEq + std::fmt::Debug>(what: &str, actual: T, expected: T) -> Outcome {
     if actual == expected { Ok(()) } else { Err(format!("{what} is {actual:?}, not {expected:?}").into()) }
+}
+
+/// Like `assert!`, but returns an error that shows `evidence`.
+pub fn expect(condition: bool, problem: &str, evidence: &dyn std::fmt::Debug) -> Outcome {
+    if condition { Ok(()) } else { Err(format!("{problem}: {evidence:?}").into()) }
 }

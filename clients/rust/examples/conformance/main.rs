@@ -7,11 +7,15 @@
 mod bodies;
 mod consuming;
 mod context;
+mod documented;
+mod endings;
 mod errors;
 mod failover;
+mod helpers;
 mod host;
 mod leases;
 mod outage;
+mod testing;
 mod working;
 
 use std::process::ExitCode;
@@ -52,6 +56,14 @@ async fn main() -> ExitCode {
         "work" => working::work(&context).await,
         "scripted" => working::scripted(&context).await,
         "auto" => failover::auto(&context).await,
+        "endings" => endings::endings(&context).await,
+        "failure-report" => endings::failure_report(&context).await,
+        "failure-report-child" => endings::fail_twice(&context).await,
+        "helpers" => helpers::helpers(&context).await,
+        "testing" => testing::testing(&context).await,
+        "testing-child" => testing::throw_away_server().await,
+        "exit" => endings::exit(&context).await,
+        "exit-child" => return endings::publish_without_closing(&context).await,
         other => Err(format!("no scenario {other}").into()),
     };
     context.client.close().await;

@@ -93,7 +93,7 @@ async fn a_message_is_settled_by_what_its_handler_returns() {
                 receipt.clone(),
                 request.delay.map(|it| it.seconds),
                 request.dead_letter,
-                request.reason.clone(),
+                request.reason.lines().next().unwrap_or_default().to_owned(),
             ));
         }
         call.respond(Ok(NackResponse::default()));
@@ -108,7 +108,7 @@ async fn a_message_is_settled_by_what_its_handler_returns() {
             nack("r2", None, false, "no luck"),
             nack("r3", None, true, "it is empty"),
             nack("r4", Some(5), false, "busy"),
-            nack("r5", None, false, "the handler panicked: a mistake"),
+            nack("r5", None, false, "panic: a mistake"),
             nack("r6", Some(7), false, ""),
         ]
     );

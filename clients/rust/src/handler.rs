@@ -1,0 +1,144 @@
+//! Runs a handler and its middleware on one delivery, and settles the message by the result. Workers and the
+//! `testing` module share this code.
+//!
+//! Invariants:
+//! - A message is acked only after the outermost middleware has returned `Ok` without having been cancelled.
+//! - A panic in any layer reaches the layer around it as a [`Panic`](crate::Panic) error.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+
+use crate::failure::{Failure, HandlerError};
+use crate::settle::Disposition;
+use crate::{Delivery, panic, spans};
+
+type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
+type Layer = Arc<dyn Fn(Delivery, Next) -> HandlerFuture + Send + Sync>;
+
+/// What a middleware wraps: the middleware after it, and finally the handler. See
+/// [`Work::middleware`](crate::Work::middleware).
+#[derive(Clone)]
+pub struct Next(Arc<dyn Fn(Delivery) -> HandlerFuture + Send + Sync>);
+
+/// The middleware of a worker, outermost first.
+#[derive(Clone, Default)]
+pub(crate) struct Middleware(Vec<Layer>);
+
+impl Middleware {
+    pub(crate) fn push<F, T, E>(&mut self, middleware: F)
+    where
+        F: Fn(Delivery, Next) -> T + Send + Sync + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        self.0.push(Arc::new(move |delivery, next| erase(middleware(delivery, next))));
+    }
+
+    pub(crate) fn around(self, handler: Next) -> Next {
+        let wrap = |next: Next, layer: Layer| Next(Arc::new(move |delivery| layer(delivery, next.clone())));
+        self.0.into_iter().rev().fold(handler, wrap)
+    }
+}
+
+/// The block drops `future` within its last poll, so a panic in `Drop` is caught like any other.
+fn erase<E: Into<HandlerError>>(
+    future: impl Future<Output = Result<(), E>> + Send + 'static,
+) -> HandlerFuture {
+    async move { future.await.map_err(Into::into) }.boxed()
+}
+
+impl Next {
+    pub(crate) fn handler<F, T, E>(handler: F) -> Self
+    where
+        F: Fn(Delivery) -> T + Send + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        // Spares the handler from being `Sync`. The lock is held only until it has returned its future.
+        let handler = Mutex::new(handler);
+        Self(Arc::new(move |delivery| {
+            erase(handler.lock().unwrap_or_else(PoisonError::into_inner)(delivery))
+        }))
+    }
+
+    /// Runs the remaining middleware and the handler.
+    ///
+    /// # Errors
+    /// Their error, or a [`Panic`](crate::Panic).
+    pub fn run(self, delivery: Delivery) -> impl Future<Output = Result<(), HandlerError>> + Send + 'static {
+        // A handler may panic before it even returns a future.
+        let started = panic::catch(|| (self.0)(delivery));
+        async move {
+            let caught = match async { panic::catch_future(started?).await }.await {
+                Ok(result) => return result,
+                Err(caught) => caught,
+            };
+            Err(caught.resolve().await.into())
+        }
+    }
+
+    /// Starts the handler. The returned future completes it, and settles the message according to the result.
+    pub(crate) fn handle(
+        &self,
+        delivery: Delivery,
+        shutdown: &CancellationToken,
+    ) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let (handle, source) = (Arc::clone(delivery.handle()), delivery.source().clone());
+        let last_attempt = delivery.last_attempt();
+        let shutdown = shutdown.clone();
+        let span = spans::start_process(source.queue(), &handle.trace);
+        let handler = span.enter(|| self.clone().run(delivery));
+        async move {
+            // If this future is dropped, notify the tasks that the handler has spawned.
+            let cancel_on_drop = handle.lost.clone().drop_guard();
+            // The handler is polled first, so that one which has finished just before the deadline is acked.
+            let outcome = tokio::select! {
+                biased;
+                result = span.instrument(handler) => Some(result),
+                () = handle.lost.cancelled() => None,
+                () = shutdown.cancelled() => None,
+            };
+            let disposition = match outcome {
+                Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
+                Some(Err(error)) if !handle.lost.is_cancelled() && !shutdown.is_cancelled() => {
+                    let Failure { nack, report } = Failure::of(error);
+                    if !nack.snooze {
+                        span.fail("handler", &report.summary());
+                        let consequence = match (handle.is_settled(), nack.dead_letter || last_attempt) {
+                            (true, _) => "but it had already settled the message",
+                            (false, true) => "so the message will not be retried",
+                            (false, false) => "so the message will be redelivered",
+                        };
+                        let text = format!("the handler failed, {consequence}: {}", report.full());
+                        handle.warn(source.queue(), &text);
+                    }
+                    Disposition::Nack(nack)
+                }
+                // A cancelled handler may have returned unfinished, so its result settles nothing.
+                _ => {
+                    let (kind, cause) = if shutdown.is_cancelled() {
+                        ("handler", "the worker shut down before it finished")
+                    } else {
+                        ("lease_lost", "the lease was lost")
+                    };
+                    span.fail(kind, &cause);
+                    return handle.warn(source.queue(), &format!("{cause}, so the handler was cancelled"));
+                }
+            };
+            cancel_on_drop.disarm();
+            span.finish();
+            if !handle.is_settled() {
+                span.enter(|| source.settle_later(disposition, handle));
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Next {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Next").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,185 @@
+//! [`Report`]: the text of a handler's failure, for the log and for the nack.
+//!
+//! The first line is `Type: message: cause: cause`. A stack follows if the failure has one: that of a panic,
+//! or the backtrace that `anyhow` records if `RUST_BACKTRACE` is set. The nack gets the application's frames,
+//! innermost first, because the server keeps only its first 1 KiB. The log gets everything.
+
+use std::error::Error as StdError;
+
+use crate::failure::{Action, causes};
+use crate::{Panic, Permanent, RetryAfter};
+
+/// How much of a message goes into a nack if causes or frames have to fit behind it, in bytes.
+const MESSAGE_BYTES_MAX: usize = 512;
+
+/// The prefixes of frames that say nothing about the application.
+const RUNTIME_FRAMES: [&str; 9] = [
+    "std::",
+    "core::",
+    "alloc::",
+    "anyhow::",
+    "futures_util::",
+    "tokio::",
+    "bbq_client::",
+    "__rust",
+    "rust_begin_unwind",
+];
+
+/// The description of one failure.
+pub(crate) struct Report {
+    /// The messages of the error and its causes, each on one line. The first begins with the error's type.
+    messages: Vec<String>,
+    location: Option<String>,
+    backtrace: String,
+}
+
+impl Report {
+    /// Describes `error`. This runs the application's `Display` and `Debug`, so it may panic.
+    pub(crate) fn of(error: &(dyn StdError + 'static)) -> Self {
+        let mut messages: Vec<String> = Vec::new();
+        for cause in causes(error).filter(|cause| !cause.is::<Action>()) {
+            let message = cause.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" ");
+            // Many errors repeat their cause in their own message.
+            if !messages.iter().any(|earlier| earlier.contains(&message)) {
+                messages.push(message);
+            }
+        }
+        let debug = format!("{error:?}");
+        if let Some(first) = messages.first_mut() {
+            match type_name(error, &debug) {
+                name if first.is_empty() => name.unwrap_or("an error without a message").clone_into(first),
+                Some(name) if !first.starts_with(name) => *first = format!("{name}: {first}"),
+                Some(_) | None => {}
+            }
+        }
+        let panic = causes(error).find_map(<dyn StdError>::downcast_ref::<Panic>);
+        let recorded = || debug.rsplit_once("Stack backtrace:\n").map(|(_, backtrace)| backtrace);
+        Self {
+            messages,
+            location: panic.and_then(Panic::location).map(str::to_owned),
+            backtrace: panic.map(Panic::backtrace).or_else(recorded).unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// The report of an error that [`Report::of`] cannot describe.
+    pub(crate) fn unprintable() -> Self {
+        let message = "the handler's error panicked while it was formatted".to_owned();
+        Self { messages: vec![message], location: None, backtrace: String::new() }
+    }
+
+    /// The first line.
+    pub(crate) fn summary(&self) -> String {
+        self.messages.join(": ")
+    }
+
+    /// The text for the log.
+    pub(crate) fn full(&self) -> String {
+        let location = self.location.as_ref().map(|location| format!("\n  at {location}"));
+        let text = format!("{}{}\n{}", self.summary(), location.unwrap_or_default(), self.backtrace);
+        text.trim_end().to_owned()
+    }
+
+    /// The reason of the nack.
+    pub(crate) fn reason(&self) -> String {
+        let frames = self.location.iter().cloned().chain(application_frames(&self.backtrace));
+        let trace: String = frames.map(|frame| format!("\n  at {frame}")).collect();
+        match &self.messages[..] {
+            [message] if trace.is_empty() => message.clone(),
+            messages => {
+                let line = messages.iter().map(|message| cut(message)).collect::<Vec<_>>().join(": ");
+                if trace.is_empty() { line } else { format!("{}{trace}", cut(&line)) }
+            }
+        }
+    }
+}
+
+fn cut(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
+}
+
+/// The error's type. A boxed error has forgotten it, but a derived `Debug` begins with the name of the struct
+/// or variant. Strings have none, and neither do the wrappers that only choose the nack.
+fn type_name<'a>(error: &(dyn StdError + 'static), debug: &'a str) -> Option<&'a str> {
+    if error.is::<Permanent>() || error.is::<RetryAfter>() || error.is::<Panic>() {
+        return None;
+    }
+    if error.is::<std::io::Error>() {
+        return Some("io::Error");
+    }
+    let end = debug.find(|character: char| !character.is_alphanumeric()).unwrap_or(debug.len());
+    let (name, rest) = debug.split_at(end);
+    let is_derived = rest.is_empty() || rest.starts_with('(') || rest.starts_with(" {");
+    (is_derived && name.starts_with(char::is_uppercase)).then_some(name)
+}
+
+/// The application's frames in a printed `Backtrace`, each as `FUNCTION (FILE:LINE:COLUMN)`.
+fn application_frames(backtrace: &str) -> Vec<String> {
+    let mut frames: Vec<(&str, Option<&str>)> = Vec::new();
+    for line in backtrace.lines().map(str::trim) {
+        if let (Some(place), Some(frame)) = (line.strip_prefix("at "), frames.last_mut()) {
+            frame.1 = Some(place);
+        } else if let Some((_number, function)) = line.split_once(": ") {
+            frames.push((function, None));
+        }
+    }
+    let is_runtime = |(function, place): &(&str, Option<&str>)| {
+        let function = function.trim_start_matches('<');
+        RUNTIME_FRAMES.iter().any(|prefix| function.starts_with(prefix))
+            || place.is_some_and(|place| place.starts_with("/rustc/"))
+    };
+    frames
+        .into_iter()
+        .skip_while(is_runtime)
+        // Below this frame are only the worker and the executor.
+        .take_while(|(function, _)| !function.starts_with("bbq_client::panic::"))
+        .filter(|frame| !is_runtime(frame))
+        .map(|(function, place)| {
+            let function = function.trim_end_matches("::{{closure}}");
+            place.map_or_else(|| function.to_owned(), |place| format!("{function} ({place})"))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::HandlerError;
+
+    fn reason(error: impl Into<HandlerError>) -> String {
+        Report::of(error.into().as_ref()).reason()
+    }
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    struct Import(String, #[source] std::num::ParseIntError);
+
+    #[test]
+    fn the_first_line_has_the_type_the_message_and_the_causes() {
+        let cause = || "x".parse::<u8>().unwrap_err();
+        assert_eq!(reason("no\n  luck"), "no luck");
+        assert_eq!(reason(""), "an error without a message");
+        assert_eq!(reason(std::io::Error::other("full")), "io::Error: full");
+        assert_eq!(reason(Import("row 7".into(), cause())), "Import: row 7: invalid digit found in string");
+        let long = reason(Import("ä".repeat(2000), cause()));
+        assert!(long.len() < 1024 && long.ends_with("ä: invalid digit found in string"), "{long}");
+    }
+
+    #[test]
+    fn the_nack_has_only_the_frames_of_the_application() {
+        let backtrace = "   0: bbq_client::panic::install_hook::{{closure}}
+             at ./src/panic.rs:1:1
+   1: core::panicking::panic_fmt
+   2: shop::price
+             at ./src/shop.rs:7:5
+   3: <F as core::future::IntoFuture>::into_future
+             at /rustc/1/library/core/src/future.rs:2:2
+   4: shop::order::{{closure}}
+   5: bbq_client::panic::catch
+   6: shop::main";
+        let (messages, location) = (vec!["x".repeat(600)], Some("src/shop.rs:7:5".to_owned()));
+        let report = Report { messages, location, backtrace: backtrace.to_owned() };
+        let trace = "\n  at src/shop.rs:7:5\n  at shop::price (./src/shop.rs:7:5)\n  at shop::order";
+        assert_eq!(report.reason(), "x".repeat(512) + trace);
+        assert!(report.full().starts_with(&"x".repeat(600)) && report.full().ends_with(backtrace));
+    }
+}
