@@ -80,7 +80,7 @@ fn renew_stream(state: &mut State, batch: &mut Batch, stream: LeaseOwnerId) -> u
     let (mut next_timer, mut examined) = (None::<Timestamp>, 0);
     for (lease_ref, lease) in state.engine().stream_leases(queue, stream).take(LEASES_MAX) {
         examined += 1;
-        if !may_be_in_transit(lease, transfer_time) {
+        if was_extended(lease) || lease.granted_at.after(transfer_time) <= lease.deadline.max(batch.now) {
             continue;
         }
         let mut deadline = lease.deadline;
@@ -102,8 +102,7 @@ fn renew_stream(state: &mut State, batch: &mut Batch, stream: LeaseOwnerId) -> u
     examined
 }
 
-/// Whether the worker has not extended the lease, and the lease ends before a transfer of `transfer_time`.
-fn may_be_in_transit(lease: &Lease, transfer_time: Duration) -> bool {
-    let length = lease.deadline.since(lease.granted_at);
-    length < transfer_time && length.0.checked_rem(lease.duration.0) == Some(0)
+/// Whether the worker has extended the lease, which shows that it has the message.
+fn was_extended(lease: &Lease) -> bool {
+    lease.deadline.since(lease.granted_at).0.checked_rem(lease.duration.0) != Some(0)
 }
