@@ -163,12 +163,19 @@ impl Replica {
     /// Applies and appends an entry from the Raft log. An empty payload is a new leader's no-op entry (§8).
     ///
     /// # Errors
-    /// If the payload cannot be decoded, or the state hash file cannot be written.
+    /// If the payload cannot be decoded, its time is before the engine's, or the state hash file cannot be
+    /// written.
     pub fn apply_and_append(&mut self, id: LogId, payload: &Bytes) -> io::Result<()> {
         let builder = if payload.is_empty() {
             EntryBuilder::new(self.engine.record().now)
         } else {
             let entry = ReplayEntry::decode(id, payload)?;
+            let now = self.engine.record().now;
+            if entry.now < now && !entry.commands.is_empty() {
+                let problem =
+                    format!("its time is {} before that of the previous entry", now.since(entry.now));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            }
             self.apply(entry);
             EntryBuilder::from_payload(payload)
         };
@@ -307,5 +314,32 @@ impl HashLog {
         engine.digest(&mut hasher);
         let line = format!("{index} {:016x}\n", hasher.finish());
         self.0.write_all(line.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_store::{Opened, StoreOptions};
+    use bbq_types::Command;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_that_cannot_be_applied_is_refused_and_not_appended() {
+        let directory = tempfile::tempdir().unwrap();
+        let Opened { journal, store, snapshot, replay, .. } =
+            bbq_store::open(directory.path(), &StoreOptions::default()).unwrap();
+        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None).unwrap();
+        let entry_at = |now| {
+            let mut entry = EntryBuilder::new(Timestamp(now));
+            entry.push(&Command::Prune { limit: 1 });
+            Bytes::copy_from_slice(entry.payload())
+        };
+        let first = LogId { term: 1, index: 1 };
+        replica.apply_and_append(first, &entry_at(1000)).unwrap();
+        for payload in [entry_at(999), Bytes::from_static(&[0xff; 3])] {
+            let error = replica.apply_and_append(LogId { index: 2, ..first }, &payload).unwrap_err();
+            assert_eq!((error.kind(), replica.last_id()), (io::ErrorKind::InvalidData, first));
+        }
     }
 }
