@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, anyhow};
+use bbq_client::Profile;
 use clap::Args;
 use http::Uri;
 use tokio::process::Command;
@@ -35,28 +36,30 @@ pub(super) struct WebArgs {
 impl WebArgs {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let (path, profile) = load_profile(global.profile.as_deref())?;
-        let page_url = match fs::read_to_string(path.with_file_name(WEB_URL_FILE)) {
-            Ok(page_url) => page_url.trim().to_owned(),
-            // The server writes the URL file next to the profile. If the file is missing, the profile was
-            // probably copied from elsewhere.
-            Err(_) => guess_address(&profile.url).ok_or_else(|| {
-                anyhow!(
-                    "cannot determine the web page's address from {}; open the page in a browser and log in \
-                     with the token",
-                    path.display()
-                )
-            })?,
-        };
+        // The server writes the URL file next to its profile. It is wrong if `BBQ_URL` names another server.
+        let is_for_this_server =
+            |path: &&Path| Profile::load(path).is_ok_and(|saved| saved.url == profile.url);
+        let url_file =
+            path.as_deref().filter(is_for_this_server).map(|path| path.with_file_name(WEB_URL_FILE));
+        let known_url =
+            url_file.and_then(|file| fs::read_to_string(file).ok()).map(|url| url.trim().to_owned());
+        let page_url = known_url.clone().or_else(|| guess_address(&profile.url)).ok_or_else(|| {
+            anyhow!(
+                "cannot determine the web page's address from {}; open the page in a browser and log in \
+                 with the token",
+                profile.url
+            )
+        })?;
         let token = profile.token_file.map(std::fs::read_to_string).transpose()?.or(profile.token);
         // Never send the token to a guessed address without TLS: another program could be listening there.
-        let token =
-            token.filter(|_| page_url.starts_with("https:") || path.with_file_name(WEB_URL_FILE).exists());
+        let token = token.filter(|_| page_url.starts_with("https:") || known_url.is_some());
         let address =
             token.map_or_else(|| page_url.clone(), |token| format!("{page_url}/#token={}", token.trim()));
         Output::new(global)
             .print_result(&address, &json_object([("address", address.as_str().into())]).into())?;
         let has_browser = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-        if !self.no_open && (has_browser || cfg!(target_os = "macos")) {
+        // Without a profile there is no private directory for the redirect file.
+        if let Some(path) = path.filter(|_| !self.no_open && (has_browser || cfg!(target_os = "macos"))) {
             // Not fatal, because the address has been printed.
             if let Err(error) = open_in_browser(&path.with_file_name(REDIRECT_FILE), &address).await {
                 super::print_stderr(format_args!("cannot open a browser: {error}"));

@@ -16,6 +16,7 @@ use tokio::process::{Child, Command};
 
 use super::super::GlobalArgs;
 use super::{BenchDurability, TargetArgs};
+use crate::cli::connection::load_profile;
 
 pub(super) struct BenchServer {
     profile: Profile,
