@@ -61,9 +61,8 @@ class Network:
     async def getaddrinfo(self, host: str, port: int) -> list[Any]:
         if host not in self.names:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [
-            (socket.AF_INET6 if ":" in ip else socket.AF_INET, 0, 0, "", (ip, port)) for ip in self.names[host]
-        ]
+        ips = self.names[host]
+        return [(socket.AF_INET6 if ":" in ip else socket.AF_INET, 0, 0, "", (ip, port)) for ip in ips]
 
 
 class FakeConnection(Connection):
@@ -89,7 +88,8 @@ class FakeConnection(Connection):
 
     def _state(self) -> State:
         states = self.network.states
-        return "silent" if self.is_cut else states.get((self.host, self.PROTOCOL), states.get(self.host, "up"))
+        state = states.get((self.host, self.PROTOCOL), states.get(self.host, "up"))
+        return "silent" if self.is_cut else state
 
     def respond(self, stream_id: int, *messages: Message, status: int | None = 0) -> None:
         """Sends headers and messages, and then the status unless it is None."""
@@ -141,7 +141,8 @@ def simulated(test: Callable[[Network], Coroutine[Any, Any, None]]) -> Callable[
             return type(real.__name__, (FakeConnection,), {"network": network, **constants})
 
         with (
-            mock.patch.multiple(_dial, Http2=fake(Http2), Http3=fake(Http3), _getaddrinfo=network.getaddrinfo),
+            mock.patch.multiple(_dial, Http2=fake(Http2), Http3=fake(Http3)),
+            mock.patch.object(_dial, "_getaddrinfo", network.getaddrinfo),
             asyncio.Runner(loop_factory=VirtualLoop) as runner,
         ):
             errors: list[object] = []

@@ -79,6 +79,15 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.refused: dict[str, proto.ReceiptFailureReason] = {}
         # The method and `traceparent` header of each traced call.
         self.traceparents: list[tuple[str, str]] = []
+        # If set, every other token is refused and recorded.
+        self.token: str | None = None
+        self.tokens_refused: list[str] = []
+
+    async def _authenticate(self, context: Any) -> None:
+        token = dict(context.invocation_metadata()).get("authorization", "").removeprefix("Bearer ")
+        if self.token not in (None, token):
+            self.tokens_refused.append(token)
+            await reject(context, StatusError(Code.UNAUTHENTICATED, "BAD_TOKEN"))
 
     def service(self, details: Any) -> Any:
         """Dispatches a call to the method of this class with the RPC's name."""
@@ -91,6 +100,7 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         streams = name == "subscribe"
 
         async def unary(request: Any, context: Any) -> Any:
+            await self._authenticate(context)
             headers = dict(context.invocation_metadata())
             if "traceparent" in headers:
                 self.traceparents.append((details.method.rpartition("/")[2], headers["traceparent"]))
@@ -100,6 +110,7 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                 await reject(context, error)
 
         async def streaming(request: Any, context: Any) -> AsyncIterator[Any]:
+            await self._authenticate(context)
             await context.send_initial_metadata(())
             try:
                 async for response in handler(request):

@@ -272,7 +272,8 @@ class OverHttp3(IsolatedAsyncioTestCase):
         await self.until(lambda: server.requests)
         # The server still hears the client.
         server.transmit = lambda: None  # type: ignore[method-assign]
-        with mock.patch.object(_connection, "SILENCE_MAX", 0.3), self.assertRaisesRegex(Unavailable, "silent"):
+        self.enterContext(mock.patch.object(_connection, "SILENCE_MAX", 0.3))
+        with self.assertRaisesRegex(Unavailable, "silent"):
             await asyncio.wait_for(calling, TIMEOUT)
         self.assertFalse(self.http3.closed.is_set(), "the socket lingers")
         self.assertFalse(self.http3._quic.is_closing())

@@ -17,17 +17,18 @@ from aioquic.asyncio.server import serve
 from aioquic.h3.connection import H3_ALPN
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.tls import AlertBadCertificate
-from bbq_client import AsyncClient, ConnectFailed, Profile, ProfileError
+from bbq_client import AsyncClient, ConnectFailed, DeadlineExceeded, Profile, ProfileError, Unauthenticated
 from bbq_client._channel import Channel
 from bbq_client._credentials import Credentials
 from grpc import aio
 from test_channel import certificate
-from fake_server import SERVER_OPTIONS, TIMEOUT
+from fake_server import SERVER_OPTIONS, TIMEOUT, ClientTest, Code, StatusError, next_delivery
 
 
 class Rotation(IsolatedAsyncioTestCase):
     def setUp(self) -> None:
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.unknown_names: list[bytes] = []
 
     def write(self, name: str, text: str) -> str:
         (self.directory / name).write_text(text)
@@ -49,6 +50,8 @@ class Rotation(IsolatedAsyncioTestCase):
         async def receive(request: bytes, context: Any) -> bytes:
             self.authorization = dict(context.invocation_metadata()).get("authorization")
             self.peer, self.name = context.peer(), context.auth_context()["x509_common_name"]
+            if self.name == self.unknown_names:
+                await context.abort(Code.UNAUTHENTICATED, "no token matches the client certificate")
             return b""
 
         methods = {"Receive": grpc.unary_unary_rpc_method_handler(receive)}
@@ -105,6 +108,15 @@ class Rotation(IsolatedAsyncioTestCase):
             while self.name != [b"new"]:
                 await client.receive("q")
         self.assertIsNone(self.authorization)
+
+    async def test_a_refused_identity_is_retried_on_a_connection_with_the_renewed_certificate(self) -> None:
+        profile = replace(self.renew("old"), url=await self.serve(), transport="http2")
+        async with asyncio.timeout(TIMEOUT), AsyncClient.connect(profile) as client:
+            await client.receive("q")
+            self.unknown_names = [b"old"]
+            self.renew("new")
+            await client.receive("q")
+        self.assertEqual(self.name, [b"new"])
 
     async def test_a_new_http3_connection_trusts_the_renewed_authority(self) -> None:
         configuration = QuicConfiguration(is_client=False, alpn_protocols=H3_ALPN)
@@ -163,3 +175,55 @@ class Rotation(IsolatedAsyncioTestCase):
             with self.assertRaisesRegex(ConnectFailed, "`client_certificate`") as raised:
                 await connection.send("/any", b"").single_message()
             self.assertTrue(raised.exception.is_unprocessed)
+
+
+class LateRenewal(ClientTest):
+    """The server refuses a token until its file is replaced."""
+
+    async def asyncSetUp(self) -> None:
+        await super().asyncSetUp()
+        self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
+        self.file.write_text("first")
+        self.server.token = "first"
+
+    async def connect(self, **credential: Any) -> AsyncClient:
+        return await self.enterAsyncContext(AsyncClient.connect(replace(self.profile, **credential)))
+
+    async def test_a_subscription_and_a_call_wait_for_the_file(self) -> None:
+        client = await self.connect(token_file=str(self.file))
+        subscription = client.subscribe("q")
+        await self.until(lambda: subscription._is_open)
+        self.server.token = "second"
+        self.file.unlink()
+        with self.assertLogs("bbq_client", "WARNING") as logs:
+            self.server.outgoing.put_nowait(StatusError(Code.UNAUTHENTICATED, "BAD_TOKEN"))
+            publishing = asyncio.create_task(client.publish("q", "a"))
+            await self.until(lambda: self.server.tokens_refused.count("first") >= 3)
+            self.file.write_text("sec")
+            await self.until(lambda: "sec" in self.server.tokens_refused)
+        self.assertIn("renewed", logs.output[0])
+        self.file.write_text("second")
+        await asyncio.wait_for(publishing, TIMEOUT)
+        self.server.deliver("a")
+        await next_delivery(subscription)
+        await subscription.close()
+
+    async def test_a_call_waits_only_until_its_deadline(self) -> None:
+        client = await self.connect(token_file=str(self.file))
+        await client.publish("q", "a")
+        self.server.token = "second"
+        with self.assertRaises((Unauthenticated, DeadlineExceeded)):
+            await asyncio.wait_for(client.with_deadline(0.2).publish("q", "a"), TIMEOUT)
+
+    async def test_a_literal_token_and_one_that_never_worked_fail_at_once(self) -> None:
+        literal, unproven = await self.connect(token="first"), await self.connect(token_file=str(self.file))
+        await literal.publish("q", "a")
+        self.server.token = "second"
+        for client in (literal, unproven):
+            with self.assertRaises(Unauthenticated):
+                await client.publish("q", "a")
+            with self.assertRaises(Unauthenticated):
+                await next_delivery(client.subscribe("q"))
+            self.assertEqual(len(self.server.tokens_refused), 2)
+            await client.close()
+            self.server.tokens_refused.clear()

@@ -122,7 +122,8 @@ class Response:
     def _report_move(self) -> None:
         if self._should_move and self._on_move is not None:
             self._should_move = False
-            self._on_move()
+            # After the reader has taken the messages that have arrived.
+            asyncio.get_running_loop().call_soon(self._on_move)
 
     def end(self, error: BbqError | None = None) -> None:
         """Ends the response with `error`, or else with the status in its trailers."""
