@@ -58,9 +58,10 @@ TARGETS ?=
 KEEP ?=
 # A server to test, such as that of `make release`. The long runs then need no release build of their own.
 BINARY ?=
+RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
+.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -143,6 +144,13 @@ instructions: ## Count the instructions of one publish, lease and ack (callgrind
 
 bench: ## Measure the release build
 	cargo bench --locked --workspace
+
+bench-network: $(if $(BINARY),,build) ## Compare HTTP/3 and HTTP/2 on links with delay and loss, and write docs/network.svg; needs root
+	@$(NOTED) BBQ_BINARY=$(abspath $(RELEASE_BINARY)) BBQ_NETWORK_CHART=$(CURDIR)/docs/network.svg \
+		cargo test --locked --workspace --test suite -- --nocapture bench_network::
+
+bench-idle: $(if $(BINARY),,build) ## Measure the server's CPU time for 10,000 idle HTTP/3 workers, without and with leases
+	$(abspath $(RELEASE_BINARY)) bench idle
 
 bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` beside other queues and write docs/benchmarks.md; needs Debian's packages of them
 	$(STEP) 'peers: servers' benches/peers/install $(PEERS_NATS)

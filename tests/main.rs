@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod bench_network;
 mod clients;
 mod cluster;
 mod corpora;

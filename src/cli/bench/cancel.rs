@@ -15,7 +15,7 @@ use super::super::GlobalArgs;
 use super::super::argument::integer;
 use super::super::output::Output;
 use super::TargetArgs;
-use super::report::{Report, latency_histogram};
+use super::report::{Report, latency_histogram, micros};
 use super::target::BenchServer;
 
 /// How long to wait for a delivery before the message counts as lost.
@@ -108,8 +108,4 @@ impl Cancel {
         }
         Ok(deliveries)
     }
-}
-
-fn micros(elapsed: Duration) -> u64 {
-    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1)
 }

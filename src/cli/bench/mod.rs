@@ -5,6 +5,8 @@
 
 mod backlog;
 mod cancel;
+mod idle;
+mod mixed;
 mod report;
 mod target;
 mod workload;
@@ -34,6 +36,10 @@ enum BenchCommand {
     Cancel(cancel::Cancel),
     /// Fill a queue, restart the server, drain the queue
     Backlog(backlog::Backlog),
+    /// Measure small publishes beside large uploads on the same connection
+    Mixed(mixed::Mixed),
+    /// Measure the server's CPU time for idle workers, without and with a lease
+    Idle(idle::Idle),
 }
 
 /// The server to measure.
@@ -60,6 +66,8 @@ impl Bench {
             None => self.workload.run(&self.target_args, global, &mut output).await,
             Some(BenchCommand::Cancel(cancel)) => cancel.run(global, &mut output).await,
             Some(BenchCommand::Backlog(backlog)) => backlog.run(global, &mut output).await,
+            Some(BenchCommand::Mixed(mixed)) => mixed.run(global, &mut output).await,
+            Some(BenchCommand::Idle(idle)) => idle.run(global, &mut output).await,
         }
     }
 }

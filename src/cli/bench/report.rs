@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hdrhistogram::Histogram;
@@ -22,6 +23,11 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 /// Returns a histogram of latencies in microseconds.
 pub(super) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MAX_US, SIGNIFICANT_DIGITS).expect("the bounds are valid constants")
+}
+
+/// A latency as a value of such a histogram.
+pub(super) fn micros(elapsed: Duration) -> u64 {
+    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
 /// The results of a run, as ordered text rows and as a JSON object.

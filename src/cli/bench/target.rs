@@ -29,13 +29,25 @@ struct SpawnedServer {
     child: Child,
     directory: TempDir,
     operations_address: String,
+    /// The `key=value` settings that it was started with.
+    settings: Vec<String>,
 }
 
 impl BenchServer {
     pub(super) async fn open(target_args: &TargetArgs, global: &GlobalArgs) -> Result<Self> {
+        Self::open_with(target_args, global, Vec::new()).await
+    }
+
+    /// Like [`Self::open`]. A spawned server gets these `key=value` settings.
+    pub(super) async fn open_with(
+        target_args: &TargetArgs,
+        global: &GlobalArgs,
+        settings: Vec<String>,
+    ) -> Result<Self> {
         let (spawned, mut profile) = if target_args.spawn {
             let spawned = SpawnedServer::start(
                 tempfile::tempdir().context("cannot create a temporary data directory")?,
+                settings,
             )
             .await?;
             let profile = Profile::load(spawned.profile_path())?;
@@ -96,7 +108,7 @@ impl BenchServer {
             bail!("only a spawned server can be restarted; use --spawn");
         };
         spawned.stop(signal).await?;
-        let spawned = SpawnedServer::start(spawned.directory).await?;
+        let spawned = SpawnedServer::start(spawned.directory, spawned.settings).await?;
         self.profile.url = Profile::load(spawned.profile_path())?.url;
         self.spawned = Some(spawned);
         Ok(())
@@ -112,7 +124,7 @@ impl BenchServer {
 }
 
 impl SpawnedServer {
-    async fn start(directory: TempDir) -> Result<Self> {
+    async fn start(directory: TempDir, settings: Vec<String>) -> Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of this executable")?;
         let mut child = Command::new(program)
             .args([
@@ -126,6 +138,7 @@ impl SpawnedServer {
             ])
             .arg("--data-dir")
             .arg(directory.path().join("data"))
+            .args(settings.iter().map(|setting| format!("--set={setting}")))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -143,7 +156,7 @@ impl SpawnedServer {
             }
         }
         let operations_address = operations_address.context("the server did not start")?;
-        Ok(Self { child, directory, operations_address })
+        Ok(Self { child, directory, operations_address, settings })
     }
 
     fn data_dir(&self) -> PathBuf {
