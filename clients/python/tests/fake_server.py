@@ -133,7 +133,7 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         if self.on_transact:
             await self.on_transact(request)
         self.settled += [("transact", receipt) for ack in request.acks for receipt in ack.receipts]
-        return proto.TransactResponse()
+        return proto.TransactResponse(publishes=[proto.PublishResponse() for _ in request.publishes])
 
     async def subscribe(self, request: proto.SubscribeRequest) -> AsyncIterator[proto.SubscribeResponse]:
         self.subscribed.append(request)

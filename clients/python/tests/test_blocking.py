@@ -7,7 +7,7 @@ import threading
 from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
-from bbq_client._threads import run_in
+from bbq_client._threads import Bridge
 from fake_server import TIMEOUT, Code, StatusError, FakeServer, start_server
 
 
@@ -16,12 +16,12 @@ class Blocking(TestCase):
         self.server = FakeServer()
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
-        listening, profile = run_in(self.loop, start_server(self.server))
+        listening, profile = Bridge(self.loop).run(start_server(self.server))
         self.client = Client.connect(profile)
 
         def stop() -> None:
             self.client.close()
-            run_in(self.loop, listening.stop(None))
+            Bridge(self.loop).run(listening.stop(None))
             self.loop.call_soon_threadsafe(self.loop.stop)
 
         self.addCleanup(stop)
@@ -68,7 +68,7 @@ class Blocking(TestCase):
         with self.client.subscribe("q") as subscription:
             delivery = next(subscription)
             proceed = threading.Event()
-            self.client._loop.call_soon_threadsafe(proceed.wait, TIMEOUT)
+            self.client._thread.call_soon(proceed.wait, TIMEOUT)
             delivery.ack_later()
             is_settled = delivery.is_settled
             proceed.set()
@@ -133,13 +133,13 @@ class Blocking(TestCase):
             finally:
                 cancelled.set()
 
-        def interrupt() -> None:
+        def interrupt(timeout: float | None) -> None:
             self.assertTrue(started.wait(TIMEOUT))
             raise KeyboardInterrupt
 
-        with mock.patch("bbq_client._threads.SimpleQueue") as queue, self.assertRaises(KeyboardInterrupt):
+        with mock.patch("bbq_client._native.SimpleQueue") as queue, self.assertRaises(KeyboardInterrupt):
             queue.return_value.get = interrupt
-            run_in(self.loop, forever())
+            Bridge(self.loop).run(forever())
         self.assertTrue(cancelled.wait(TIMEOUT))
 
     def test_a_blocking_call_on_the_clients_loop_raises(self) -> None:

@@ -26,7 +26,7 @@ class AsyncioClient(ClientTest):
         self.server.deliver("a")
         working = asyncio.create_task(self.client.work("q", handler))
         await self.until(lambda: working.done() or self.is_settled())
-        await asyncio.gather(*(worker.stop_and_wait() for worker in self.client._workers))
+        await asyncio.gather(*(worker.stop_and_wait() for worker in self.client._state.workers))
         await working
         await self.until(lambda: self.server.streams == 0)
         return self.server.settled

@@ -126,7 +126,7 @@ class Coalescing(ClientTest):
         await asyncio.gather(*(self.client.publish("q", str(index)) for index in range(1000)))
         self.assertEqual(sum(len(call.messages) for call in self.server.published), 1000)
         self.assertLess(len(self.server.published), 10)
-        self.assertEqual(self.client._coalescers, {}, "an idle coalescer is removed")
+        self.assertEqual(self.client._state.coalescers, {}, "an idle coalescer is removed")
 
     async def test_messages_that_fit_are_stored_when_others_do_not(self) -> None:
         capacity = 10

@@ -180,13 +180,11 @@ class Outcomes(ClientTest):
         await self.client.close()
         with self.assertRaises(Closed):
             await publishing
-        for call in (
-            self.client.publish("q", "x"),
-            self.client.ack("q", ["a"]),
-            anext(self.client.subscribe("q")),
-        ):
+        for call in (self.client.publish("q", "x"), self.client.ack("q", ["a"])):
             with self.assertRaises(Closed):
                 await call
+        with self.assertRaises(Closed):
+            self.client.subscribe("q")
         await self.client.close()
 
     async def test_a_cancelled_task_can_still_make_calls(self) -> None:

@@ -129,7 +129,7 @@ class Closing(ClientTest):
                 with self.assertRaises(ValueError):
                     await consume(client)
             self.assertEqual(self.server.settled_at_leave, [("ack", "a"), ("nack", "b")])
-            self.assertEqual(self.server.nacks[-1].reason, "ValueError: poison")
+            self.assertRegex(self.server.nacks[-1].reason, r"^ValueError: poison\n  File .*, in fail\n")
 
     async def test_a_cancellation_nacks_nothing(self) -> None:
         self.server.deliver("a")

@@ -11,9 +11,9 @@ from bbq_client.settings import RetryBackoff, Settings, differing, to_wire
 from fake_server import ClientTest, next_delivery
 
 INVALID_MESSAGES: list[tuple[Any, str]] = [
-    (None, "got None.*json.dumps"),
-    (7, "got int.*json.dumps"),
-    ({"order_id": 7}, "got dict.*json.dumps"),
+    (None, "got None.*Message.json"),
+    (7, "got int.*Message.json"),
+    ({"order_id": 7}, "got dict.*Message.json"),
     ([1, 2], "got list"),
     (Message(None), "body must be str or bytes, got None"),  # type: ignore[arg-type]
     (Message(7), "body must be str or bytes, got int"),  # type: ignore[arg-type]
@@ -36,7 +36,8 @@ class Validation(ClientTest):
         ways: list[Any] = [
             lambda message: self.client.publish("q", message),
             lambda message: self.client.publish_all("q", ["valid", message]),
-            lambda message: self.client.publish_to_topic("t", "k", [message]),
+            lambda message: self.client.publish_to_topic("t", "k", message),
+            lambda message: self.client.publish_all_to_topic("t", "k", [message]),
             self.client.publisher("q").publish,
             lambda message: job.ack_and_publish("q", message),
             lambda message: job.ack_and_publish_to_topic("t", "k", message),

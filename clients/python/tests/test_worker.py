@@ -19,7 +19,7 @@ class Workers(ClientTest):
         return asyncio.create_task(self.client.work("q", handler, concurrency=concurrency, grace=grace))
 
     async def stop(self, working: asyncio.Task[None]) -> None:
-        (worker,) = self.client._workers
+        (worker,) = self.client._state.workers
         await asyncio.wait_for(worker.stop_and_wait(), TIMEOUT)
         await working
 
@@ -48,15 +48,13 @@ class Workers(ClientTest):
         self.assertIn(("transact", "both"), self.server.settled)
         self.assertEqual(len(self.server.settled), 7, "each is settled once")
         nacks = {nack.receipts[0]: nack for nack in self.server.nacks}
-        self.assertEqual(
-            (nacks["permanent"].dead_letter, nacks["permanent"].reason), (True, "no such picture")
-        )
+        self.assertTrue(nacks["permanent"].dead_letter)
+        self.assertRegex(nacks["permanent"].reason, r"^Permanent: no such picture\n  File .*, in handler$")
         self.assertEqual((nacks["later"].dead_letter, nacks["later"].delay.seconds), (False, 7))
         self.assertEqual((nacks["zzz"].snooze, nacks["zzz"].delay.seconds), (True, 5))
         self.assertEqual(nacks["self"].delay.seconds, 60)
         self.assertFalse(nacks["error"].HasField("delay"), "the queue's backoff")
-        self.assertTrue(1000 < len(nacks["error"].reason.encode()) <= 1024)
-        self.assertTrue(nacks["error"].reason.endswith("ж"))
+        self.assertRegex(nacks["error"].reason, r"^ValueError: ж{256}\n  File .*, in handler$")
         self.assertEqual(len([line for line in logs.output if "failed at attempt 1" in line]), 3)
         (failure,) = (line for line in logs.output if "ValueError" in line)
         self.assertRegex(failure, "(?s)Traceback.*in handler")

@@ -5,6 +5,8 @@ HTTP/3, and falls back to HTTP/2 where UDP is blocked. All durations are in seco
 """
 
 from . import proto
+from ._failures import RetryAfter, Snooze
+from ._handling import Handler, Middleware
 from .blocking import Client, Publisher, Subscription
 from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
@@ -15,7 +17,6 @@ from .profile import Profile
 from .publisher import AsyncPublisher
 from .settings import RetryBackoff
 from .subscription import AsyncSubscription
-from .worker import Permanent, RetryAfter, Snooze
 
 __all__ = [
     "DEADLINE",
@@ -25,9 +26,10 @@ __all__ = [
     "AsyncSubscription",
     "Client",
     "Delivery",
+    "Handler",
     "Message",
+    "Middleware",
     "Nack",
-    "Permanent",
     "Profile",
     "Published",
     "Publisher",

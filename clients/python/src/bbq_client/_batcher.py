@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
-from .errors import Closed
+from .errors import LoopStopped
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -42,8 +42,8 @@ class Batcher(Generic[Item, Result]):
         self._tasks: set[asyncio.Task[None]] = set()
         # Items are numbered in order. These count the items that were put and that have left `_waiting`.
         self._enqueued = self._dequeued = 0
-        # The number of the first item of each running call.
-        self._in_flight: set[int] = set()
+        # The futures of each running call, by the number of its first item.
+        self._in_flight: dict[int, list[asyncio.Future[Result]]] = {}
         # Set and replaced whenever a call completes.
         self._completed = asyncio.Event()
 
@@ -53,7 +53,8 @@ class Batcher(Generic[Item, Result]):
         self._waiting.append((item, size, future))
         self._enqueued += 1
         if len(self._tasks) < self._calls_max:
-            self._tasks.add(asyncio.create_task(self._run()))
+            self._tasks.add(task := self._loop.create_task(self._run()))
+            task.add_done_callback(self._on_done)
         return future
 
     async def flushed(self) -> None:
@@ -63,29 +64,32 @@ class Batcher(Generic[Item, Result]):
             await self._completed.wait()
 
     async def _run(self) -> None:
-        futures: list[asyncio.Future[Result]] = []
-        try:
-            while self._waiting:
-                first = self._dequeued
-                items, futures = self._next_batch()
-                self._in_flight.add(first)
-                try:
-                    results = await self._call(items) if items else []
-                except Exception as error:
-                    results = [error] * len(items)
-                self._resolve(first, futures, results)
-        except asyncio.CancelledError:
+        while self._waiting:
+            first = self._dequeued
+            items, futures = self._next_batch()
+            self._in_flight[first] = futures
+            try:
+                results = await self._call(items) if items else []
+            except Exception as error:
+                results = [error] * len(items)
+            self._resolve(first, futures, results)
+        self._remove(asyncio.current_task())
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        """Fails all items after a cancellation, which may come before the task has started."""
+        if task.cancelled():
+            futures = [future for batch in self._in_flight.values() for future in batch]
             futures += [future for _, _, future in self._waiting]
             self._waiting.clear()
             self._dequeued = self._enqueued
             self._in_flight.clear()
-            self._resolve(0, futures, [Closed("the event loop stopped during the call")] * len(futures))
-            raise
-        finally:
-            if (task := asyncio.current_task()) is not None:
-                self._tasks.discard(task)
-            if self._on_idle and not self._tasks:
-                self._on_idle()
+            self._resolve(0, futures, [LoopStopped("the event loop stopped during the call")] * len(futures))
+            self._remove(task)
+
+    def _remove(self, task: asyncio.Task[None] | None) -> None:
+        self._tasks.discard(task)
+        if self._on_idle and not self._tasks:
+            self._on_idle()
 
     def _next_batch(self) -> tuple[list[Item], list[asyncio.Future[Result]]]:
         items: list[Item] = []
@@ -115,6 +119,6 @@ class Batcher(Generic[Item, Result]):
                 future.exception()
             else:
                 future.set_result(result)
-        self._in_flight.discard(first)
+        self._in_flight.pop(first, None)
         completed, self._completed = self._completed, asyncio.Event()
         completed.set()

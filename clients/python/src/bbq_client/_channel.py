@@ -15,6 +15,7 @@ import random
 from contextlib import suppress
 from dataclasses import replace
 
+from . import _process
 from ._connection import FAST_PING_INTERVAL, PING_INTERVAL, Connection
 from ._credentials import Credentials
 from ._dial import dial, discard
@@ -36,7 +37,7 @@ class Channel:
     """A client's connection: to one of the nodes, over HTTP/3 or HTTP/2."""
 
     def __init__(self, profile: Profile) -> None:
-        self._profile = profile
+        self._profile, self._process = profile, _process.current()
         self.credentials = Credentials(profile)
         # Why the latest round failed; None while connected.
         self.connect_error: BbqError | None = None
@@ -60,8 +61,8 @@ class Channel:
 
     @property
     def closed(self) -> bool:
-        """Whether the client was closed."""
-        return self._closing.is_set()
+        """Whether the client was closed. In a forked child, the parent's channel never connects again."""
+        return self._closing.is_set() or self._process.is_inherited
 
     async def connect(self) -> Connection:
         """Returns the current connection. Without one, waits until a round succeeds or fails.

@@ -10,18 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
 from typing import Any
 
+from . import _process
 from ._connection import Address, Connection
 from ._credentials import Certificates
 from ._http2 import Http2
 from ._http3 import Http3
+from ._native import original
+from ._threads import in_thread
 from .errors import BbqError, connect_error
 from .profile import Profile
 
@@ -112,20 +113,11 @@ async def resolve(node: Profile) -> list[Address]:
     return [address for group in zip_longest(*families.values()) for address in group if address]
 
 
-def _getaddrinfo(host: str, port: int) -> asyncio.Future[Sequence[Any]]:
+def _getaddrinfo(host: str, port: int) -> asyncio.Future[Any]:
     """Not on the loop's executor: a hung resolver would fill it, and it refuses work during exit."""
-    result: Future[Sequence[Any]] = Future()
-    result.set_running_or_notify_cancel()
 
-    def look_up() -> None:
-        try:
-            result.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        except Exception as error:
-            result.set_exception(error)
+    def look_up() -> Any:
+        with _process.current().delaying_forks():
+            return original("socket", "getaddrinfo")(host, port, type=socket.SOCK_STREAM)
 
-    try:
-        threading.Thread(target=look_up, name="bbq-resolver", daemon=True).start()
-    except RuntimeError:
-        # Since Python 3.12, no thread can start during exit.
-        look_up()
-    return asyncio.wrap_future(result)
+    return in_thread(asyncio.get_running_loop(), look_up)

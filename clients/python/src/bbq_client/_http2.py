@@ -28,6 +28,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 from hpack.hpack import Encoder, encode_integer
 
+from . import _process
 from ._connection import LARGE, UNREAD_MAX, Address, Connection, Headers, describe
 from ._credentials import Certificates
 from .errors import BbqError, Unavailable, client_certificate_error, server_certificate_error
@@ -162,9 +163,8 @@ class Http2(Connection, asyncio.Protocol):
     async def _open(self, address: Address) -> None:
         if self.node.secure:
             self._tls = _Tls(self.certificates.context, self.node.host.partition("%")[0])
-        tcp, started = socket.socket(address.family, socket.SOCK_STREAM), self._loop.time()
+        tcp, started = _process.current().new_socket(address.family, socket.SOCK_STREAM), self._loop.time()
         try:
-            tcp.setblocking(False)
             tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with suppress(AttributeError, OSError):
                 tcp.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_NOTSENT_LOWAT"), UNSENT_MAX)

@@ -21,6 +21,7 @@ from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.events import ConnectionTerminated, HandshakeCompleted, StreamReset
 
+from . import _process
 from ._connection import LARGE, SILENCE_MAX, UNREAD_MAX, Address, Connection, Headers, describe
 from ._credentials import Certificates
 from .errors import client_certificate_error, server_certificate_error
@@ -95,9 +96,8 @@ class Http3(Connection, asyncio.DatagramProtocol):
 
     async def _open(self, address: Address) -> None:
         # Left unconnected, so that the socket survives a change of network.
-        self._udp = socket.socket(address.family, socket.SOCK_DGRAM)
+        self._udp = _process.current().new_socket(address.family, socket.SOCK_DGRAM)
         try:
-            self._udp.setblocking(False)
             self._udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CONNECTION_WINDOW)
             self._udp.bind(("", 0))
         except OSError:

@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from . import _tracing, proto
+from . import _process, _tracing, proto
 from ._batcher import Batcher
 from ._rpc import Call, Deadline, Rpc
 from .errors import BbqError, Closed, DeadlineExceeded, Internal, ReceiptError
@@ -32,17 +32,19 @@ SHARED_BYTES_MAX = 16 * 1024
 
 # A receipt, its nack (None for an ack), and its trace context.
 Settlement = tuple[str, Nack | None, Any]
-# A receipt, its publish, and a future: True if the shared call committed, False to retry separately.
-Member = tuple[str, proto.PublishRequest, asyncio.Future[bool]]
+# A receipt, its publish, and a future: the response if the shared call committed, None to retry separately.
+Member = tuple[str, proto.PublishRequest, asyncio.Future[proto.PublishResponse | None]]
 
 
 class QueueStub:
     """Makes calls with one deadline, in seconds. Copies share the connection and the batches."""
 
     def __init__(self, rpc: Rpc, deadline: float) -> None:
-        self.rpc, self.deadline = rpc, deadline
+        self.rpc, self.deadline, self.process = rpc, deadline, _process.current()
         # Only queues with pending settlements have an entry.
         self._settlers: dict[str, Batcher[Settlement, None]] = {}
+        # The settlements without a response, by queue and receipt. They outlive a cancelled batcher.
+        self.unsettled: dict[tuple[str, str], Nack | None] = {}
         self._transactions = Transactions(rpc)
 
     def with_deadline(self, seconds: float) -> QueueStub:
@@ -63,8 +65,10 @@ class QueueStub:
         request = proto.PublishRequest(queue=queue, messages=messages)
         return [Published(result.sequence, result.duplicate) for result in await self.publish(request)]
 
-    async def ack_and_publish(self, queue: str, receipt: str, publish: proto.PublishRequest) -> None:
-        await self._transactions.commit(queue, receipt, publish, self.deadline)
+    async def ack_and_publish(
+        self, queue: str, receipt: str, publish: proto.PublishRequest
+    ) -> Sequence[proto.PublishResult]:
+        return (await self._transactions.commit(queue, receipt, publish, self.deadline)).results
 
     def ack(self, queue: str, receipts: Sequence[str]) -> Awaitable[list[ReceiptError]]:
         return self._in_chunks(receipts, lambda chunk: proto.AckRequest(queue=queue, receipts=chunk))
@@ -114,7 +118,21 @@ class QueueStub:
                 calls_max=CALLS_MAX,
                 on_idle=lambda: self._settlers.pop(queue),
             )
+        self.unsettled[queue, receipt] = nack
         return settler.put((receipt, nack, trace))
+
+    async def settled(self) -> None:
+        """Waits for the pending settlements."""
+        for settler in list(self._settlers.values()):
+            await settler.flushed()
+
+    async def resettle(self, other: QueueStub) -> None:
+        """Sends the settlements that have no response through `other`. Repeating one is harmless."""
+        sent = {key: other.settle(*key, nack) for key, nack in self.unsettled.items()}
+        await other.settled()
+        for key, settlement in sent.items():
+            if isinstance(settlement.exception(), ReceiptError | None):
+                self.unsettled.pop(key, None)
 
     async def wait_for_settlement(self, settlement: asyncio.Future[None]) -> None:
         """Waits until the deadline, without cancelling the settlement."""
@@ -157,6 +175,8 @@ class QueueStub:
         # `gather` costs a task and three loop iterations, so skip it for a single call.
         outcomes = [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)
         failed = dict(zip(groups, outcomes, strict=True))
+        for receipt, _, _ in batch:
+            self.unsettled.pop((queue, receipt), None)
         return [failed[nack].get(receipt) for receipt, nack, _ in batch]
 
 
@@ -186,7 +206,9 @@ class Transactions:
         # The event loop holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def commit(self, queue: str, receipt: str, publish: proto.PublishRequest, deadline: float) -> None:
+    async def commit(
+        self, queue: str, receipt: str, publish: proto.PublishRequest, deadline: float
+    ) -> proto.PublishResponse:
         """Acks and publishes atomically. `receipt` is empty for a message of an at-most-once queue."""
         loop = asyncio.get_running_loop()
         end = Deadline.after(deadline)
@@ -195,16 +217,17 @@ class Transactions:
             key = queue, publish.queue, publish.topic, deadline, end.is_absolute
             if key not in self._pending:
                 loop.call_soon(self._send, key, queue, end)
-            committed: asyncio.Future[bool] = loop.create_future()
+            committed: asyncio.Future[proto.PublishResponse | None] = loop.create_future()
             self._pending.setdefault(key, []).append((receipt, publish, committed))
-            if await committed:
-                return
-        await Call(self._rpc, _request(queue, [receipt] if receipt else [], [publish]), end).run()
+            if (response := await committed) is not None:
+                return response
+        request = _request(queue, [receipt] if receipt else [], [publish])
+        return _responses(request, await Call(self._rpc, request, end).run())[0]
 
     def _send(self, key: object, queue: str, end: Deadline) -> None:
         members = self._pending.pop(key)
         if len(members) == 1:
-            _resolve(members, False)
+            _resolve(members, None)
             return
         for start in range(0, len(members), SHARED_MAX):
             task = asyncio.create_task(self._commit_shared(queue, members[start : start + SHARED_MAX], end))
@@ -223,14 +246,15 @@ class Transactions:
             queue, [receipt for receipt, _, _ in members], [publish for _, publish, _ in members]
         )
         try:
-            await SharedCall(self._rpc, request, end).run()
+            responses = _responses(request, await SharedCall(self._rpc, request, end).run())
         except Exception as error:
-            _resolve(members, False if isinstance(error, BbqError) and error.is_unprocessed else error)
+            _resolve(members, None if isinstance(error, BbqError) and error.is_unprocessed else error)
         except asyncio.CancelledError:
             _resolve(members, Closed("the event loop stopped during the call"))
             raise
         else:
-            _resolve(members, True)
+            for member, response in zip(members, responses, strict=True):
+                _resolve([member], response)
 
 
 def _request(queue: str, receipts: list[str], publishes: list[proto.PublishRequest]) -> proto.TransactRequest:
@@ -238,7 +262,15 @@ def _request(queue: str, receipts: list[str], publishes: list[proto.PublishReque
     return proto.TransactRequest(acks=acks, publishes=publishes, transaction_id=secrets.token_hex(16))
 
 
-def _resolve(members: list[Member], outcome: bool | Exception) -> None:
+def _responses(
+    request: proto.TransactRequest, response: proto.TransactResponse
+) -> Sequence[proto.PublishResponse]:
+    if len(response.publishes) != len(request.publishes):
+        raise Internal("the transaction's response does not have one result per publish")
+    return response.publishes
+
+
+def _resolve(members: list[Member], outcome: proto.PublishResponse | Exception | None) -> None:
     for _, _, committed in members:
         if committed.done():
             continue

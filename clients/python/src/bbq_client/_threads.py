@@ -1,76 +1,236 @@
-"""Bridges between blocking code and the event loop.
+"""Bridges between blocking code and an event loop.
 
-`run_in` calls into the loop from another thread, `HandlerThreads` calls blocking handlers from the loop,
-and `stopped_by_signals` routes SIGTERM and SIGINT to the running workers.
+`Bridge` calls into a loop from another thread, `LoopThread` runs the loop of a blocking client, and
+`HandlerThreads` calls blocking handlers from a loop.
+
+Invariant: a call into a loop that has stopped, or that belongs to a parent process, raises Closed. It never
+hangs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import signal
+import logging
+import select
+import selectors
 import threading
-from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError
-from contextlib import contextmanager, suppress
+from _queue import Empty, SimpleQueue
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
-from queue import SimpleQueue
-from types import FrameType
 from typing import Any, TypeVar
 
+from . import _native, _process
+from ._native import Hub, Waiter
+from .errors import Closed, LoopStopped
+
 Result = TypeVar("Result")
+# Takes the result of a function and the exception that it raised; one of them is None.
+OnDone = Callable[[Any, BaseException | None], object]
+
+_log = logging.getLogger("bbq_client")
+# Seconds that the remaining tasks of a stopping loop get to clean up.
+CANCEL_TIMEOUT = 1.0
 
 
-def run_in(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Runs a coroutine on another thread's loop and waits for it. An interrupt cancels the coroutine."""
-    # Cheaper than `run_coroutine_threadsafe`, which chains two futures. It runs twice per message.
-    finished: SimpleQueue[asyncio.Task[Result]] = SimpleQueue()
-    task: asyncio.Task[Result]
+class Bridge:
+    """Lets other threads and greenlets call into an event loop."""
 
-    def start() -> None:
-        nonlocal task
-        task = loop.create_task(coroutine)
-        task.add_done_callback(finished.put)
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop, self.process = loop, _process.current()
+        self._is_stopped = False
+        self._waiters: set[Waiter[Any]] = set()
 
-    try:
-        if asyncio._get_running_loop() is loop:
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the caller runs on the loop, and so must not wait for it."""
+        return asyncio._get_running_loop() is self.loop and not self.process.is_inherited
+
+    def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
+        if self.process.is_inherited:
+            raise inherited_error()
+        if not self._is_stopped:
+            with suppress(RuntimeError):
+                self.loop.call_soon_threadsafe(function, *arguments)
+                return
+        raise LoopStopped("the client is closed", unprocessed=True)
+
+    def start(
+        self, coroutine: Coroutine[Any, Any, Result], on_done: Callable[[asyncio.Task[Result]], object]
+    ) -> Callable[[], None]:
+        """Starts a task on the loop. Returns a function that cancels it."""
+        task: asyncio.Task[Result]
+
+        def start() -> None:
+            nonlocal task
+            task = self.loop.create_task(coroutine)
+            task.add_done_callback(on_done)
+
+        def cancel() -> None:
+            with suppress(Closed):
+                self.call_soon(lambda: task.cancel())
+
+        try:
+            self.call_soon(start)
+        except Closed:
+            coroutine.close()
+            raise
+        return cancel
+
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Runs a coroutine on the loop and waits for it. An interrupt cancels the coroutine."""
+        if self.is_on_loop:
+            coroutine.close()
             raise RuntimeError(
                 "this call would block the client's event loop; use another thread, or AsyncClient"
             )
-        loop.call_soon_threadsafe(start)
-    except BaseException:
-        coroutine.close()
-        raise
+        # Cheaper than `run_coroutine_threadsafe`, which chains two futures. It runs twice per message.
+        waiter: Waiter[asyncio.Task[Result] | None] = Waiter()
+        self._waiters.add(waiter)
+        try:
+            cancel = self.start(coroutine, waiter.wake)
+            try:
+                done = waiter.wait()
+            except BaseException:
+                cancel()
+                raise
+        finally:
+            self._waiters.discard(waiter)
+        if done is None or done.cancelled():
+            raise LoopStopped("the client was closed")
+        return done.result()
+
+
+def inherited_error() -> Closed:
+    return Closed("this belongs to the parent process; after a fork, only clients and publishers can be used")
+
+
+class NativeLoop(asyncio.SelectorEventLoop):
+    """An event loop that does not depend on gevent's hub, which never runs in the client's threads."""
+
+    def __init__(self) -> None:
+        selector: Any = selectors.SelectSelector()
+        if hasattr(select, "poll"):
+            # Unlike epoll, poll has no state in the kernel that a forked child would share.
+            selector = selectors.PollSelector()
+            selector._selector = _native.original("select", "poll")()
+        super().__init__(selector)
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
+        resolve = _native.original("socket", "getaddrinfo")
+        return await self.run_in_executor(None, partial(resolve, host, port, **options))
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
+        if executor is None and _native.is_patched():
+            return in_thread(self, partial(func, *args))
+        return super().run_in_executor(executor, func, *args)
+
+
+def in_thread(loop: asyncio.AbstractEventLoop, function: Callable[[], Result]) -> asyncio.Future[Result]:
+    """Calls `function` in a new thread. Also works under gevent, and while the interpreter exits."""
+    future: asyncio.Future[Result] = loop.create_future()
+
+    def on_done(result: Any, error: BaseException | None) -> None:
+        if future.done():
+            return
+        if error is None:
+            future.set_result(result)
+        else:
+            # A future refuses StopIteration.
+            future.set_exception(RuntimeError(repr(error)) if isinstance(error, StopIteration) else error)
+
+    call = partial(_call, Bridge(loop), function, on_done)
     try:
-        done = finished.get()
-    except BaseException:
-        # The loop may already be closed.
-        with suppress(RuntimeError):
-            loop.call_soon_threadsafe(lambda: task.cancel())
-        raise
-    if done.cancelled():
-        raise CancelledError
-    return done.result()
+        _native.start_thread(call)
+    except RuntimeError:
+        # Python 3.12 starts no threads while it exits.
+        call()
+    return future
+
+
+def _call(bridge: Bridge, function: Callable[[], object], on_done: OnDone) -> None:
+    """Calls `function` here, and then `on_done` on the loop."""
+    result, error = None, None
+    try:
+        result = function()
+    except BaseException as raised:
+        error = raised
+    with suppress(Closed):
+        bridge.call_soon(on_done, result, error)
+
+
+class LoopThread(Bridge):
+    """An event loop in a daemon thread."""
+
+    def __init__(self) -> None:
+        super().__init__(NativeLoop())
+        self._stopping: asyncio.Task[None] | None = None
+        _native.start_thread(self._serve)
+
+    def _serve(self) -> None:
+        # Async handlers run here, and must not be able to end the loop.
+        while self._stopping is None or not self._stopping.done():
+            try:
+                self.loop.run_forever()
+            except (SystemExit, KeyboardInterrupt) as error:
+                _log.warning("a task on the client's event loop raised %r; the loop goes on", error)
+        self._is_stopped = True
+        for waiter in list(self._waiters):
+            waiter.wake(None)
+
+    def stop(self, timeout: float | None = None) -> None:
+        """Cancels all tasks, and waits up to `timeout` seconds for the loop to end."""
+        waiter: Waiter[None] = Waiter()
+        self._waiters.add(waiter)
+        with suppress(Closed, Empty):
+            self.call_soon(self._stop)
+            waiter.wait(timeout)
+            with self.process.lock:
+                self.loop.close()
+
+    def _stop(self) -> None:
+        if self._stopping is None:
+            self._stopping = self.loop.create_task(_cancel_all())
+            self._stopping.add_done_callback(lambda task: self.loop.stop())
+
+
+async def _cancel_all() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT)
 
 
 class HandlerThreads:
-    """A thread pool for blocking handlers. Its threads are daemons, so a hung handler cannot block exit."""
+    """Runs blocking handlers: in greenlets of `hub` if there is one, else in a pool of threads.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._jobs: SimpleQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None] = SimpleQueue()
+    The threads are daemons, so a hung handler cannot block exit.
+    """
+
+    def __init__(self, bridge: Bridge, hub: Hub | None) -> None:
+        self.bridge, self._hub = bridge, hub
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._started = self._idle = 0
 
-    async def call(self, function: Callable[[Any], Any], argument: object) -> Any:
-        """Calls `function` in a thread, with the context variables of this task."""
-        future: asyncio.Future[Any] = self._loop.create_future()
-        self._jobs.put((partial(contextvars.copy_context().run, function, argument), future))
+    def start(self, function: Callable[[], object], on_done: OnDone) -> None:
+        """Calls `function` with the context variables of this task, and then `on_done` on the loop."""
+        function = partial(contextvars.copy_context().run, function)
+        if self._hub is not None:
+            return self._hub.spawn(_call, self.bridge, function, on_done)
         if self._idle:
             self._idle -= 1
         else:
-            self._started += 1
-            threading.Thread(target=self._serve, name=f"bbq-handler-{self._started}", daemon=True).start()
-        return await future
+            self._add_thread()
+        self._jobs.put(partial(_call, self.bridge, function, partial(self._on_done, on_done)))
+
+    def _add_thread(self) -> None:
+        if _native.is_patched():
+            _native.start_thread(self._serve)
+        else:
+            threading.Thread(target=self._serve, name=f"bbq-handler-{self._started + 1}", daemon=True).start()
+        self._started += 1
 
     def stop(self) -> None:
         """Lets each thread exit after its current job."""
@@ -79,60 +239,8 @@ class HandlerThreads:
 
     def _serve(self) -> None:
         while job := self._jobs.get():
-            function, future = job
-            result, error = None, None
-            try:
-                result = function()
-            except BaseException as raised:
-                error = raised
-            # The loop may already be closed.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._on_done, future, result, error)
+            job()
 
-    def _on_done(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    def _on_done(self, on_done: OnDone, result: Any, error: BaseException | None) -> None:
         self._idle += 1
-        if future.done():
-            return
-        if error is None:
-            future.set_result(result)
-        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
-            future.set_exception(error)
-        else:
-            future.set_exception(RuntimeError(f"the handler raised {error!r}"))
-
-
-_stop_callbacks: dict[int, Callable[[], object]] = {}
-_previous_handlers: dict[signal.Signals, Any] = {}
-
-
-@contextmanager
-def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
-    """Calls `stop` on SIGTERM or SIGINT; a second signal goes to the previous handler.
-
-    Has no effect outside the main thread, where Python cannot install signal handlers.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    if not _stop_callbacks:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            _previous_handlers[number] = signal.signal(number, _stop_all)
-    _stop_callbacks[id(stop)] = stop
-    try:
-        yield
-    finally:
-        del _stop_callbacks[id(stop)]
-        if not _stop_callbacks:
-            _restore()
-
-
-def _stop_all(number: int, frame: FrameType | None) -> None:
-    _restore()
-    for stop in list(_stop_callbacks.values()):
-        stop()
-
-
-def _restore() -> None:
-    while _previous_handlers:
-        number, handler = _previous_handlers.popitem()
-        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        on_done(result, error)

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from . import proto
+from ._failures import message_of
+from .errors import BbqError
 from .message import Published, Received
 
 try:
@@ -68,8 +70,9 @@ class Span:
         """Marks the span as failed without ending it."""
         if self.context is not None:
             span = trace.get_current_span(self.context)
-            span.set_attribute("error.type", getattr(error, "reason", None) or type(error).__qualname__)
-            span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
+            reason = error.reason if isinstance(error, BbqError) else None
+            span.set_attribute("error.type", reason or type(error).__qualname__)
+            span.set_status(trace.Status(trace.StatusCode.ERROR, message_of(error)))
 
     def end(self, error: BaseException | None = None) -> None:
         """Ends the span, as failed if there is an `error`."""

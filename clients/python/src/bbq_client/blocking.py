@@ -1,58 +1,57 @@
 """The blocking client, for programs without an event loop.
 
 It runs an `AsyncClient` on an event loop in a background thread, and each method waits for its async
-counterpart. The documentation of arguments and errors is in `AsyncClient`.
+counterpart. Each process that uses a client starts its own thread. The documentation of arguments and errors
+is in `AsyncClient`.
 """
 
 from __future__ import annotations
 
-import asyncio
-import atexit
 import copy
 import os
 import sys
-import threading
-from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
-from functools import partial
+from contextlib import suppress
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
-from . import _tracing, proto
+from . import _process, _tracing, proto
+from ._handling import Handler, Middleware
+from ._native import Hub, relay
 from ._schema import Request, StreamRequest
-from ._threads import run_in, stopped_by_signals
-from .client import DEADLINE, AsyncClient
+from ._signals import stopped_by_signals
+from ._threads import LoopThread, inherited_error
+from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
-from .errors import BbqError, Closed, ReceiptError
+from .errors import Closed, LoopStopped, ReceiptError
 from .message import Message, Nack, Published, Seconds, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher
+from .publisher import AsyncPublisher, Pipeline, closed_error
 from .settings import Settings
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
-from .worker import GRACE, Handler, Worker
+from .worker import GRACE, Worker
 
 Result = TypeVar("Result")
 Response = TypeVar("Response", bound=WireMessage)
 
 
 class Client:
-    """A thread-safe client whose calls block. Create it with `Client.connect()`; see `AsyncClient`."""
+    """A thread-safe client whose calls block. Create it with `Client.connect()`; see `AsyncClient`.
+
+    It can be used after a fork, and pickled for another process. Under gevent, a call blocks only its
+    greenlet.
+    """
 
     def __init__(
         self, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
     ) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="bbq-client", daemon=True)
-        self._thread.start()
-        self._closing = threading.Lock()
-        # A program may exit without `close`, and the loop must stop before the interpreter shuts down.
-        atexit.register(self._stop)
+        self._client = AsyncClient(profile if isinstance(profile, Profile) else Profile.find(profile))
         try:
-            self._client = self._run(_connect(profile, wait))
+            self._run(self._client._connect(wait))
         except BaseException:
-            self._stop()
+            self._stop(self._thread)
             raise
 
     @classmethod
@@ -65,11 +64,27 @@ class Client:
         """
         return cls(profile, wait=wait)
 
+    @property
+    def _thread(self) -> LoopThread:
+        """The thread of this process, started on first use."""
+        identity, process = self._client._identity, _process.current()
+        thread: LoopThread | None = process.threads.get(identity.id)
+        if thread is not None:
+            return thread
+        if identity.is_closed:
+            raise LoopStopped("the client is closed", unprocessed=True)
+        started = LoopThread()
+        if (thread := process.threads.setdefault(identity.id, started)) is not started:
+            started.stop()
+        return thread
+
     def _run(self, call: Coroutine[Any, Any, Result]) -> Result:
-        if not self._thread.is_alive():
+        try:
+            thread = self._thread
+        except Closed:
             call.close()
-            raise Closed("the client is closed", unprocessed=True)
-        return run_in(self._loop, call)
+            raise
+        return thread.run(call)
 
     def with_deadline(self, seconds: float) -> Client:
         """Returns a client that shares this connection and has another deadline for its calls."""
@@ -89,19 +104,22 @@ class Client:
         self._close(sys.exception())
 
     def _close(self, cause: BaseException | None) -> None:
-        with self._closing:
-            if self._thread.is_alive():
-                try:
-                    self._run(self._client._close(cause))
-                finally:
-                    self._stop()
+        identity = self._client._identity
+        thread: LoopThread | None = _process.current().threads.get(identity.id)
+        if thread is not None and thread.is_on_loop:
+            raise RuntimeError("`close` would block the client's event loop; call it from another thread")
+        identity.is_closed = True
+        if thread is not None:
+            try:
+                # Another thread may be closing it too.
+                with suppress(LoopStopped):
+                    thread.run(self._client._close(cause))
+            finally:
+                self._stop(thread)
 
-    def _stop(self) -> None:
-        atexit.unregister(self._stop)
-        if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(_cancel_all(), self._loop)
-            self._thread.join()
-            self._loop.close()
+    def _stop(self, thread: LoopThread) -> None:
+        thread.stop()
+        thread.process.threads.pop(self._client._identity.id, None)
 
     def __enter__(self) -> Client:
         return self
@@ -118,11 +136,13 @@ class Client:
         return self._iterate(self._client.stream(request))
 
     def _iterate(self, stream: AsyncIterator[Result]) -> Iterator[Result]:
+        thread = self._thread
         try:
-            while (response := self._run(_next(stream))) is not None:
+            while (response := thread.run(_next(stream))) is not None:
                 yield response
         finally:
-            self._run(stream.aclose())  # type: ignore[attr-defined]
+            with suppress(Closed):
+                thread.run(_close(stream))
 
     def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message, waits for the confirmation and returns its sequence number."""
@@ -133,32 +153,35 @@ class Client:
         return self._run(self._client.publish_all(queue, messages))
 
     def publish_to_topic(
+        self, topic: str, routing_key: str, message: Message | bytes | str
+    ) -> dict[str, int]:
+        """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
+        return self._run(self._client.publish_to_topic(topic, routing_key, message))
+
+    def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
     ) -> list[dict[str, int]]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
-        return self._run(self._client.publish_to_topic(topic, routing_key, messages))
+        return self._run(self._client.publish_all_to_topic(topic, routing_key, messages))
 
     def publisher(
         self,
         queue: str,
         *,
         call_messages_max: int = 1_000,
-        call_bytes_max: int = 1024 * 1024,
+        call_bytes_max: int = BYTES_MAX,
         calls_in_flight: int = 1,
         unconfirmed_max: int = 10_000,
     ) -> Publisher:
         """Creates a publisher that batches automatically. See `AsyncClient.publisher`."""
-
-        async def create() -> AsyncPublisher:
-            # The blocking `Publisher` enforces `unconfirmed_max` itself.
-            return self._client.publisher(
-                queue,
-                call_messages_max=call_messages_max,
-                call_bytes_max=call_bytes_max,
-                calls_in_flight=calls_in_flight,
-            )
-
-        return Publisher(self, self._run(create()), unconfirmed_max)
+        publisher = self._client.publisher(
+            queue,
+            call_messages_max=call_messages_max,
+            call_bytes_max=call_bytes_max,
+            calls_in_flight=calls_in_flight,
+            unconfirmed_max=unconfirmed_max,
+        )
+        return Publisher(self, publisher)
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> Subscription:
         """Returns an iterator over a queue's deliveries. End it with `close` or a `with` block."""
@@ -166,7 +189,8 @@ class Client:
         async def subscribe() -> AsyncSubscription:
             return self._client.subscribe(queue, **options)
 
-        return Subscription(self, self._run(subscribe()))
+        thread = self._thread
+        return Subscription(thread, thread.run(subscribe()))
 
     def work(
         self,
@@ -175,24 +199,26 @@ class Client:
         *,
         concurrency: int = 8,
         grace: float = GRACE,
+        middleware: Sequence[Middleware] = (),
         **options: Unpack[ConsumerOptions],
     ) -> None:
         """Calls `handler` for each message, in `concurrency` threads, until SIGTERM, SIGINT or `close`.
 
-        An async handler runs on the client's event loop and must not call this blocking client.
-        See `AsyncClient.work`.
+        Under gevent the threads are greenlets. An async handler runs on the client's event loop and must not
+        call this blocking client. See `AsyncClient.work`.
         """
-
-        worker = Worker(self._client.subscribe, queue, handler, concurrency, grace, options)
-        with stopped_by_signals(lambda: self._loop.call_soon_threadsafe(worker.stop)):
-            self._run(self._client._run(worker))
+        worker = Worker(self._client.subscribe, queue, handler, middleware, concurrency, grace, options)
+        thread = self._thread
+        with stopped_by_signals(lambda: thread.call_soon(worker.stop)):
+            thread.run(self._client._run(worker, thread, Hub.current()))
 
     def receive(
         self, queue: str, *, max_messages: int = 1, wait: Seconds = 0, lease: Seconds | None = None
     ) -> list[Delivery]:
         """Waits up to `wait` seconds for messages. Their leases are not extended automatically."""
-        received = self._run(self._client.receive(queue, max_messages=max_messages, wait=wait, lease=lease))
-        return [Delivery(delivery, self._loop) for delivery in received]
+        thread = self._thread
+        received = thread.run(self._client.receive(queue, max_messages=max_messages, wait=wait, lease=lease))
+        return [Delivery(delivery, thread) for delivery in received]
 
     def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
         """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
@@ -209,6 +235,18 @@ class Client:
     def ensure_queue(self, name: str, **settings: Unpack[Settings]) -> None:
         """Creates the queue, or updates those of the given settings that differ."""
         self._run(self._client.ensure_queue(name, **settings))
+
+    def create_topic(self, name: str) -> None:
+        """Creates a topic, unless it exists."""
+        self._run(self._client.create_topic(name))
+
+    def delete_topic(self, name: str) -> None:
+        """Deletes a topic and its bindings. Raises NotFound if it does not exist."""
+        self._run(self._client.delete_topic(name))
+
+    def list_topics(self) -> list[proto.Topic]:
+        """Returns all topics with their bindings, ordered by name."""
+        return self._run(self._client.list_topics())
 
     def create_binding(
         self, topic: str, queue: str, pattern: str = "", attributes: dict[str, str] | None = None
@@ -232,61 +270,49 @@ class Client:
 class Publisher:
     """Publishes to one queue in batches. Thread-safe. Create it with `Client.publisher`."""
 
-    def __init__(self, client: Client, publisher: AsyncPublisher, unconfirmed_max: int) -> None:
+    def __init__(self, client: Client, publisher: AsyncPublisher) -> None:
         self._client, self._publisher = client, publisher
-        self._permits = threading.BoundedSemaphore(max(unconfirmed_max, 1))
-        # Messages on their way to the event loop, which is woken once for many of them.
-        self._outbox: deque[tuple[proto.Message, Future[Published]]] = deque()
-        self._is_scheduled = self._closed = False
+        self._last: tuple[LoopThread, Pipeline] | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "_last": None}
+
+    def _pipeline(self) -> tuple[LoopThread, Pipeline]:
+        """The thread and the pipeline of this process."""
+
+        async def find() -> Pipeline:
+            return self._publisher._pipeline()
+
+        thread = self._client._thread
+        if self._last is None or self._last[0] is not thread:
+            self._last = thread, self._publisher._pipeline() if thread.is_on_loop else thread.run(find())
+        return self._last
 
     def publish(self, message: Message | bytes | str) -> Future[Published]:
         """Enqueues a message, blocking while `unconfirmed_max` are pending. Returns its confirmation."""
         wire = to_wire(message)
-        self._permits.acquire()
-        if self._closed or not self._client._thread.is_alive():
-            self._permits.release()
-            raise Closed("the publisher is closed; nothing was stored", unprocessed=True)
-        confirmed: Future[Published] = Future()
-        # Makes the future uncancellable, because the message is sent regardless.
-        confirmed.set_running_or_notify_cancel()
-        _tracing.send(self._publisher._queue, [wire]).end_with(confirmed)
-        self._outbox.append((wire, confirmed))
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._client._loop.call_soon_threadsafe(self._drain_outbox)
+        thread, pipeline = self._pipeline()
+        while pipeline.is_full:
+            thread.run(pipeline.wait_for_room())
+        if self._publisher._is_closed:
+            raise closed_error()
+        confirmed = _Confirmation(thread.process)
+        _tracing.send(pipeline.queue, [wire]).end_with(confirmed)
+        resolve = relay(confirmed._resolve)
+        if not pipeline.put_from_thread(wire, resolve):
+            resolve(error := closed_error())
+            raise error
         return confirmed
-
-    def _drain_outbox(self) -> None:
-        # Reset first, so that a message appended after the loop below schedules another run.
-        self._is_scheduled = False
-        while self._outbox:
-            wire, confirmed = self._outbox.popleft()
-            try:
-                self._publisher._put(wire).add_done_callback(partial(self._confirm, confirmed=confirmed))
-            except BbqError as error:
-                self._permits.release()
-                confirmed.set_exception(error)
-
-    def _confirm(self, outcome: asyncio.Future[Published], confirmed: Future[Published]) -> None:
-        self._permits.release()
-        if error := outcome.exception():
-            confirmed.set_exception(error)
-        else:
-            confirmed.set_result(outcome.result())
 
     def flush(self) -> None:
         """Waits for all enqueued messages, then raises the first error since the last flush."""
-
-        async def flush() -> None:
-            self._drain_outbox()
-            await self._publisher.flush()
-
-        self._client._run(flush())
+        self._client._run(self._publisher.flush())
 
     def close(self) -> None:
         """Stops accepting messages, and flushes. Closing the client also closes its publishers."""
-        self._closed = True
-        self.flush()
+        self._publisher._is_closed = True
+        with suppress(LoopStopped):
+            self._client._run(self._publisher.close())
 
     def __enter__(self) -> Publisher:
         return self
@@ -295,45 +321,68 @@ class Publisher:
         self.close()
 
 
+class _Confirmation(Future[Published]):
+    """The outcome of a message. It cannot be cancelled, because the message is sent regardless."""
+
+    def __init__(self, process: _process.Process) -> None:
+        super().__init__()
+        self._process = process
+        self.set_running_or_notify_cancel()
+
+    def _resolve(self, outcome: Published | BaseException) -> None:
+        if isinstance(outcome, BaseException):
+            self.set_exception(outcome)
+        else:
+            self.set_result(outcome)
+
+    def result(self, timeout: float | None = None) -> Published:
+        self._check_process()
+        return super().result(timeout)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self._check_process()
+        return super().exception(timeout)
+
+    def _check_process(self) -> None:
+        """A forked child would wait forever."""
+        if self._process.is_inherited and not self.done():
+            raise inherited_error()
+
+
 class Subscription:
     """An iterator over deliveries. Create it with `Client.subscribe`; see `AsyncSubscription`."""
 
-    def __init__(self, client: Client, subscription: AsyncSubscription) -> None:
-        self._client, self._subscription = client, subscription
+    def __init__(self, thread: LoopThread, subscription: AsyncSubscription) -> None:
+        self._thread, self._subscription = thread, subscription
 
     def __iter__(self) -> Iterator[Delivery]:
         return self
 
     def __next__(self) -> Delivery:
-        delivery = self._client._run(_next(self._subscription))
+        delivery = self._thread.run(_next(self._subscription))
         if delivery is None:
             raise StopIteration
-        return Delivery(delivery, self._client._loop)
+        return Delivery(delivery, self._thread)
 
     def close(self) -> None:
         """See `AsyncSubscription.close`."""
-        self._client._run(self._subscription._close(sys.exception()))
+        self._close(sys.exception())
+
+    def _close(self, cause: BaseException | None) -> None:
+        # It has ended with its client, or belongs to the parent process.
+        with suppress(Closed):
+            self._thread.run(self._subscription._close(cause))
 
     def __enter__(self) -> Subscription:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._client._run(self._subscription._close(error))
-
-
-async def _connect(profile: Profile | str | os.PathLike[str] | None, wait: float) -> AsyncClient:
-    return await AsyncClient.connect(profile, wait=wait)
+        self._close(error)
 
 
 async def _next(iterator: Any) -> Any:
     return await anext(iterator, None)
 
 
-async def _cancel_all() -> None:
-    """Cancels all tasks of the running loop, then stops the loop."""
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    if tasks:
-        await asyncio.wait(tasks, timeout=1)
-    asyncio.get_running_loop().stop()
+async def _close(iterator: Any) -> None:
+    await iterator.aclose()

@@ -1,7 +1,7 @@
 """The asyncio client: the entry point of the public API.
 
-It creates publishers, subscriptions and workers, and tracks them so that `close` can shut them down in
-order. They call the server through a `QueueStub` and never refer back to the client.
+It creates publishers, subscriptions and workers, which call the server through a `QueueStub`. A `LoopState`
+holds them and the connection, for each process and event loop that uses the client.
 """
 
 from __future__ import annotations
@@ -10,23 +10,28 @@ import asyncio
 import copy
 import os
 import sys
-import weakref
 from collections.abc import AsyncIterator, Generator, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
-from . import _tracing, proto, settings
+from . import _process, _tracing, proto, settings
+from ._handling import Handler, Middleware
+from ._native import Hub
 from ._rpc import Rpc, StallTimeout, Stream
 from ._schema import Request, StreamRequest
+from ._signals import stopped_by_signals
+from ._state import Identity, LoopState
 from ._stub import CALLS_MAX, ITEMS_MAX, QueueStub
+from ._threads import Bridge
 from .delivery import AsyncDelivery
-from .errors import AlreadyExists, ReceiptError
-from .message import Message, Nack, Published, Seconds, all_to_wire, duration, to_wire
+from .errors import AlreadyExists, Closed, ReceiptError
+from .message import Message, Nack, Published, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher, PublishCoalescer
+from .publisher import AsyncPublisher, Limits, Pipeline, PublishCoalescer
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
-from .worker import GRACE, Handler, Worker
+from .worker import GRACE, Worker
 
 Response = TypeVar("Response", bound=WireMessage)
 
@@ -44,17 +49,35 @@ class AsyncClient:
     An idempotent call that fails with a transient error is retried with backoff and jitter until its
     deadline. Publishing is idempotent, because the server deduplicates retries. A failed call raises a
     `BbqError`.
+
+    In a forked child, on another event loop or after pickling, the client opens a connection of its own. If
+    it is not closed, it is flushed for up to 10 s when its event loop ends or the process exits.
     """
 
     def __init__(self, profile: Profile) -> None:
-        self._rpc = Rpc(profile)
-        self._stub = QueueStub(self._rpc, DEADLINE)
+        """Creates a client that connects on first use."""
+        self._identity = Identity(profile)
+        self._deadline: float = DEADLINE
         self._consumer_name = ""
-        # Shared, like the connection, with the clients that are derived from this one.
-        self._coalescers: dict[str, PublishCoalescer] = {}
-        self._subscriptions: set[AsyncSubscription] = set()
-        self._workers: set[Worker] = set()
-        self._publishers: weakref.WeakSet[AsyncPublisher] = weakref.WeakSet()
+        self._last_stub: QueueStub | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "_last_stub": None}
+
+    @property
+    def _state(self) -> LoopState:
+        return LoopState.of(self._identity)
+
+    @property
+    def _rpc(self) -> Rpc:
+        return self._state.rpc
+
+    @property
+    def _stub(self) -> QueueStub:
+        shared, stub = self._state.stub, self._last_stub
+        if stub is None or stub.rpc is not shared.rpc:
+            stub = self._last_stub = shared.with_deadline(self._deadline)
+        return stub
 
     @classmethod
     def connect(
@@ -67,6 +90,14 @@ class AsyncClient:
         """
         return Connecting(profile, wait)
 
+    async def _connect(self, wait: float) -> None:
+        state = self._state
+        try:
+            await state.rpc.connect(wait)
+        except BaseException:
+            state.forget()
+            raise
+
     @property
     def deadline(self) -> float:
         """The seconds that a call may take, including retries.
@@ -74,16 +105,18 @@ class AsyncClient:
         Default: 30, not counting the time in which a large request or response is moving. A value that you
         set is absolute.
         """
-        return self._stub.deadline
+        return self._deadline
 
     @deadline.setter
     def deadline(self, seconds: float) -> None:
-        self._stub.deadline = seconds
+        self._deadline = seconds
+        if self._last_stub is not None:
+            self._last_stub.deadline = seconds
 
     def with_deadline(self, seconds: float) -> AsyncClient:
         """Returns a client that shares this connection and has another deadline for its calls."""
         client = copy.copy(self)
-        client._stub = self._stub.with_deadline(seconds)
+        client.deadline = seconds
         return client
 
     def with_consumer_name(self, name: str) -> AsyncClient:
@@ -93,7 +126,7 @@ class AsyncClient:
         return client
 
     async def close(self) -> None:
-        """Shuts down this client and all clients that share its connection.
+        """Shuts down this client and all clients that share its connection, in this process.
 
         Stops workers as SIGTERM does, closes subscriptions, and waits up to 2 s for settlements and 10 s for
         publishers. Later calls raise Closed. Raises the first error of a message pending in a publisher.
@@ -101,17 +134,16 @@ class AsyncClient:
         await self._close(sys.exception())
 
     async def _close(self, cause: BaseException | None) -> None:
-        await asyncio.gather(*(worker.stop_and_wait() for worker in self._workers))
-        publishing = [asyncio.ensure_future(publisher._drain()) for publisher in self._publishers]
-        leaving = [subscription._close(cause) for subscription in self._subscriptions]
-        await asyncio.gather(self._stub.flush_all_settlements(), *leaving)
-        if publishing:
-            await asyncio.wait(publishing, timeout=PUBLISHER_FLUSH_TIMEOUT)
-        await self._rpc.channel.close()
-        # Closing the channel has failed all messages that were still pending.
-        for outcome in await asyncio.gather(*publishing, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        self._identity.is_closed = True
+        own = None
+        for (client, loop), state in list(_process.current().states.items()):
+            if client == self._identity.id and loop is asyncio.get_running_loop():
+                own = state
+            elif client == self._identity.id and loop.is_running():
+                with suppress(Closed):
+                    Bridge(loop).start(state.close(None, PUBLISHER_FLUSH_TIMEOUT), lambda task: None)
+        if own is not None:
+            await own.close(cause, PUBLISHER_FLUSH_TIMEOUT)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -137,16 +169,16 @@ class AsyncClient:
 
         Concurrent publishes to the same queue share calls.
         """
-        wire = to_wire(message)
-        coalescer = self._coalescers.get(queue)
+        wire, state = to_wire(message), self._state
+        coalescer = state.coalescers.get(queue)
         if coalescer is None:
-            coalescer = self._coalescers[queue] = PublishCoalescer(
-                self._rpc,
+            coalescer = state.coalescers[queue] = PublishCoalescer(
+                state.rpc,
                 queue,
                 items_max=ITEMS_MAX,
                 bytes_max=BYTES_MAX,
                 calls_max=CALLS_MAX,
-                on_idle=lambda: self._coalescers.pop(queue),
+                on_idle=lambda: state.coalescers.pop(queue),
             )
         with _tracing.send(queue, [wire]) as span:
             sequence = (await coalescer.put(wire, self.deadline)).sequence
@@ -160,14 +192,19 @@ class AsyncClient:
             return await self._stub.publish_to_queue(queue, wires)
 
     async def publish_to_topic(
+        self, topic: str, routing_key: str, message: Message | bytes | str
+    ) -> dict[str, int]:
+        """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
+        return (await self.publish_all_to_topic(topic, routing_key, [message]))[0]
+
+    async def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
     ) -> list[dict[str, int]]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
         with _tracing.send(topic, wires, batch=True):
             request = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=wires)
-            results = await self._stub.publish(request)
-            return [{route.queue: route.sequence for route in result.routed} for result in results]
+            return routes(await self._stub.publish(request))
 
     def publisher(
         self,
@@ -186,17 +223,22 @@ class AsyncClient:
             calls_in_flight: More than 1 hides the round trip, but calls may overtake each other.
             unconfirmed_max: `publish` waits while this many messages are unconfirmed.
         """
-        publisher = AsyncPublisher(
-            self._stub, queue, call_messages_max, call_bytes_max, calls_in_flight, unconfirmed_max
-        )
-        self._publishers.add(publisher)
-        return publisher
+        limits = Limits(call_messages_max, call_bytes_max, calls_in_flight, unconfirmed_max)
+        return AsyncPublisher(self._pipeline_of, queue, limits)
+
+    def _pipeline_of(self, publisher: AsyncPublisher) -> Pipeline:
+        state = self._state
+        if publisher not in state.pipelines:
+            pipeline = Pipeline(self._stub, publisher._queue, publisher._limits, state.busy_pipelines)
+            state.pipelines[publisher] = pipeline
+        return state.pipelines[publisher]
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
         """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
         options["consumer_name"] = options.get("consumer_name") or self._consumer_name
-        subscription = AsyncSubscription(self._stub, queue, options, self._subscriptions.discard)
-        self._subscriptions.add(subscription)
+        subscriptions = self._state.subscriptions
+        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard)
+        subscriptions.add(subscription)
         return subscription
 
     async def work(
@@ -206,6 +248,7 @@ class AsyncClient:
         *,
         concurrency: int = 8,
         grace: float = GRACE,
+        middleware: Sequence[Middleware] = (),
         **options: Unpack[ConsumerOptions],
     ) -> None:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
@@ -214,19 +257,27 @@ class AsyncClient:
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
         not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
+        Each function in `middleware` is called with the delivery and `next`, the first one outermost.
+        `next()` runs the rest, and raises what the handler or its returned work raises; a coroutine function
+        awaits it. How the outermost one ends decides the settlement.
+
         A handler is cancelled when its lease is lost, and `grace` seconds after the worker was stopped. A
         thread sees that in `is_lost`. From then on, it does not count towards `concurrency`, returning or
         raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
         stop the worker.
         """
-        await self._run(Worker(self.subscribe, queue, handler, concurrency, grace, options))
+        worker = Worker(self.subscribe, queue, handler, middleware, concurrency, grace, options)
+        bridge = Bridge(asyncio.get_running_loop())
+        with stopped_by_signals(lambda: bridge.call_soon(worker.stop)):
+            await self._run(worker, bridge, None)
 
-    async def _run(self, worker: Worker) -> None:
-        self._workers.add(worker)
+    async def _run(self, worker: Worker, bridge: Bridge, hub: Hub | None) -> None:
+        workers = self._state.workers
+        workers.add(worker)
         try:
-            await worker.run()
+            await worker.run(bridge, hub)
         finally:
-            self._workers.discard(worker)
+            workers.discard(worker)
 
     async def receive(
         self, queue: str, *, max_messages: int = 1, wait: Seconds = 0, lease: Seconds | None = None
@@ -240,7 +291,7 @@ class AsyncClient:
             max_messages=max_messages,
             wait=duration(wait),
             lease_duration=duration(lease),
-            consumer_name=self._consumer_name,
+            consumer_name=self._consumer_name or _process.consumer_name(),
         )
         with _tracing.call("receive", "receive", queue) as span:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
@@ -278,6 +329,25 @@ class AsyncClient:
             if mask.paths:
                 await self.call(proto.UpdateQueueRequest(name=name, settings=wanted, update_mask=mask))
 
+    async def create_topic(self, name: str) -> None:
+        """Creates a topic, unless it exists."""
+        await self.call(proto.CreateTopicRequest(name=name))
+
+    async def delete_topic(self, name: str) -> None:
+        """Deletes a topic and its bindings. Raises NotFound if it does not exist."""
+        await self.call(proto.DeleteTopicRequest(name=name))
+
+    async def list_topics(self) -> list[proto.Topic]:
+        """Returns all topics with their bindings, ordered by name."""
+        topics: list[proto.Topic] = []
+        request = proto.ListTopicsRequest()
+        while True:
+            page = await self.call(request)
+            topics += page.topics
+            if not page.next_page_token:
+                return topics
+            request.page_token = page.next_page_token
+
     async def create_binding(
         self, topic: str, queue: str, pattern: str = "", attributes: dict[str, str] | None = None
     ) -> None:
@@ -285,7 +355,7 @@ class AsyncClient:
 
         The queue gets messages whose routing key matches `pattern` (empty: all) and that have `attributes`.
         """
-        await self.call(proto.CreateTopicRequest(name=topic))
+        await self.create_topic(topic)
         binding = proto.Binding(queue=queue, pattern=pattern, attributes=attributes or {})
         await self.call(proto.CreateBindingRequest(topic=topic, binding=binding))
 
@@ -320,7 +390,7 @@ class Connecting:
     async def _connect(self) -> AsyncClient:
         given = self._profile
         client = self._client = AsyncClient(given if isinstance(given, Profile) else Profile.find(given))
-        await client._rpc.connect(self._wait)
+        await client._connect(self._wait)
         return client
 
     async def __aenter__(self) -> AsyncClient:

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Protocol, TypeVar
 
 from . import _tracing, proto
 from ._stub import QueueStub
-from ._threads import run_in
-from .errors import BbqError, Closed, FailedPrecondition, ReceiptError
-from .message import Message, Nack, Received, Seconds, seconds, to_wire
+from ._threads import Bridge, inherited_error
+from .errors import BbqError, Closed, FailedPrecondition, LoopStopped, ReceiptError
+from .message import Message, Nack, Received, Seconds, routes, seconds, to_wire
+
+Result = TypeVar("Result")
 
 _log = logging.getLogger("bbq_client")
 # The range to which the server clamps a lease, in seconds.
@@ -67,8 +69,8 @@ class AsyncDelivery(Received):
     def ack_later(self) -> None:
         """Acks without waiting for the server, so that the acks of a loop share calls. Several times faster.
 
-        A failure is logged, and the message may be redelivered, as it is if the process exits too early.
-        Closing the subscription or the client waits a few seconds for pending acks.
+        A failure is logged, and the message may be redelivered. Closing the subscription or the client, and a
+        normal exit, wait a few seconds for pending acks.
         """
         self._settle_later(None)
 
@@ -86,6 +88,7 @@ class AsyncDelivery(Received):
 
     async def extend(self, lease: Seconds) -> None:
         """Extends the lease to `lease` seconds from now. Raises ReceiptError if it is lost."""
+        self._check_process()
         if self.receipt:
             now = asyncio.get_running_loop().time()
             for failed in await self._stub.extend(self.queue, [self.receipt], lease):
@@ -99,19 +102,24 @@ class AsyncDelivery(Received):
 
     async def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
-    ) -> None:
-        """Like `ack_and_publish`, but publishes to a topic."""
+    ) -> list[dict[str, int]]:
+        """Like `ack_and_publish`. Returns, per message, its sequence number in each queue that got it."""
         publish = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=map(to_wire, messages))
-        await self._transact(publish)
+        return routes(await self._transact(publish))
 
-    async def _transact(self, publish: proto.PublishRequest) -> None:
+    def _check_process(self) -> None:
+        if self._stub.process.is_inherited:
+            raise inherited_error()
+
+    async def _transact(self, publish: proto.PublishRequest) -> Sequence[proto.PublishResult]:
+        self._check_process()
         if self._settlement is not None:
             raise FailedPrecondition("the message is already settled; nothing was stored")
         settlement = self._settlement = asyncio.get_running_loop().create_future()
         ack = _tracing.settle("ack", self)
         try:
             with _tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
-                await self._stub.ack_and_publish(self.queue, self.receipt, publish)
+                results = await self._stub.ack_and_publish(self.queue, self.receipt, publish)
         except BaseException as error:
             ack.end(error)
             self._settlement = None
@@ -119,6 +127,7 @@ class AsyncDelivery(Received):
         ack.end()
         settlement.set_result(None)
         self._on_settled(settlement)
+        return results
 
     async def _settle(self, nack: Nack | None) -> None:
         if self.receipt:
@@ -129,10 +138,12 @@ class AsyncDelivery(Received):
             self._start_settlement(nack).add_done_callback(self._log_failure)
 
     def _log_failure(self, settlement: asyncio.Future[None]) -> None:
-        if error := settlement.exception():
+        # After LoopStopped, the settlement is sent again when the client ends.
+        if (error := settlement.exception()) and not isinstance(error, LoopStopped):
             _log_unsettled(self, error)
 
     def _start_settlement(self, nack: Nack | None) -> asyncio.Future[None]:
+        self._check_process()
         settlement = self._settlement
         if settlement is None or (nack == self._nack and _may_retry(settlement)):
             self._nack = nack
@@ -175,11 +186,11 @@ def _may_retry(settlement: asyncio.Future[None]) -> bool:
 class Delivery(Received):
     """The blocking counterpart of `AsyncDelivery`, for threaded handlers and the blocking client."""
 
-    __slots__ = ("_delivery", "_is_acked", "_loop")
+    __slots__ = ("_bridge", "_delivery", "_is_acked")
 
-    def __init__(self, delivery: AsyncDelivery, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, delivery: AsyncDelivery, bridge: Bridge) -> None:
         self._wire, self.body, self.queue = delivery._wire, delivery.body, delivery.queue
-        self._delivery, self._loop = delivery, loop
+        self._delivery, self._bridge = delivery, bridge
         # Covers the gap until the event loop runs the scheduled `ack_later`.
         self._is_acked = False
 
@@ -193,8 +204,8 @@ class Delivery(Received):
         """Whether the handler is cancelled. Returning or raising then settles nothing."""
         return self._delivery.is_lost
 
-    def _run(self, call: Coroutine[Any, Any, None]) -> None:
-        run_in(self._loop, call)
+    def _run(self, call: Coroutine[Any, Any, Result]) -> Result:
+        return self._bridge.run(call)
 
     def ack(self) -> None:
         """See `AsyncDelivery.ack`."""
@@ -203,10 +214,10 @@ class Delivery(Received):
     def ack_later(self) -> None:
         """See `AsyncDelivery.ack_later`."""
         try:
-            self._loop.call_soon_threadsafe(self._delivery.ack_later)
+            self._bridge.call_soon(self._delivery.ack_later)
             self._is_acked = bool(self.receipt)
-        except RuntimeError:
-            _log_unsettled(self, Closed("the client is closed"))
+        except Closed as error:
+            _log_unsettled(self, error)
 
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """See `AsyncDelivery.nack`."""
@@ -230,6 +241,6 @@ class Delivery(Received):
 
     def ack_and_publish_to_topic(
         self, topic: str, routing_key: str, *messages: Message | bytes | str
-    ) -> None:
+    ) -> list[dict[str, int]]:
         """See `AsyncDelivery.ack_and_publish_to_topic`."""
         return self._run(self._delivery.ack_and_publish_to_topic(topic, routing_key, *messages))

@@ -1,4 +1,4 @@
-"""The client's exceptions: one class per gRPC status code.
+"""The client's exceptions: one class per gRPC status code, and the permanent failures of handlers.
 
 This module also converts gRPC statuses and connection failures into those exceptions.
 """
@@ -25,7 +25,9 @@ __all__ = [
     "FailedPrecondition",
     "Internal",
     "InvalidArgument",
+    "InvalidJson",
     "NotFound",
+    "Permanent",
     "PermissionDenied",
     "ProfileError",
     "ReceiptError",
@@ -174,6 +176,10 @@ class Closed(Cancelled):
     """The client or the publisher was closed before or during the call."""
 
 
+class LoopStopped(Closed):
+    """The client's event loop has stopped, or has cancelled the client's tasks."""
+
+
 class Unimplemented(BbqError):
     """The server does not implement this method."""
 
@@ -205,10 +211,22 @@ class ReceiptError(BbqError):
         self.receipt = receipt
         self.why = why
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Lets it be pickled, as a process pool does."""
+        return type(self), (self.receipt, self.why)
+
     @classmethod
     def of(cls, failure: ReceiptFailure) -> ReceiptError:
         """Converts a failure in an Ack, Nack or Extend response."""
         return cls(failure.receipt, ReceiptFailureReason(failure.reason or ReceiptFailureReason.INVALID).name)
+
+
+class Permanent(Exception):
+    """Raise this in a handler to dead-letter the message immediately, without further attempts."""
+
+
+class InvalidJson(Permanent, ValueError):
+    """A body is not JSON, or not of the expected type. Unless a handler catches it, it is `Permanent`."""
 
 
 _CLASSES: dict[int, type[BbqError]] = {

@@ -9,11 +9,14 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
+from typing import Any, TypedDict, TypeVar, Unpack, overload
 
 from google.protobuf.duration_pb2 import Duration
 
-from . import proto
-from .errors import InvalidArgument
+from . import _json, proto
+from .errors import InvalidArgument, InvalidJson
+
+Value = TypeVar("Value")
 
 # A duration.
 Seconds = float | timedelta
@@ -22,7 +25,7 @@ Seconds = float | timedelta
 DELAY_MAX = 30 * 86_400
 REASON_BYTES_MAX = 1024
 _BYTES = (bytes, bytearray, memoryview)
-_SERIALIZE = "serialize it first, for example with json.dumps(value)"
+_SERIALIZE = "use Message.json(value), or serialize it first"
 
 
 def duration(time: Seconds | None) -> Duration | None:
@@ -44,12 +47,15 @@ def seconds(time: Seconds | Duration) -> float:
     return time
 
 
-def describe(error: BaseException) -> str:
-    """An exception as the reason of a nack. Works even if its `__str__` raises."""
-    try:
-        return f"{type(error).__name__}: {error}"
-    except Exception:
-        return type(error).__name__
+class MessageOptions(TypedDict, total=False):
+    """The fields of `Message` other than its body."""
+
+    attributes: dict[str, str]
+    ordering_key: str
+    priority: int
+    delay: Seconds | None
+    time_to_live: Seconds | None
+    deduplication_id: str
 
 
 @dataclass(slots=True)
@@ -73,6 +79,20 @@ class Message:
     delay: Seconds | None = None
     time_to_live: Seconds | None = None
     deduplication_id: str = ""
+
+    @classmethod
+    def json(cls, value: object, **options: Unpack[MessageOptions]) -> Message:
+        """A message whose body is `value` as JSON, with the attribute `content-type: application/json`.
+
+        Dataclasses and pydantic models become objects, an enum its value, and dates, times, UUIDs and
+        decimals strings. Raises InvalidArgument for anything else that is not JSON, such as NaN or a cycle.
+        """
+        try:
+            body = _json.encode(value)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise InvalidArgument(f"the value is not JSON: {error}; nothing was stored") from error
+        options["attributes"] = {**_json.CONTENT_TYPE, **options.get("attributes", {})}
+        return cls(body, **options)
 
 
 def to_wire(given: Message | bytes | str) -> proto.Message:
@@ -138,6 +158,11 @@ class Published:
     duplicate: bool
 
 
+def routes(results: Iterable[proto.PublishResult]) -> list[dict[str, int]]:
+    """Per message published to a topic: the queues that got it, with its sequence number in each."""
+    return [{route.queue: route.sequence for route in result.routed} for result in results]
+
+
 @dataclass(frozen=True, slots=True)
 class Nack:
     """Options of a nack.
@@ -173,6 +198,24 @@ class Received:
         self._wire = wire
         self.queue = queue
         self.body = wire.message.body
+
+    @overload
+    def json(self, kind: type[Value]) -> Value: ...
+
+    @overload
+    def json(self, kind: object = object) -> Any: ...
+
+    def json(self, kind: object = object) -> Any:
+        """Parses the body as JSON, and checks and converts it to `kind`: `job.json(Order)`.
+
+        `kind` is a dataclass, a TypedDict, a pydantic model or an annotation such as `list[int]`. Unknown
+        keys are ignored. Raises InvalidJson, which makes the message a dead letter unless it is caught.
+        """
+        try:
+            return _json.decode(self.body, kind)
+        except (ValueError, RecursionError) as error:
+            wanted = "JSON" if kind is object else f"JSON of type {getattr(kind, '__name__', kind)}"
+            raise InvalidJson(f"the body is not valid {wanted}: {error}") from None
 
     @property
     def attributes(self) -> dict[str, str]:

@@ -19,12 +19,14 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import takewhile
 from typing import TypedDict
 
-from . import _tracing, proto
+from . import _process, _tracing, proto
+from ._failures import report
 from ._rpc import RENEWAL_WARNING, Backoff
 from ._stub import ITEMS_MAX, QueueStub
+from ._threads import inherited_error
 from .delivery import LEASE_MIN, AsyncDelivery
 from .errors import BbqError, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
-from .message import Nack, Seconds, describe, duration, seconds
+from .message import Nack, Seconds, duration, seconds
 
 _log = logging.getLogger("bbq_client")
 # A stream that lasted this many seconds resets the backoff.
@@ -55,7 +57,7 @@ class ConsumerOptions(TypedDict, total=False):
     max_in_flight_bytes: int
     # The lease duration. Default: the queue's setting.
     lease: Seconds
-    # The name that `bbq leases` shows.
+    # The name that `bbq leases` and a message's last failure show. Default: PROGRAM@HOST:PID.
     consumer_name: str
 
 
@@ -212,7 +214,7 @@ class AsyncSubscription:
             max_in_flight=options.get("max_in_flight", 0),
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
             lease_duration=duration(options.get("lease")),
-            consumer_name=options.get("consumer_name", ""),
+            consumer_name=options.get("consumer_name") or _process.consumer_name(),
             concurrency=options.get("concurrency", 1),
             session=secrets.token_hex(16),
         )
@@ -234,6 +236,8 @@ class AsyncSubscription:
         return self
 
     async def __anext__(self) -> AsyncDelivery:
+        if self._stub.process.is_inherited:
+            raise inherited_error()
         delivery = await self._take_next()
         if delivery is None:
             raise StopAsyncIteration
@@ -279,12 +283,15 @@ class AsyncSubscription:
         await self._close(sys.exception())
 
     async def _close(self, cause: BaseException | None) -> None:
+        if self._stub.process.is_inherited:
+            return
         if self._leaving is None:
             self._stop_yielding()
             # A cancellation or an exit is not the fault of a message.
             if isinstance(cause, Exception):
+                nack = Nack(reason=report(cause))
                 for delivery in self._leases.held.values():
-                    delivery._settle_later(Nack(reason=describe(cause)))
+                    delivery._settle_later(nack)
             self._leaving = asyncio.create_task(self._leave())
         await asyncio.shield(self._leaving)
 

@@ -1,0 +1,268 @@
+"""One delivery's way through the middleware and the handler, to its settlement.
+
+Each *step*, a middleware or the handler, is either a coroutine function, which runs on the event loop, or
+blocks, and runs in a thread. Consecutive blocking steps share their thread.
+
+Invariants:
+- A message is acked only after all steps, and all work that they returned, have finished.
+- Any other ending, including a BaseException and a cancellation that is not the worker's, is a nack.
+- A message is settled either by its handler or by the worker, never by both.
+- The worker does not settle the message of a handler that it cancelled, which may have returned unfinished.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from . import _exit, _signals, _tracing
+from ._failures import headline, nack_for
+from ._handlers import check_handler, finish, is_async
+from ._threads import Bridge, HandlerThreads
+from .delivery import AsyncDelivery, Delivery
+
+_log = logging.getLogger("bbq_client")
+
+Result = TypeVar("Result")
+Call = Coroutine[Any, Any, Any]
+Handler = Callable[[AsyncDelivery], Awaitable[object]] | Callable[[Delivery], object]
+# The second argument runs the remaining middleware and the handler, and raises what they raise.
+Middleware = (
+    Callable[[AsyncDelivery, Callable[[], Awaitable[None]]], Awaitable[object]]
+    | Callable[[Delivery, Callable[[], None]], object]
+)
+
+
+class Step(NamedTuple):
+    function: Callable[..., Any]
+    is_async: bool
+
+
+def steps_of(handler: Handler, middleware: Sequence[Middleware]) -> list[Step]:
+    """The steps from the outermost. Raises TypeError if calling one of them would not run it."""
+    if callable(middleware):
+        raise TypeError("middleware must be a list; put a single function in a list")
+    wrappers = list(middleware)
+    for wrapper in wrappers:
+        check_handler(wrapper, "a middleware")
+    check_handler(handler, "the handler")
+    return [Step(function, is_async(function)) for function in (*wrappers, handler)]
+
+
+class Handling:
+    """Handles one delivery, in a task of its own: a handler may cancel its task or change its context.
+
+    `on_cancel` is called when the worker cancels the handler. `is_aborted` tells whether the worker's own
+    task is being cancelled.
+    """
+
+    def __init__(
+        self,
+        steps: list[Step],
+        delivery: AsyncDelivery,
+        threads: HandlerThreads,
+        on_cancel: Callable[[], object] = lambda: None,
+        is_aborted: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._steps, self._delivery, self._threads = steps, delivery, threads
+        self._on_cancel, self._is_aborted = on_cancel, is_aborted
+        # The tasks that a cancellation interrupts.
+        self._tasks: set[asyncio.Task[Any] | None] = set()
+        # The coroutines that steps got from the client, and may have forgotten to await.
+        self._calls: list[Call] = []
+        self._blocking_delivery: Delivery | None = None
+        # The number of threads and of `next` calls that are running.
+        self._running = 0
+        self._idle: asyncio.Future[None] | None = None
+        # The errors of `next` calls that ended after their middleware had returned. None until then.
+        self._late_errors: list[BaseException] | None = None
+
+    async def run(self) -> BaseException | None:
+        """Runs the steps and starts the settlement. Returns the exception that ended them, if any."""
+        delivery, task = self._delivery, asyncio.current_task()
+        assert task is not None
+        delivery._on_cancel = self._cancel
+        try:
+            with _tracing.process(delivery) as span:
+                error = await self._capture(self._run_steps())
+                if task.cancelling() and self._is_aborted():
+                    # `asyncio.run` cancels all tasks at once when it ends.
+                    delivery.is_lost = True
+                nack = None if error is None else nack_for(error)
+                if not delivery.is_lost:
+                    delivery._settle_later(nack)
+                if error is not None and not (nack and nack.snooze):
+                    span.fail(error)
+                    if not delivery.is_lost:
+                        _warn(delivery, "failed", headline(error), error)
+        finally:
+            delivery._on_cancel = None
+        if delivery.is_lost:
+            # A thread cannot be interrupted. Its lease is extended for as long as it runs.
+            await self._until_idle()
+        elif self._running:
+            # A middleware has given up waiting for a thread.
+            delivery.is_lost = True
+        return error
+
+    def _cancel(self, why: str) -> None:
+        for task in filter(None, self._tasks):
+            task.cancel()
+        self._on_cancel()
+        _warn(self._delivery, "is cancelled", f"{why}; a handler that ignores this keeps running")
+
+    async def _capture(self, work: Coroutine[Any, Any, None]) -> BaseException | None:
+        """Returns the exception of `work`. Raised in a task, SystemExit would end the event loop."""
+        task = asyncio.current_task()
+        self._tasks.add(task)
+        try:
+            await work
+            return None
+        except BaseException as error:
+            # GeneratorExit also arrives when an abandoned task is garbage collected.
+            is_collected = not self._threads.bridge.is_on_loop or asyncio.current_task() is not task
+            if is_collected or _signals.is_interrupt(error):
+                raise
+            return error
+        finally:
+            self._tasks.discard(task)
+
+    async def _run_steps(self) -> None:
+        await self._call(0)
+        self._late_errors = []
+        for call in self._calls:
+            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                # A task that was just created for it starts now.
+                await asyncio.sleep(0)
+            # An ack must not replace an `ack_and_publish` or a `next` that was not awaited.
+            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                await call
+        await self._until_idle()
+        for error in self._late_errors:
+            raise error
+
+    async def _call(self, index: int) -> None:
+        """Runs a step from the event loop, and waits for the work that it returns."""
+        function, is_coroutine = self._steps[index]
+        if is_coroutine:
+            try:
+                result = await function(self._delivery, *self._next_argument(index))
+            except BaseException as error:
+                self._end_if_forked(error)
+                raise
+            self._end_if_forked(None)
+        else:
+            result, raised = await self._start_in_thread(index)
+            if raised is not None:
+                raise raised
+        if result is not None:
+            await finish(result)
+
+    def _start_in_thread(self, index: int) -> asyncio.Future[tuple[Any, BaseException | None]]:
+        outcome = self._threads.bridge.loop.create_future()
+
+        def on_done(result: Any, error: BaseException | None) -> None:
+            if not outcome.cancelled():
+                outcome.set_result((result, error))
+            elif inspect.iscoroutine(result):
+                result.close()
+            self._leave()
+
+        self._threads.start(partial(self._call_here, index), on_done)
+        self._running += 1
+        return outcome
+
+    def _call_here(self, index: int) -> Any:
+        """Calls a blocking step in the current thread."""
+        if self._blocking_delivery is None:
+            self._blocking_delivery = _HandlerDelivery(self._delivery, self._threads.bridge, self._calls)
+        try:
+            result = self._steps[index].function(self._blocking_delivery, *self._next_argument(index))
+        except BaseException as error:
+            self._end_if_forked(error)
+            raise
+        self._end_if_forked(None)
+        return result
+
+    def _end_if_forked(self, error: BaseException | None) -> None:
+        # The garbage collector of a child also ends up here, with GeneratorExit.
+        if self._threads.bridge.process.is_inherited and not isinstance(error, GeneratorExit):
+            _exit.end_forked_child(error)
+
+    def _next_argument(self, index: int) -> tuple[Callable[[], Any], ...]:
+        return (partial(self._next, index + 1),) if index + 1 < len(self._steps) else ()
+
+    def _next(self, index: int) -> Any:
+        """A middleware's `next`. It blocks in a thread, and returns a coroutine on the event loop."""
+        bridge, result = self._threads.bridge, None
+        if bridge.is_on_loop:
+            self._calls.append(call := self._call_next(index))
+            return call
+        if not self._steps[index].is_async and (result := self._call_here(index)) is None:
+            return None
+        if (error := bridge.run(self._continue_on_loop(index, result))) is not None:
+            raise error
+
+    async def _continue_on_loop(self, index: int, result: Any) -> BaseException | None:
+        """Runs a step that is a coroutine function, or finishes the `result` of a blocking one."""
+        if self._delivery.is_lost:
+            if inspect.iscoroutine(result):
+                result.close()
+            return asyncio.CancelledError()
+        return await self._capture(self._call(index) if self._steps[index].is_async else finish(result))
+
+    async def _call_next(self, index: int) -> None:
+        self._running += 1
+        try:
+            await self._call(index)
+        except BaseException as error:
+            if self._late_errors is None or isinstance(error, GeneratorExit):
+                raise
+            self._late_errors.append(error)
+        finally:
+            self._leave()
+
+    def _leave(self) -> None:
+        self._running -= 1
+        if not self._running and self._idle is not None and not self._idle.done():
+            self._idle.set_result(None)
+
+    async def _until_idle(self) -> None:
+        while self._running:
+            self._idle = self._threads.bridge.loop.create_future()
+            await self._idle
+
+
+class _HandlerDelivery(Delivery):
+    """The delivery of a step that starts in a thread.
+
+    Such a step may return a coroutine, as `lambda job: send(job)` does. The coroutine runs on the event loop,
+    where blocking would deadlock, so there the methods return awaitables instead, and add them to `calls`.
+    """
+
+    __slots__ = ("_calls",)
+
+    def __init__(self, delivery: AsyncDelivery, bridge: Bridge, calls: list[Call]) -> None:
+        super().__init__(delivery, bridge)
+        self._calls = calls
+
+    def _run(self, call: Coroutine[Any, Any, Result]) -> Any:
+        if not self._bridge.is_on_loop:
+            return super()._run(call)
+        self._calls.append(call)
+        return call
+
+
+def _warn(job: AsyncDelivery, event: str, why: str, error: BaseException | None = None) -> None:
+    line, details = "%s: message %d %s at attempt %d: %s", (job.queue, job.sequence, event, job.attempt, why)
+    # A tuple, because `logging` would skip an exception that is falsy.
+    trace = None if error is None else (type(error), error, error.__traceback__)
+    try:
+        _log.warning(line, *details, exc_info=trace)
+    except BaseException:
+        # Formatting the traceback calls methods of the exception.
+        _log.warning(line, *details)

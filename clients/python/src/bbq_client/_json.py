@@ -1,0 +1,154 @@
+"""Converts between JSON bodies and Python values, guided by type annotations.
+
+Dataclasses and pydantic models are objects. Dates and times (ISO 8601), UUIDs and decimals are strings, and
+an enum is its value. pydantic is recognized by its methods, and never imported.
+
+Invariant: a body that does not fit raises ValueError, and an unsupported annotation raises TypeError.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import typing
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal, InvalidOperation
+from enum import Enum
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import Any, NoReturn
+from uuid import UUID
+
+CONTENT_TYPE = {"content-type": "application/json"}
+
+
+def encode(value: object) -> bytes:
+    """Raises ValueError, TypeError or RecursionError for a value that JSON cannot represent."""
+    text = json.dumps(value, default=_simplify, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+    return text.encode()
+
+
+def _simplify(value: Any) -> object:
+    if not isinstance(value, type):
+        if hasattr(value, "model_dump"):
+            return value.model_dump(mode="json", by_alias=True)
+        if dataclasses.is_dataclass(value):
+            return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, UUID) or (isinstance(value, Decimal) and value.is_finite()):
+        return str(value)
+    if isinstance(value, Enum):
+        return value.value
+    raise TypeError(f"JSON cannot represent this {type(value).__name__}")
+
+
+def decode(body: bytes, kind: Any) -> Any:
+    return _convert(json.loads(body.decode(), parse_constant=_reject), kind, "$")
+
+
+def _reject(constant: str) -> NoReturn:
+    raise ValueError(f"{constant} is not JSON")
+
+
+def _convert(value: Any, kind: Any, path: str) -> Any:
+    """Checks a parsed value against the annotation `kind`. `path` locates the value in errors."""
+    origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if kind is Any or kind is object or isinstance(kind, typing.TypeVar):
+        return value
+    if origin is typing.Annotated:
+        return _convert(value, arguments[0], path)
+    # A NewType, or an alias of the `type` statement.
+    if not isinstance(origin, type) and (alias := getattr(kind, "__supertype__", None) or _aliased(kind)):
+        return _convert(value, alias, path)
+    if origin in (typing.Union, UnionType):
+        return _convert_union(value, arguments, path)
+    if origin is typing.Literal:
+        if not any(value == choice and type(value) is type(choice) for choice in arguments):
+            raise ValueError(f"{path} must be one of {', '.join(map(repr, arguments))}")
+        return value
+    if hasattr(kind, "model_validate_json"):
+        return kind.model_validate_json(json.dumps(value))
+    if dataclasses.is_dataclass(origin) or typing.is_typeddict(origin):
+        return _convert_object(_expect(value, dict, path), origin, path)
+    if origin in (list, tuple, Sequence):
+        items = _expect(value, list, path)
+        is_fixed = origin is tuple and bool(arguments) and arguments[-1] is not ...
+        kinds = arguments if is_fixed else (arguments[:1] or (Any,)) * len(items)
+        if len(kinds) != len(items):
+            raise ValueError(f"{path} must have {len(kinds)} items, not {len(items)}")
+        items = [_convert(item, kinds[index], f"{path}[{index}]") for index, item in enumerate(items)]
+        return tuple(items) if origin is tuple else items
+    if origin in (dict, Mapping):
+        key_kind, item_kind = arguments or (Any, Any)
+        return {
+            _convert(int(key) if key_kind is int else key, key_kind, path): _convert(
+                item, item_kind, f"{path}.{key}"
+            )
+            for key, item in _expect(value, dict, path).items()
+        }
+    return _convert_scalar(value, NoneType if kind is None else kind, path)
+
+
+def _aliased(kind: object) -> Any:
+    return getattr(kind, "__value__", None)
+
+
+def _convert_union(value: Any, kinds: tuple[Any, ...], path: str) -> Any:
+    errors = []
+    # An exact match comes first, so that 1 stays an int in `float | int`.
+    for kind in sorted(kinds, key=lambda kind: kind is not type(value)):
+        try:
+            return _convert(value, kind, path)
+        except ValueError as error:
+            errors.append(str(error))
+    raise ValueError("; or ".join(errors))
+
+
+def _convert_object(value: dict[str, Any], kind: Any, path: str) -> Any:
+    """Ignores unknown keys, so that producers can add fields before consumers know them."""
+    kinds, required = _fields(kind)
+    if missing := sorted(required - value.keys()):
+        raise ValueError(f"{path}.{missing[0]} is missing")
+    return kind(**{key: _convert(value[key], kinds[key], f"{path}.{key}") for key in kinds if key in value})
+
+
+@lru_cache(maxsize=256)
+def _fields(kind: Any) -> tuple[dict[str, Any], set[str]]:
+    """The annotation of each field of a dataclass or TypedDict, and the names of the required ones."""
+    hints = typing.get_type_hints(kind)
+    if typing.is_typeddict(kind):
+        # `__required_keys__` overlooks these markers in annotations that are strings.
+        marked = typing.get_type_hints(kind, include_extras=True)
+        markers = {name: typing.get_origin(hint) for name, hint in marked.items()}
+        required = {name for name in kind.__required_keys__ if markers[name] is not typing.NotRequired}
+        return hints, required | {name for name in hints if markers[name] is typing.Required}
+    fields = [field for field in dataclasses.fields(kind) if field.init]
+    required = {field.name for field in fields if field.default is field.default_factory}
+    return {field.name: hints[field.name] for field in fields}, required
+
+
+def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
+    if kind is float and type(value) is int:
+        with suppress(OverflowError):
+            return float(value)
+    if kind in (NoneType, bool, int, float, str):
+        return _expect(value, kind, path)
+    try:
+        if kind in (datetime, date, time):
+            return kind.fromisoformat(_expect(value, str, path))
+        if kind in (UUID, Decimal):
+            return kind(str(value))
+        if isinstance(kind, type) and issubclass(kind, Enum):
+            return kind(value)
+    except (ValueError, InvalidOperation):
+        raise ValueError(f"{path} is not a valid {kind.__name__}") from None
+    raise TypeError(f"cannot decode JSON as {kind!r}; use a dataclass, a pydantic model or built-in types")
+
+
+def _expect(value: Any, kind: type, path: str) -> Any:
+    if type(value) is not kind:
+        raise ValueError(f"{path} must be {kind.__name__}, not {type(value).__name__}")
+    return value

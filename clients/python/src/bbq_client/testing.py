@@ -1,0 +1,289 @@
+"""Helpers for testing code that uses BBQ. See docs/testing.md.
+
+A `RecordingDelivery` needs no server and records how it is settled. `run_handler` runs a handler on one, as a
+worker does. `EphemeralServer` starts a real server for integration tests.
+
+Invariant: nothing here reads BBQ_URL, BBQ_PROFILE or the credential variables, so a test cannot reach
+production.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal, TypedDict, Unpack
+
+from . import _process, proto
+from ._handling import Handler, Handling, Middleware, steps_of
+from ._native import Hub
+from ._stub import QueueStub
+from ._threads import Bridge, HandlerThreads, LoopThread
+from .blocking import Client
+from .client import DEADLINE
+from .delivery import AsyncDelivery, Delivery
+from .errors import ReceiptError
+from .message import Message, Nack, Received, Seconds, seconds, to_wire
+from .profile import Profile
+
+__all__ = [
+    "AsyncRecordingDelivery",
+    "EphemeralServer",
+    "Outcome",
+    "Publication",
+    "RecordingDelivery",
+    "run_handler",
+    "run_handler_async",
+]
+
+# The lease of a built delivery, in seconds.
+LEASE = 30
+# Seconds that a server gets to stop before it is killed.
+STOP_TIMEOUT = 30.0
+
+
+class Publication(Received):
+    """A message of `ack_and_publish` or `ack_and_publish_to_topic`, with `body`, `attributes` and `json`.
+
+    Either `queue` is set, or `topic` and `routing_key` are. The others are empty.
+    """
+
+    def __init__(self, request: proto.PublishRequest, message: proto.Message) -> None:
+        super().__init__(request.queue, proto.Delivery(message=message))
+        self.topic, self.routing_key = request.topic, request.routing_key
+
+    def __repr__(self) -> str:
+        return f"<message to {self.queue or self.topic}: {self.body[:40]!r}>"
+
+
+@dataclass
+class Outcome:
+    """How a delivery was settled.
+
+    Attributes:
+        kind: The first settlement, which is the one that counts.
+        reason: That of a nack or a dead letter.
+        delay: That of a nack or a snooze, in seconds. None: the queue's backoff.
+        published: The messages that were published with the ack.
+        extensions: The seconds of each `extend`.
+        error: After `run_handler`, the exception that ended the handler or its middleware.
+    """
+
+    kind: Literal["unsettled", "acked", "nacked", "snoozed", "dead_lettered"] = "unsettled"
+    reason: str = ""
+    delay: float | None = None
+    published: list[Publication] = field(default_factory=list)
+    extensions: list[float] = field(default_factory=list)
+    error: BaseException | None = None
+
+
+class DeliveryOptions(TypedDict, total=False):
+    """The properties of a built delivery."""
+
+    # Default: "test".
+    queue: str
+    # Default: 1.
+    sequence: int
+    # Default: 1.
+    attempt: int
+    # Default: False.
+    last_attempt: bool
+    # Added to those of the message.
+    attributes: dict[str, str]
+
+
+class _Recorder(QueueStub):
+    """Stands in for the server, and accepts everything."""
+
+    def __init__(self) -> None:
+        self.deadline, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
+
+    def settle(self, queue: str, receipt: str, nack: Nack | None, trace: Any = None) -> asyncio.Future[None]:
+        outcome = self.outcome
+        if nack is None:
+            outcome.kind = "acked"
+        else:
+            outcome.kind = "dead_lettered" if nack.dead_letter else "snoozed" if nack.snooze else "nacked"
+            outcome.reason, outcome.delay = nack.reason, None if nack.delay is None else seconds(nack.delay)
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        settled.set_result(None)
+        return settled
+
+    async def ack_and_publish(
+        self, queue: str, receipt: str, publish: proto.PublishRequest
+    ) -> Sequence[proto.PublishResult]:
+        self.outcome.kind = "acked"
+        self.outcome.published = [Publication(publish, message) for message in publish.messages]
+        return [proto.PublishResult() for _ in publish.messages]
+
+    async def extend(self, queue: str, receipts: Sequence[str], lease: Seconds | None) -> list[ReceiptError]:
+        self.outcome.extensions.append(seconds(lease or 0))
+        return []
+
+
+class AsyncRecordingDelivery(AsyncDelivery):
+    """An `AsyncDelivery` of `message` that records its `outcome` instead of calling a server."""
+
+    def __init__(self, message: Message | bytes | str = b"", **options: Unpack[DeliveryOptions]) -> None:
+        if unknown := options.keys() - DeliveryOptions.__annotations__.keys():
+            known = ", ".join(DeliveryOptions.__annotations__)
+            raise TypeError(f"unknown option {min(unknown)!r}; the options are {known}")
+        wire = proto.Delivery(
+            receipt="receipt",
+            sequence=options.get("sequence", 1),
+            attempt=options.get("attempt", 1),
+            last_attempt=options.get("last_attempt", False),
+            message=to_wire(message),
+        )
+        wire.message.attributes.update(options.get("attributes", {}))
+        wire.published_at.GetCurrentTime()
+        wire.lease_expires_at.FromSeconds(int(time.time()) + LEASE)
+        recorder = _Recorder()
+        super().__init__(options.get("queue", "test"), wire, recorder, None)
+        self.outcome = recorder.outcome
+
+
+class RecordingDelivery(Delivery):
+    """A blocking `Delivery` of `message` that records its `outcome` instead of calling a server."""
+
+    def __init__(self, message: Message | bytes | str = b"", **options: Unpack[DeliveryOptions]) -> None:
+        self._recording = AsyncRecordingDelivery(message, **options)
+        super().__init__(self._recording, _shared_thread())
+
+    @property
+    def outcome(self) -> Outcome:
+        """How it has been settled so far."""
+        # An `ack_later` may still be on its way to the event loop.
+        self._bridge.run(asyncio.sleep(0))
+        return self._recording.outcome
+
+
+def _shared_thread() -> LoopThread:
+    """The event loop of all blocking deliveries. It stops when the process exits."""
+    threads = _process.current().threads
+    if __name__ not in threads:
+        threads[__name__] = LoopThread()
+    thread: LoopThread = threads[__name__]
+    return thread
+
+
+def run_handler(
+    handler: Handler,
+    delivery: RecordingDelivery | AsyncRecordingDelivery,
+    *,
+    middleware: Sequence[Middleware] = (),
+) -> Outcome:
+    """Runs a handler of any kind on a delivery, with the worker's own code, and returns the outcome."""
+    thread = _shared_thread()
+    return thread.run(_handle(handler, delivery, middleware, HandlerThreads(thread, Hub.current())))
+
+
+async def run_handler_async(
+    handler: Handler,
+    delivery: RecordingDelivery | AsyncRecordingDelivery,
+    *,
+    middleware: Sequence[Middleware] = (),
+) -> Outcome:
+    """Like `run_handler`, but an async handler runs on the caller's event loop."""
+    threads = HandlerThreads(Bridge(asyncio.get_running_loop()), None)
+    return await _handle(handler, delivery, middleware, threads)
+
+
+async def _handle(
+    handler: Handler,
+    delivery: RecordingDelivery | AsyncRecordingDelivery,
+    middleware: Sequence[Middleware],
+    threads: HandlerThreads,
+) -> Outcome:
+    job = delivery._recording if isinstance(delivery, RecordingDelivery) else delivery
+    handling = Handling(steps_of(handler, middleware), job, threads)
+
+    async def run() -> None:
+        job.outcome.error = await handling.run()
+
+    task = asyncio.create_task(run())
+    try:
+        # Not `await task`, because the handler may have cancelled it.
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        job._cancel("the test was cancelled")
+        raise
+    finally:
+        threads.stop()
+    if not task.cancelled():
+        task.result()
+    return job.outcome
+
+
+class EphemeralServer:
+    """A real server with a temporary directory and a free port. End it with `close` or a `with` block.
+
+    It runs `binary`, else the program in BBQ_BINARY, else `bbq` on the PATH. Raises FileNotFoundError if
+    there is none, and RuntimeError if it does not start. The server also ends when this process does.
+
+    Attributes:
+        url: The server's address, https://127.0.0.1:PORT.
+        profile: An administrator's profile, for `Client.connect` and `AsyncClient.connect`.
+        profile_path: The file of that profile, for other processes.
+        pid: The server's process id.
+    """
+
+    def __init__(self, binary: str | os.PathLike[str] | None = None) -> None:
+        name = binary or os.environ.get("BBQ_BINARY", "").strip() or "bbq"
+        if (program := shutil.which(name)) is None:
+            raise FileNotFoundError(
+                f"cannot find the server {name}; put `bbq` on the PATH, or set BBQ_BINARY to its path"
+            )
+        self._owner = _process.current()
+        self._process = subprocess.Popen(
+            [program, "serve", "--ephemeral"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={name: value for name, value in os.environ.items() if not name.startswith("BBQ_")},
+        )
+        self.pid = self._process.pid
+        assert self._process.stdout is not None
+        try:
+            if not (line := self._process.stdout.readline()):
+                code = self._process.wait()
+                raise RuntimeError(f"`{program} serve --ephemeral` exited with {code}; see standard error")
+            ready = json.loads(line)
+            self.url: str = ready["url"]
+            self.profile_path: str = ready["profile"]
+            self.profile = Profile.load(self.profile_path)
+        except BaseException:
+            self.close()
+            raise
+
+    @cached_property
+    def client(self) -> Client:
+        """A connected client, which `close` closes."""
+        return Client.connect(self.profile)
+
+    def close(self) -> None:
+        """Stops the server, and waits until it has deleted its directory. Has no effect in a forked child."""
+        if self._owner.is_inherited:
+            return
+        try:
+            if "client" in vars(self):
+                self.client.close()
+        finally:
+            # Leaving the block closes the standard input, but a forked child may keep that open.
+            with self._process as process:
+                process.terminate()
+                try:
+                    process.wait(STOP_TIMEOUT)
+                except subprocess.TimeoutExpired:
+                    process.kill()
+
+    def __enter__(self) -> EphemeralServer:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.close()
