@@ -91,7 +91,7 @@ packages: ## Build each client's package in target/packages
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
 
 acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-network, test-deploy, a short cluster-test
-	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages an_application browser::
+	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages every_job_completes clients::programs:: browser::
 	@$(MAKE) test-network
 	@$(MAKE) test-deploy
 	@$(MAKE) cluster-test ROUNDS=50 WALK=short BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)

@@ -202,7 +202,8 @@ const NO_CONSUMER = "BLOCKED_REASON_NO_CONSUMER";
 /** Renders an ExplainDelivery response, with the parts in backticks as code. */
 export function explanation(response, isDeadLetter = false) {
   if (!response?.explanation || (isDeadLetter && response.blockedReason === NO_CONSUMER)) return nothing;
-  const parts = `${response.explanation} ${response.advice ?? ""}`.split("`");
+  // Further lines are a stack trace, which the message's details show.
+  const parts = `${response.explanation.split("\n")[0]} ${response.advice ?? ""}`.split("`");
   return html`<p class="explanation">
     ${parts.map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}
   </p>`;

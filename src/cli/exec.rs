@@ -30,6 +30,8 @@ pub(super) const EXIT_DEAD_LETTER: i32 = 65;
 const EXIT_SNOOZE: i32 = 75;
 /// How much of the end of a command's standard error goes into the reason of a nack, in bytes.
 const STDERR_TAIL_BYTES: usize = 512;
+/// How much of its last line is repeated in the first line of that reason, which has 1 KiB in all.
+const SUMMARY_BYTES: usize = 400;
 /// The default capacity of a pipe on Linux, so that one read empties it.
 const PIPE_BYTES: usize = 64 << 10;
 
@@ -73,12 +75,19 @@ struct Exit {
 }
 
 impl Exit {
-    /// The reason of a nack, on one line.
+    /// The reason of a nack. Lists show only its first line, so that has the last line of standard error,
+    /// where most programs put their error. The whole tail follows.
     fn reason(&self) -> String {
-        let tail =
-            String::from_utf8_lossy(&self.stderr_tail).split_whitespace().collect::<Vec<_>>().join(" ");
-        let separator = if tail.is_empty() { "" } else { ": " };
-        format!("the command ended with {}{separator}{tail}", self.status)
+        let (tail, ended) = (String::from_utf8_lossy(&self.stderr_tail), self.status);
+        let tail = tail.trim();
+        match tail.rsplit_once('\n') {
+            None if tail.is_empty() => format!("the command ended with {ended}"),
+            None => format!("the command ended with {ended}: {tail}"),
+            Some((_, last)) => {
+                let last = last[..last.floor_char_boundary(SUMMARY_BYTES)].trim();
+                format!("the command ended with {ended}: {last}\n{tail}")
+            }
+        }
     }
 
     /// Whether SIGTERM ended the command, or a child whose status the shell passed on.

@@ -12,7 +12,7 @@ use super::argument::{attribute, integer};
 use super::connection::with_client;
 use super::output::{
     Column::{self, Number, Text},
-    Output, escape, print_stderr,
+    Output, escape, escape_lines, print_stderr,
 };
 use super::record::{self, format_timestamp, json_object};
 
@@ -58,6 +58,9 @@ pub(super) struct Peek {
         value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     count: u32,
+    /// Instead of the table, show the last failure of each message in full, with its stack trace
+    #[arg(long)]
+    failures: bool,
     /// Continue from the page token that an earlier peek printed
     #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
     page_token: String,
@@ -86,7 +89,14 @@ impl Peek {
             let Page { items, next_page_token } =
                 collect_pages(self.count, self.page_token, fetch_page).await?;
             let rows = items.iter().map(peeked_row).collect::<Vec<_>>();
-            Output::new(global).print_table(PEEK_COLUMNS, &rows, "no such messages")?;
+            let mut output = Output::new(global);
+            if self.failures && !items.is_empty() {
+                for (peeked, (_, json)) in items.iter().zip(&rows) {
+                    output.print_result(failure_details(peeked), json)?;
+                }
+            } else {
+                output.print_table(PEEK_COLUMNS, &rows, "no such messages")?;
+            }
             if !next_page_token.is_empty() {
                 print_stderr(format_args!(
                     "there may be more: continue with --page-token {next_page_token} or raise --count"
@@ -163,7 +173,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 9], Value) {
         published.unwrap_or_default(),
         preview(message.ordering_key.as_bytes()),
         if message.priority == 0 { String::new() } else { message.priority.to_string() },
-        preview(message.attributes.get("bbq-dead-letter-reason").map_or(b"", |reason| reason.as_bytes())),
+        message.attributes.get("bbq-dead-letter-reason").map(|reason| summary(reason)).unwrap_or_default(),
         peeked.last_failure.as_ref().map(failure_text).unwrap_or_default(),
         preview(&message.body),
     ];
@@ -180,11 +190,27 @@ fn failure_json(failure: &proto::Failure) -> Value {
     fields.into()
 }
 
-/// Formats a failure as `ERROR (CONSUMER, TIME)`. A consumer without a name is shown by its address.
+/// Formats a failure for a table, as `FIRST LINE (CONSUMER, TIME)`.
 fn failure_text(failure: &proto::Failure) -> String {
+    format!("{} ({})", summary(&failure.error), failure_origin(failure))
+}
+
+/// Formats a message's whole last failure, below a heading.
+fn failure_details(peeked: &proto::PeekedMessage) -> String {
+    let proto::PeekedMessage { sequence, last_failure, .. } = peeked;
+    let Some(failure) = last_failure else { return format!("message {sequence} has not failed") };
+    format!("message {sequence} ({}):\n  {}", failure_origin(failure), escape_lines(&failure.error))
+}
+
+/// `CONSUMER, TIME`. A consumer without a name is shown by its address.
+fn failure_origin(failure: &proto::Failure) -> String {
     let consumer = if failure.consumer_name.is_empty() { &failure.peer } else { &failure.consumer_name };
-    let at = format_timestamp(failure.failed_at).unwrap_or_default();
-    format!("{} ({}, {at})", preview(failure.error.as_bytes()), escape(consumer))
+    format!("{}, {}", escape(consumer), format_timestamp(failure.failed_at).unwrap_or_default())
+}
+
+/// The first line of a failure's reason. A stack trace may follow it.
+fn summary(reason: &str) -> String {
+    preview(reason.lines().next().unwrap_or_default().as_bytes())
 }
 
 /// Returns the start of a body as one escaped line.
@@ -249,19 +275,19 @@ mod tests {
             published_at: None,
             message: Some(Message::new("hello").ordering_key("k").priority(3).into()),
             last_failure: Some(proto::Failure {
-                error: "no\nroute".into(),
+                error: "no\troute\n  at send".into(),
                 consumer_name: "mailer".into(),
                 peer: "10.0.0.1:5".into(),
                 failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
             }),
         });
-        let failure = "no\\nroute (mailer, 1970-01-01T00:00:00.000Z)";
+        let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
         assert_eq!(cells, ["7", "leased", "2", "", "k", "3", "", failure, "hello"]);
         let expected = json!({
             "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,
             "last_failure": {
-                "error": "no\nroute", "consumer_name": "mailer", "peer": "10.0.0.1:5",
+                "error": "no\troute\n  at send", "consumer_name": "mailer", "peer": "10.0.0.1:5",
                 "failed_at": "1970-01-01T00:00:00.000Z",
             },
         });

@@ -11,7 +11,7 @@ use super::GlobalArgs;
 use super::argument::{attribute, integer};
 use super::connection::with_client;
 use super::inspect::{StateFlag, message_filter};
-use super::output::{Output, escape, print_stderr};
+use super::output::{Output, escape, escape_lines, print_stderr};
 use super::record::{count_with_noun, count_with_verb, json_object};
 
 #[derive(Debug, Args)]
@@ -69,7 +69,7 @@ impl Explain {
                 ("advice", advice.clone().into()),
             ]);
             // The text can contain consumer names, which are untrusted.
-            let (explanation, advice) = (escape(&explanation), escape(&advice));
+            let (explanation, advice) = (escape_lines(&explanation), escape(&advice));
             let text = if advice.is_empty() { explanation } else { format!("{explanation}\n{advice}") };
             Output::new(global).print_result(text, &json.into())
         })

@@ -9,6 +9,7 @@ mod argument;
 mod backup;
 mod bench;
 mod cluster;
+mod completions;
 mod connection;
 mod declaration;
 mod ephemeral;
@@ -62,8 +63,9 @@ struct GlobalArgs {
     /// Print one JSON object per line
     #[arg(long, global = true, help_heading = "Client options")]
     json: bool,
-    /// The file with the server's address and credentials [default: $BBQ_PROFILE, else
-    /// ./bbq-data/client.toml]
+    /// The file with the server's address and credentials [default: $BBQ_PROFILE, else none if $BBQ_URL is
+    /// set, else ./bbq-data/client.toml]. Without this flag, $BBQ_URL, $BBQ_CA_FILE and $BBQ_TOKEN replace
+    /// the file's values
     #[arg(long, value_name = "FILE", global = true, help_heading = "Client options")]
     profile: Option<PathBuf>,
     /// Use HTTP/2 instead of HTTP/3
@@ -124,6 +126,8 @@ enum CliCommand {
     Check(backup::Check),
     /// Measure a server's throughput and latency
     Bench(bench::Bench),
+    /// Print a script that completes commands and flags in a shell
+    Completions(completions::Completions),
 }
 
 impl Cli {
@@ -161,6 +165,7 @@ impl Cli {
             CliCommand::Restore(command) => command.run(global).await,
             CliCommand::Check(command) => command.run(global).await,
             CliCommand::Bench(command) => command.run(global).await,
+            CliCommand::Completions(command) => command.run(),
         }
     }
 }

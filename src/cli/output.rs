@@ -183,6 +183,11 @@ pub(super) fn escape(text: &str) -> String {
     escape_except(text, &[])
 }
 
+/// Like [`escape`], but keeps the lines. Those after the first are indented, so they cannot pass for our own.
+pub(super) fn escape_lines(text: &str) -> String {
+    text.lines().map(|line| escape(&line.replace('\t', "    "))).collect::<Vec<_>>().join("\n    ")
+}
+
 /// Escapes control characters and bidirectional overrides, other than those in `except`.
 fn escape_except(text: &str, except: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());

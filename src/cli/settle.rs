@@ -150,7 +150,7 @@ pub(super) struct Receive {
     /// How long each lease lasts, 1s to 12h [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
-    /// The consumer name that `bbq leases` shows
+    /// The consumer name that `bbq leases` shows [default: bbq@HOST:PID]
     #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
     name: String,
     /// Ack the messages after printing them

@@ -72,7 +72,7 @@ pub(super) struct Subscribe {
     /// How long each lease lasts, 1s to 12h; extended as long as needed [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
-    /// The consumer name that `bbq leases` shows
+    /// The consumer name that `bbq leases` shows [default: bbq@HOST:PID]
     #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
     name: String,
 }

@@ -1,6 +1,8 @@
 //! `ExplainDelivery`: describes in prose why a message is not being delivered.
 //!
 //! The broker finds the reason. This file turns it into an explanation and a suggested remedy.
+//!
+//! An explanation is one line. Only that of a single message may go on, with the further lines of a failure.
 
 use bbq_types::{Consumer, Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
 use tonic::Status;
@@ -40,7 +42,11 @@ impl Services {
             message: target.map(|target| target.sequence),
             clock: self.broker.clock(),
         };
-        Ok(subject.explain(&reason).into())
+        let mut explained = subject.explain(&reason);
+        if target.is_none() {
+            explained.explanation = first_line(&explained.explanation).to_owned();
+        }
+        Ok(explained.into())
     }
 
     async fn explain_missing(&self, queue: &QueueName, sequence: u64) -> Result<Explanation, Status> {
@@ -205,12 +211,12 @@ impl Subject<'_> {
             ),
             BlockedReason::Failed { reason, failure } => {
                 let Explanation { reason, explanation, advice } = self.explain(reason);
+                let (summary, trace) = failure.error.split_at(first_line(&failure.error).len());
                 let text = format!(
-                    "{explanation} {subject_text} last failed {} ago, at {}, on {}: {:?}.",
+                    "{explanation} {subject_text} last failed {} ago, at {}, on {}: {summary:?}.{trace}",
                     truncate_to_seconds(self.clock.since(failure.at)),
                     self.format_time(failure.at),
                     describe_consumer(&failure.consumer),
-                    failure.error
                 );
                 (reason, text, advice)
             }
@@ -232,7 +238,7 @@ impl Subject<'_> {
                 };
                 (
                     proto::BlockedReason::Dead,
-                    format!("{subject_text} is dead ({reason}) and {state}."),
+                    format!("{subject_text} is dead ({}) and {state}.", first_line(reason)),
                     advice,
                 )
             }
@@ -307,7 +313,11 @@ impl Subject<'_> {
 }
 
 fn describe_consumer(Consumer { name, peer, .. }: &Consumer) -> String {
-    format!("{} ({peer})", if name.is_empty() { "a consumer" } else { name })
+    format!("{} ({peer})", if name.is_empty() { "a consumer" } else { name }).replace('\n', "\\n")
+}
+
+fn first_line(text: &str) -> &str {
+    text.lines().next().unwrap_or_default()
 }
 
 /// Rounds down to whole seconds, unless the duration is below one second.

@@ -6,12 +6,15 @@
 
 mod all_languages;
 pub mod collector;
+mod credentials;
+mod environment;
 pub mod envoy;
 pub mod error_server;
 pub mod life_cycle;
 mod matrix;
 mod network;
 pub mod pair;
+mod programs;
 pub mod runner;
 pub mod tcp_only;
 pub mod work;
@@ -130,6 +133,17 @@ pub fn chosen() -> Vec<&'static Language> {
     LANGUAGES.iter().filter(|language| names.is_empty() || names.contains(&language.name)).collect()
 }
 
+/// The chosen languages whose toolchain is there, prepared.
+pub async fn prepared() -> Vec<&'static Language> {
+    let mut languages = Vec::new();
+    for language in chosen() {
+        if language.prepare().await.is_ok() {
+            languages.push(language);
+        }
+    }
+    languages
+}
+
 impl Language {
     /// Fetches and builds the runner, once. If the toolchain is missing, reports the skip and returns what is
     /// missing.
@@ -182,6 +196,15 @@ impl Language {
     /// Builds the command for one of the client's scripts.
     pub fn command(&self, script: &str) -> Command {
         script_command(&self.directory().join("conformance").join(script))
+    }
+
+    /// Builds the command for the runner's `scripted` scenario. It has no profile yet.
+    pub fn scripted(&self, transport: &str, queue: &str, concurrency: u32) -> Command {
+        let mut command = self.command("run");
+        command
+            .args(["--scenario", "scripted", "--transport", transport, "--queue", queue, "--messages", "0"])
+            .args(["--subscriptions", &concurrency.to_string()]);
+        command
     }
 
     pub fn directory(&self) -> PathBuf {

@@ -437,3 +437,16 @@ async fn a_partial_backoff_update_keeps_the_other_fields() {
         assert_eq!(show_queue(&server).await["settings"]["retry_backoff"], expected, "{argv:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn completions_are_printed_for_each_shell_and_work_in_bash() {
+    for shell in ["zsh", "fish", "elvish", "powershell"] {
+        let script = Cli::new(&["completions", shell]).run().await.ok();
+        assert!(script.contains("lease-duration"), "{shell}: {script}");
+    }
+    let script = Cli::new(&["completions", "bash"]).run().await.ok();
+    let complete = "COMP_WORDS=(bbq queue cr); COMP_CWORD=2; _bbq bbq cr queue; echo \"${COMPREPLY[@]}\"\n";
+    let mut bash = Process::spawn(tokio::process::Command::new("bash"));
+    bash.write(format!("{script}\n{complete}").as_bytes()).await;
+    assert_eq!(bash.stdout.lines(1).await, ["create"]);
+}

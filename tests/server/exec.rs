@@ -378,8 +378,11 @@ async fn a_failure_keeps_the_exit_status_and_the_end_of_standard_error() {
     let waiting = server.run(&["peek", "q", "--json"]).await.json().remove(0);
     assert_eq!(waiting["state"], "delayed");
     let error = waiting["last_failure"]["error"].as_str().unwrap();
-    assert!(error.starts_with("the command ended with exit status: 3: "), "{error}");
-    assert!(error.ends_with("99999 100000 no such file"), "{error}");
+    assert!(error.starts_with("the command ended with exit status: 3: no such file\n"), "{error}");
+    assert!(error.ends_with("99999\n100000\nno such file"), "{error}");
+    let name = waiting["last_failure"]["consumer_name"].as_str().unwrap();
+    let (_host, pid) = name.strip_prefix("bbq@").unwrap().rsplit_once(':').unwrap();
+    assert!(pid.parse::<u32>().is_ok(), "{name}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

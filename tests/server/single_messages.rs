@@ -128,6 +128,32 @@ async fn explain_shows_the_failure_that_holds_up_a_message_or_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lists_show_the_first_line_of_a_failure_and_details_show_all() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "q", "--retry-initial", "1h"]).await.ok();
+    server.run(&["publish", "q", "retried", "dead"]).await.ok();
+    for dead_letter in [false, true] {
+        let job = client.receive("q", 1, Duration::ZERO, None).await.unwrap().remove(0);
+        let reason = "KeyError: 'sku'\n  at price\u{1b}\n\tat order".to_owned();
+        job.nack_with(bbq_client::Nack { dead_letter, reason, ..Default::default() }).await.unwrap();
+    }
+    crate::support::eventually("the dead letter has moved", async || {
+        client.get_queue("q.dead").await.ok()?.stats.filter(|stats| stats.ready == 1)
+    })
+    .await;
+    for list in [["peek", "q"], ["peek", "q.dead"], ["explain", "q"]] {
+        let text = server.run(&list).await.ok();
+        assert!(text.contains("KeyError: 'sku'") && !text.contains("at price"), "{list:?}: {text}");
+    }
+    for details in [["peek", "q", "--failures"], ["peek", "q.dead", "--failures"], ["explain", "q", "1"]] {
+        let text = server.run(&details).await.ok();
+        let trace = "\n      at price\\u{1b}\n        at order\n";
+        assert!(text.contains("KeyError: 'sku'") && text.contains(trace), "{details:?}: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn explain_names_the_later_lease_that_a_message_waits_for() {
     let server = Server::start().await;
     let client = server.client().await;

@@ -23,10 +23,10 @@ const REASONS = {
   time_to_live: "its time to live expired",
 };
 
-/** Why the message was dead-lettered. */
+/** Why the message was dead-lettered, without the stack trace that may follow the first line. */
 export function reasonOf({ message }) {
   const reason = message?.attributes?.[`${DEAD_LETTER}reason`] ?? "";
-  return REASONS[reason] ?? reason;
+  return REASONS[reason] ?? reason.split("\n")[0];
 }
 
 /** The start of the body, on one line. */
@@ -90,8 +90,12 @@ export class MessageDetails {
   }
 }
 
-const failureText = ({ error, consumerName, peer, failedAt }) =>
-  `${error} (${consumerName || peer}, ${age(since(failedAt))} ago)`;
+function failure({ error, consumerName, peer, failedAt }) {
+  return html`<h3>
+      Last failure <span class="hint"><bdi>${consumerName || peer}</bdi>, ${age(since(failedAt))} ago</span>
+    </h3>
+    <pre class="trace" tabindex="0" aria-label="Last failure">${error}</pre>`;
+}
 
 function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
   const own = Object.entries(message.attributes ?? {}).filter(([name]) => !name.startsWith(DEAD_LETTER));
@@ -101,6 +105,7 @@ function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
           <dd><bdi>${value}</bdi></dd>`
       : nothing;
   return html`
+    ${lastFailure ? failure(lastFailure) : nothing}
     ${
       own.length
         ? html`<h3>Attributes</h3>
@@ -117,7 +122,6 @@ function metadata({ attempt = 0, publishedAt, lastFailure, message = {} }) {
     <dl>
       ${field("published", `${dateTime(publishedAt)}, ${age(since(publishedAt))} ago`)}
       ${field("attempts", String(attempt))} ${field("ordering key", message.orderingKey)}
-      ${field("last failure", lastFailure && failureText(lastFailure))}
       ${field("priority", message.priority && String(message.priority))}
       ${field("delay", message.delay && duration(milliseconds(message.delay)))}
       ${field("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}

@@ -14,7 +14,7 @@ use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row, Table, TableState, Wr
 
 use super::screen::{OpenedQueue, Screen, UserAction};
 use crate::cli::inspect::preview;
-use crate::cli::output::escape;
+use crate::cli::output::{escape, escape_lines};
 use crate::cli::record::{self, format_duration};
 
 const HELP: &str = "\
@@ -194,20 +194,26 @@ fn message_text(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'st
     let mut lines = Vec::new();
     match &opened.message_explanation {
         Some((sequence, explained)) if *sequence == peeked.sequence => {
-            lines.push(
-                Line::from(format!("{} {}", escape(&explained.explanation), escape(&explained.advice)))
-                    .bold(),
-            );
+            let explanation = explained.explanation.lines().next().unwrap_or_default();
+            lines.push(Line::from(format!("{} {}", escape(explanation), escape(&explained.advice))).bold());
         }
         Some(_) | None => {
             lines.push(Line::from("press enter to see why this message is not being delivered").dim());
         }
     }
-    let attributes = message.attributes.iter();
-    lines.extend(attributes.map(|(key, value)| Line::from(format!("{}: {}", escape(key), escape(value)))));
+    for (key, value) in &message.attributes {
+        // The attributes of a dead letter repeat its last failure, which is shown in full below.
+        let is_ours = key.starts_with("bbq-dead-letter-");
+        let value = if is_ours { value.lines().next().unwrap_or_default() } else { value };
+        lines.push(Line::from(format!("{}: {}", escape(key), escape(value))));
+    }
     match std::str::from_utf8(&message.body) {
         Ok(text) => lines.extend(text.lines().map(|line| Line::from(escape(line)))),
         Err(_) => lines.push(Line::from(format!("({} bytes)", message.body.len()))),
+    }
+    if let Some(failure) = &peeked.last_failure {
+        let text = format!("last failure: {}", escape_lines(&failure.error));
+        lines.extend(text.lines().map(|line| Line::from(line.to_owned())));
     }
     Text::from(lines)
 }

@@ -27,11 +27,8 @@ impl Worker {
         queue: &str,
         concurrency: u32,
     ) -> Self {
-        let mut command = language.command("run");
-        command
-            .args(["--scenario", "scripted", "--transport", transport, "--queue", queue, "--messages", "0"])
-            .args(["--subscriptions", &concurrency.to_string()])
-            .env("BBQ_PROFILE", profile);
+        let mut command = language.scripted(transport, queue, concurrency);
+        command.env("BBQ_PROFILE", profile);
         Self { process: Process::spawn(command), lines_read: 0 }
     }
 

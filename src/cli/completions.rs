@@ -1,0 +1,36 @@
+//! `bbq completions`: prints a shell's completion script, generated from the definition of the command line.
+
+use std::io::Write as _;
+
+use anyhow::Result;
+use clap::{Args, CommandFactory as _};
+use clap_complete::Shell;
+
+use super::{Cli, OutputClosed};
+
+const EXAMPLES: &str = "\
+Examples:
+  source <(bbq completions bash)              in ~/.bashrc
+  source <(bbq completions zsh)               in ~/.zshrc, after compinit
+  bbq completions fish | source               in ~/.config/fish/config.fish";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Completions {
+    /// The shell
+    #[arg(value_enum)]
+    shell: Shell,
+}
+
+impl Completions {
+    pub(super) fn run(self) -> Result<()> {
+        // The generator panics if a write fails, so it gets a buffer.
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut Cli::command(), "bbq", &mut script);
+        let mut out = std::io::stdout();
+        match out.write_all(&script).and_then(|()| out.flush()) {
+            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),
+            written => Ok(written?),
+        }
+    }
+}
