@@ -7,12 +7,13 @@ import asyncio
 import json
 from dataclasses import replace
 
+import applications
 import scenarios
 from bbq_client import AsyncClient, Profile
 from harness import Harness
 from scripted import scripted
 
-SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in scenarios.ALL}
+SCENARIOS = {each.__name__.replace("_", "-"): each for each in [*scenarios.ALL, *applications.ALL]}
 
 
 async def main() -> str:

@@ -16,6 +16,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -71,7 +72,7 @@ class Handling:
         self._steps, self._delivery, self._threads = steps, delivery, threads
         self._on_cancel, self._is_aborted = on_cancel, is_aborted
         # The tasks that a cancellation interrupts.
-        self._tasks: set[asyncio.Task[Any] | None] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         # The coroutines that steps got from the client, and may have forgotten to await.
         self._calls: list[Call] = []
         self._blocking_delivery: Delivery | None = None
@@ -110,26 +111,31 @@ class Handling:
         return error
 
     def _cancel(self, why: str) -> None:
-        for task in filter(None, self._tasks):
+        for task in self._tasks:
             task.cancel()
         self._on_cancel()
         _warn(self._delivery, "is cancelled", f"{why}; a handler that ignores this keeps running")
 
     async def _capture(self, work: Coroutine[Any, Any, None]) -> BaseException | None:
         """Returns the exception of `work`. Raised in a task, SystemExit would end the event loop."""
-        task = asyncio.current_task()
+        task, error = asyncio.current_task(), None
+        assert task is not None
         self._tasks.add(task)
         try:
             await work
-            return None
-        except BaseException as error:
+        except BaseException as raised:
             # GeneratorExit also arrives when an abandoned task is garbage collected.
             is_collected = not self._threads.bridge.is_on_loop or asyncio.current_task() is not task
-            if is_collected or _signals.is_interrupt(error):
+            if is_collected or _signals.is_interrupt(raised):
                 raise
-            return error
+            error = raised
         finally:
             self._tasks.discard(task)
+        if task.cancelling():
+            # Absorbs a cancellation that the handler requested, but did not wait for.
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+        return error
 
     async def _run_steps(self) -> None:
         await self._call(0)
