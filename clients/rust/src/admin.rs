@@ -186,7 +186,8 @@ impl Client {
             page_token: page.token,
             attributes: filter.attributes,
         };
-        let response = call!(self.rpc, admin_service, peek_messages, request).await?;
+        let rpc = self.rpc.with_large_response();
+        let response = call!(rpc, admin_service, peek_messages, request).await?;
         Ok(Page { items: response.messages, next_page_token: response.next_page_token })
     }
 

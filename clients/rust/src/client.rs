@@ -15,12 +15,12 @@ use tokio_util::task::TaskTracker;
 use crate::connection::Channel;
 use crate::producer::Producer;
 use crate::reader::LEAVE_TIMEOUT;
-use crate::retry::{Backoff, RetryPolicy};
 use crate::rpc::Rpc;
 use crate::settle::SettlerRegistry;
 use crate::{Error, Profile, Protocol};
 
-/// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
+/// The default deadline of a call, including its retries: 30 s. Time in which a large request or response
+/// makes progress does not count. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long [`Client::close`] waits for unconfirmed publishes. The timeout is generous, because giving up
@@ -78,13 +78,12 @@ impl Client {
     pub async fn connect_within(wait: Duration, profile: Profile) -> Result<Self, Error> {
         let client = Self::connect_lazily(&profile)?;
         let deadline = Instant::now() + wait;
-        let mut backoff = Backoff::new();
-        while let Err(error) = client.rpc.channel.connect().await {
-            match backoff.delay_within(deadline.saturating_duration_since(Instant::now()), &error) {
-                Some(delay) if RetryPolicy::IfUnprocessed.allows(&error) => client.rpc.sleep(delay).await,
-                _ => return Err(error),
-            }
+        let mut result = client.rpc.channel.connect().await;
+        while matches!(result, Err(Error::Connect { .. })) && Instant::now() < deadline {
+            // The channel paces the attempts.
+            result = tokio::time::timeout_at(deadline, client.rpc.channel.connect()).await.unwrap_or(result);
         }
+        result?;
         Ok(client)
     }
 
@@ -105,7 +104,7 @@ impl Client {
     /// [`Error::Profile`] if the profile cannot be used.
     pub fn connect_lazily(profile: &Profile) -> Result<Self, Error> {
         Ok(Self {
-            rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE },
+            rpc: Rpc::new(Channel::new(profile)?),
             consumer_name: "".into(),
             settlers: SettlerRegistry::default(),
             producer: Producer::new(),
@@ -115,7 +114,8 @@ impl Client {
         })
     }
 
-    /// A clone whose calls have this deadline. It shares the connection.
+    /// A clone whose calls have this deadline. Unlike the default, it also ends a transfer that is still
+    /// making progress. The clone shares the connection.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { rpc: self.rpc.with_deadline(deadline), ..self.clone() }

@@ -1,4 +1,5 @@
-//! The task behind a subscription: reads the Subscribe stream, resumes its session after a break, and leaves.
+//! The task behind a subscription: reads the Subscribe stream, resumes its session after a break or on a
+//! better connection, and leaves.
 //!
 //! The session owns the leases. The request that reopens the stream lists the receipts that the client still
 //! holds; the server keeps those leases, and requeues the session's other messages without counting an
@@ -13,6 +14,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::connection::{CallProgress, RateLimitedWarning};
 use crate::retry::{Backoff, RetryPolicy};
 use crate::{Error, FailedReceipt, leases::LeaseTracker, proto};
 
@@ -24,6 +26,14 @@ const RECONNECT_WINDOW: Duration = Duration::from_secs(3);
 const QUICK_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long a stream must last for its end to count as a new break, which is retried at once.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// How long the rest of a stream is read after its successor has opened.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An open Subscribe call.
+struct OpenStream {
+    responses: tonic::Streaming<proto::SubscribeResponse>,
+    progress: CallProgress,
+}
 
 /// Reads and reopens the stream of one subscription.
 pub(crate) struct Reader {
@@ -31,7 +41,7 @@ pub(crate) struct Reader {
     leases: Arc<LeaseTracker>,
     /// Cancelled when the subscription wants no new messages, but keeps those in progress.
     draining: CancellationToken,
-    stream: Option<tonic::Streaming<proto::SubscribeResponse>>,
+    stream: Option<OpenStream>,
     /// When `stream` was requested.
     requested_at: Instant,
     /// Whether the last attempt to open a stream got no connection.
@@ -50,14 +60,30 @@ impl Reader {
     /// Opens a stream that resumes the leases of the previous one.
     pub(crate) async fn open(&mut self) -> Result<(), Error> {
         let request = proto::SubscribeRequest { receipts: self.leases.receipts(), ..self.request.clone() };
+        let (mut request, progress) = (tonic::Request::new(request), CallProgress::default());
+        request.extensions_mut().insert(progress.clone());
         let rpc = &self.leases.source.client.rpc;
         self.requested_at = Instant::now();
         let result = rpc.open_stream(rpc.queue_service().subscribe(request)).await;
         self.is_unreachable = matches!(result, Err(Error::Connect { .. }));
-        self.stream = Some(result?);
+        let previous = self.stream.replace(OpenStream { responses: result?, progress });
         // The stream may stay silent, whereas the response to Extend says which leases still hold.
         self.leases.extend_now();
+        if let Some(previous) = previous.filter(|_| !self.request.closing) {
+            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, previous.read_at_most_once(&self.leases)).await;
+        }
         Ok(())
+    }
+
+    /// Whether the stream should be reopened after `error`. A proxy that resets the stream causes `Cancelled`
+    /// or `Internal`, and an abandoned request that arrives late takes over the session, which causes
+    /// `Aborted`.
+    pub(crate) fn should_reopen(&self, error: &Error) -> bool {
+        match error {
+            _ if self.leases.source.client.rpc.channel.awaits_renewal(error) => true,
+            Error::ResourceExhausted(details) => details.retry_after.is_some(),
+            error => error.is_retryable() || matches!(error, Error::Cancelled(_) | Error::Internal(_)),
+        }
     }
 
     /// Runs until `leave` is cancelled or an error is not retryable, and then ends the session.
@@ -80,7 +106,7 @@ impl Reader {
 
     /// Returns the first error that is not retryable.
     async fn read_and_reopen(&mut self) -> Error {
-        let (mut backoff, mut broken_at) = (Backoff::new(), None);
+        let (mut backoff, mut broken_at, mut warning) = (Backoff::new(), None, RateLimitedWarning::default());
         let (draining, mut must_open) = (self.draining.clone(), self.stream.is_none());
         loop {
             let error = tokio::select! {
@@ -91,25 +117,31 @@ impl Reader {
                     continue;
                 }
                 error = async {
-                    if std::mem::replace(&mut must_open, true)
-                        && let Err(error) = self.open().await
-                    {
-                        return error;
+                    loop {
+                        if std::mem::replace(&mut must_open, true)
+                            && let Err(error) = self.open().await
+                        {
+                            return error;
+                        }
+                        let opened_at = Instant::now();
+                        let error = self.read().await;
+                        if opened_at.elapsed() >= STABLE_AFTER {
+                            (backoff, broken_at, warning) = (Backoff::new(), None, Default::default());
+                            // The server rejects credentials right after the headers, or not at all.
+                            self.leases.source.client.rpc.channel.record_accepted();
+                        }
+                        if let Some(error) = error {
+                            self.stream = None;
+                            return error;
+                        }
                     }
-                    let opened_at = Instant::now();
-                    let error = self.read().await;
-                    self.stream = None;
-                    if opened_at.elapsed() >= STABLE_AFTER {
-                        (backoff, broken_at) = (Backoff::new(), None);
-                    }
-                    error
                 } => error,
             };
             if self.request.closing && self.leases.receipts().is_empty() {
                 // There is nothing left to resume.
                 return std::future::pending().await;
             }
-            if !should_reopen(&error) {
+            if !self.should_reopen(&error) {
                 return error;
             }
             if self.request.session.is_empty() {
@@ -123,29 +155,41 @@ impl Reader {
             broken_at.get_or_insert_with(Instant::now);
             let delay =
                 backoff.delay(&error).min(limit.saturating_add(error.retry_after().unwrap_or_default()));
-            tracing::warn!(queue = self.request.queue, %error, ?delay, "Subscribe failed; resubscribing");
+            if warning.is_due() {
+                tracing::warn!(queue = self.request.queue, %error, "Subscribe failed; resubscribing");
+            }
             self.leases.source.client.rpc.sleep(delay).await;
         }
     }
 
-    /// Buffers deliveries until the stream ends, and returns why it did.
-    async fn read(&mut self) -> Error {
+    /// Buffers deliveries until the stream ends, and returns why it did. Returns `None` if the stream is still
+    /// open, but the session should move to a better connection.
+    async fn read(&mut self) -> Option<Error> {
         let mut resumed_at = Some(self.requested_at);
-        while let Some(stream) = &mut self.stream {
-            let response = match stream.message().await {
-                Ok(Some(response)) => response,
-                Ok(None) => break,
-                Err(status) => return status.into(),
+        let (stream, channel) = (self.stream.as_mut()?, &self.leases.source.client.rpc.channel);
+        // Without a session, the leases would end with the stream.
+        let may_move = !self.request.session.is_empty() && !self.request.closing;
+        let superseded = stream.progress.superseded().filter(|_| may_move).unwrap_or_default();
+        loop {
+            let response = match stream.next(&superseded).await? {
+                Ok(response) => response,
+                Err(error) => {
+                    if matches!(&error, Error::Unavailable(details) if details.reason.is_none()) {
+                        // The connection was lost, so the server had not rejected the request.
+                        channel.record_accepted();
+                    }
+                    return Some(error);
+                }
             };
             self.leases.lose(&response.lost.into_iter().map(FailedReceipt::from).collect::<Vec<_>>());
             // Headers do not prove that the server has accepted the request, but a response does.
             if let Some(sent_at) = resumed_at.take() {
                 self.leases.record_resume(sent_at);
+                channel.record_accepted();
             }
             self.leases.push(response.deliveries);
             self.leases.wait_for_room().await;
         }
-        Error::unavailable("the server ended the subscription")
     }
 
     /// Ends the session, which makes all its messages ready without counting an attempt.
@@ -174,11 +218,36 @@ impl Drop for Reader {
     }
 }
 
-/// Whether the stream should be reopened after `error`. A proxy that resets the stream causes `Cancelled` or
-/// `Internal`, and an abandoned request that arrives late takes over the session, which causes `Aborted`.
-pub(crate) fn should_reopen(error: &Error) -> bool {
-    match error {
-        Error::ResourceExhausted(details) => details.retry_after.is_some(),
-        error => error.is_retryable() || matches!(error, Error::Cancelled(_) | Error::Internal(_)),
+impl OpenStream {
+    /// The next response, or `None` once `superseded` is cancelled. A response that has begun to arrive is
+    /// read first, because it may be large and the link slow.
+    async fn next(
+        &mut self,
+        superseded: &CancellationToken,
+    ) -> Option<Result<proto::SubscribeResponse, Error>> {
+        let frames_received = self.progress.frames_received();
+        let mut message = std::pin::pin!(self.responses.message());
+        let message = tokio::select! {
+            biased;
+            () = superseded.cancelled() => {
+                if self.progress.frames_received() == frames_received {
+                    return None;
+                }
+                message.await
+            }
+            result = &mut message => result,
+        };
+        let ended = || Error::unavailable("the server ended the subscription");
+        Some(message.map_err(Error::from).and_then(|response| response.ok_or_else(ended)))
+    }
+
+    /// Buffers the at-most-once messages that are left in a stream that has a successor. The server sends
+    /// leased messages again, but not these.
+    async fn read_at_most_once(mut self, leases: &LeaseTracker) {
+        while let Ok(Some(response)) = self.responses.message().await
+            && response.deliveries.iter().all(|delivery| delivery.receipt.is_empty())
+        {
+            leases.push(response.deliveries);
+        }
     }
 }

@@ -34,7 +34,7 @@ impl Client {
             lease_duration: lease.map(proto_duration),
             consumer_name: self.consumer_name(),
         };
-        let rpc = self.rpc.with_deadline(self.rpc.deadline + wait);
+        let rpc = self.rpc.with_adjusted_deadline(self.rpc.deadline + wait).with_large_response();
         let span = spans::start_receive(queue);
         let response = span.instrument(call!(rpc, queue_service, receive, request)).await;
         let deliveries = response.map(|response| self.wrap_deliveries(queue, response.deliveries));

@@ -73,6 +73,10 @@ impl Backoff {
 
     /// The next delay, added to the server's `retry_after` if there is one.
     pub(crate) fn delay(&mut self, error: &Error) -> Duration {
+        if let Error::Connect { .. } = error {
+            // The channel paces its attempts, and a caller that slept would miss the one that succeeds.
+            return Duration::ZERO;
+        }
         let jittered = self.bound.mul_f64(rand::random_range(0.0..=1.0));
         self.bound = (self.bound * 2).min(Duration::from_secs(2));
         error.retry_after().map_or(jittered, |retry_after| retry_after.saturating_add(jittered))

@@ -97,8 +97,9 @@ impl std::fmt::Debug for AckHandle {
     }
 }
 
-/// A queue name and a call deadline. Clients with different deadlines must not share a batch.
-type TaskKey = (String, Duration);
+/// A queue name, a call deadline, and whether that is absolute. Clients with different deadlines must not
+/// share a batch.
+type TaskKey = (String, Duration, bool);
 
 struct Task {
     commands: mpsc::WeakUnboundedSender<Command>,
@@ -176,7 +177,7 @@ impl SettlerRegistry {
             pending: self.pending.clone(),
         };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (queue.to_owned(), rpc.deadline);
+        let key = (queue.to_owned(), rpc.deadline, rpc.is_deadline_absolute);
         if let Some(task) = tasks.get(&key)
             && let Some(commands) = task.commands.upgrade()
         {
@@ -298,7 +299,7 @@ async fn send_batch(
     // Otherwise, in an outage, a settlement would wait for its own deadline and that of the batch before it.
     let waited = entries.last().map(|entry| entry.queued_at.elapsed()).unwrap_or_default();
     let deadline = rpc.deadline.saturating_sub(waited).max(BATCH_DEADLINE_MIN).min(rpc.deadline);
-    let rpc = rpc.with_deadline(deadline);
+    let rpc = rpc.with_adjusted_deadline(deadline);
     let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_str()).collect();
     let call = async {
         match &disposition {
@@ -317,7 +318,8 @@ async fn send_batch(
         })
         .unwrap_or_default();
     let is_outage =
-        matches!(result, Err(Error::Unavailable(_) | Error::DeadlineExceeded(_) | Error::Connect { .. }));
+        matches!(result, Err(Error::Unavailable(_) | Error::DeadlineExceeded(_) | Error::Connect { .. }))
+            || result.as_ref().is_err_and(|error| rpc.channel.awaits_renewal(error));
     for entry in entries {
         match entry.handle.lease.as_ref().filter(|_| is_outage).and_then(LeaseGuard::settler_for_retry) {
             Some(settler) => settler.settle_later(disposition.clone(), Arc::clone(&entry.handle)),

@@ -19,7 +19,7 @@ use crate::{
     message::proto_duration,
     producer::random_id,
     proto,
-    reader::{Reader, should_reopen},
+    reader::Reader,
     spans,
 };
 
@@ -124,7 +124,7 @@ impl SubscribeBuilder {
         let (spawn_subscription, mut reader) = self.prepare();
         match reader.open().await {
             Err(error @ Error::Connect { .. }) => Err(error),
-            Err(error) if !should_reopen(&error) => Err(error),
+            Err(error) if !reader.should_reopen(&error) => Err(error),
             _ => Ok(spawn_subscription(reader)),
         }
     }

@@ -12,15 +12,17 @@ use std::time::Instant;
 
 use h3::error::Code;
 use quinn::VarInt;
-use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
+
+use crate::black_hole::BlackHoleCubic;
 
 /// The congestion controller factory that [`close`] relies on. Until the close, its controllers are Cubic.
 pub struct ClosableCubic;
 
 impl ControllerFactory for ClosableCubic {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let cubic = Arc::new(CubicConfig::default()).build(now, current_mtu);
+        let cubic = BlackHoleCubic::new(now, current_mtu);
         Box::new(CubicUntilClosed { cubic, closing: Arc::default() })
     }
 }
@@ -43,7 +45,7 @@ pub fn quic_code(code: Code) -> VarInt {
 
 /// Cubic, with an unlimited window once the connection closes.
 struct CubicUntilClosed {
-    cubic: Box<dyn Controller>,
+    cubic: BlackHoleCubic,
     closing: Arc<AtomicBool>,
 }
 
@@ -73,7 +75,7 @@ impl Controller for CubicUntilClosed {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { cubic: self.cubic.clone_box(), closing: Arc::clone(&self.closing) })
+        Box::new(Self { cubic: self.cubic.clone(), closing: Arc::clone(&self.closing) })
     }
 
     fn initial_window(&self) -> u64 {

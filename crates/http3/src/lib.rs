@@ -8,6 +8,7 @@
 //! Invariant: a dropped request stream is reset with an HTTP/3 error code. quinn alone would finish it
 //! cleanly, which the peer would take for success.
 
+mod black_hole;
 mod close;
 pub mod codec;
 mod control;

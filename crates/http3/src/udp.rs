@@ -2,7 +2,7 @@
 //!
 //! Loopback and jumbo frames carry more than Ethernet's 1,500 bytes, and larger packets cost less CPU per
 //! byte. quinn discovers the path MTU (RFC 9000 §14.3) and falls back to small packets when large ones are
-//! lost.
+//! lost. The `black_hole` module keeps that quick.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -16,6 +16,8 @@ use quinn::{AsyncTimer, TokioRuntime, UdpPoller};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig};
 use socket2::SockRef;
 
+/// The packet size that every path must carry (RFC 9000 §14), and that quinn falls back to.
+pub(crate) const PACKET_BYTES_MIN: u16 = 1_200;
 /// The largest QUIC packet: the UDP payload of a 9,000-byte jumbo frame over IPv6.
 const PACKET_BYTES_MAX: u16 = 8_952;
 /// The maximum number of bytes in one `sendmsg`. The kernel rejects a larger write, and quinn ignores that
@@ -51,7 +53,11 @@ pub fn set_buffer_sizes(socket: &UdpSocket, buffer_bytes: usize) {
 }
 
 /// Creates an endpoint on the caller's own socket implementation. Must be called within a tokio runtime.
-pub fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>, mut config: EndpointConfig, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+pub fn endpoint_on(
+    socket: Arc<dyn AsyncUdpSocket>,
+    mut config: EndpointConfig,
+    server: Option<ServerConfig>,
+) -> io::Result<Endpoint> {
     config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
     Endpoint::new_with_abstract_socket(config, server, Arc::new(Socket(socket)), Arc::new(GatheringRuntime))
 }
@@ -85,9 +91,17 @@ struct Socket(Arc<dyn AsyncUdpSocket>);
 impl AsyncUdpSocket for Socket {
     /// Sends `transmit` in chunks of at most `SEND_BYTES_MAX`. If the socket would block after the first
     /// chunk, quinn resends everything. The peer drops the duplicates.
+    ///
+    /// A small last packet is sent by itself. Kernels and routers drop a batch as a whole if its packets
+    /// exceed the MTU, and quinn rules out a black hole whenever a small packet is among the lost ones.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let packet_bytes = transmit.segment_size.unwrap_or(SEND_BYTES_MAX);
-        for contents in transmit.contents.chunks(SEND_BYTES_MAX / packet_bytes * packet_bytes) {
+        let Some(packet_bytes) = transmit.segment_size else { return self.0.try_send(transmit) };
+        let last_bytes = transmit.contents.len() % packet_bytes;
+        let is_last_small = (last_bytes..packet_bytes).contains(&usize::from(PACKET_BYTES_MIN));
+        let (batch, small) =
+            transmit.contents.split_at(transmit.contents.len() - if is_last_small { last_bytes } else { 0 });
+        let chunk_bytes = SEND_BYTES_MAX / packet_bytes * packet_bytes;
+        for contents in batch.chunks(chunk_bytes).chain(small.chunks(chunk_bytes)) {
             self.0.try_send(&Transmit { contents, ..transmit.clone() })?;
         }
         Ok(())

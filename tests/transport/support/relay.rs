@@ -20,13 +20,13 @@ struct Path {
     mute: AtomicBool,
     rebind: Notify,
     mtu: AtomicUsize,
-    clients: AtomicUsize,
     largest_up: AtomicUsize,
     largest_down: AtomicUsize,
 }
 
 impl Relay {
-    /// Starts a relay to `server` for one client at a time.
+    /// Starts a relay to `server` for the first socket that uses it. Each connection of the Rust client has a
+    /// socket of its own, so that client cannot reconnect.
     pub async fn to(server: SocketAddr) -> Self {
         let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let back = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -57,11 +57,6 @@ impl Relay {
         let take = |largest: &AtomicUsize| largest.swap(0, Ordering::SeqCst);
         (take(&self.path.largest_up), take(&self.path.largest_down))
     }
-
-    /// How many sockets clients have used. Each connection of the Rust client has one of its own.
-    pub fn clients(&self) -> usize {
-        self.path.clients.load(Ordering::SeqCst)
-    }
 }
 
 impl Path {
@@ -91,8 +86,8 @@ async fn forward(front: UdpSocket, mut back: UdpSocket, path: Arc<Path>) {
                 back.connect(server).await.unwrap();
             }
             Ok((length, from)) = front.recv_from(&mut up) => {
-                if client.replace(from) != Some(from) {
-                    path.clients.fetch_add(1, Ordering::SeqCst);
+                if *client.get_or_insert(from) != from {
+                    continue;
                 }
                 if !path.mute.load(Ordering::SeqCst) && path.admits(length, &path.largest_up) {
                     // Datagrams may be lost.

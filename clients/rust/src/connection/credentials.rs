@@ -1,9 +1,11 @@
 //! The credentials of a profile (the client's configuration): TLS certificates and the bearer token.
 //!
 //! Both may be rotated on disk while the client runs. Certificates are re-read for each new connection, and a
-//! token file at most once a second. If a read fails, the last good value stays in use.
+//! token file at most once a second. If a read fails, the last good value stays in use. If the server
+//! rejects a credential from a file, [`Renewal`] decides whether to wait for a new one.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,11 +16,16 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
+use crate::error::describe_certificate_rejection;
 use crate::{Error, Pem, Profile};
+
+/// The least time between two warnings of the same kind.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct Certificates {
     profile: Profile,
     last_good: Mutex<TlsSettings>,
+    warning: RateLimitedWarning,
 }
 
 #[derive(Clone)]
@@ -29,7 +36,8 @@ pub(crate) struct TlsSettings {
 
 impl Certificates {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        Ok(Self { last_good: Mutex::new(load_tls_settings(profile)?), profile: profile.clone() })
+        let last_good = Mutex::new(load_tls_settings(profile)?);
+        Ok(Self { last_good, profile: profile.clone(), warning: RateLimitedWarning::default() })
     }
 
     pub(crate) fn current(&self) -> TlsSettings {
@@ -37,7 +45,7 @@ impl Certificates {
         match load_tls_settings(&self.profile) {
             Ok(reloaded) => *last_good = reloaded,
             // During a rotation, the new certificate may be written a moment before its key.
-            Err(error) => tracing::warn!(%error, "cannot reload the certificates; keeping the previous ones"),
+            Err(error) => self.warning.log(&format!("{error}; keeping the previous certificates")),
         }
         last_good.clone()
     }
@@ -173,6 +181,15 @@ impl TokenSource {
             }
         }
     }
+
+    /// Reads a token file again without waiting for the cache to expire.
+    pub(crate) fn reload(&self) {
+        if let Self::File(file, cached) = self
+            && let Ok(header) = read_token(file)
+        {
+            *cached.lock().unwrap_or_else(PoisonError::into_inner) = (header, Instant::now());
+        }
+    }
 }
 
 fn read_token(file: &Path) -> Result<HeaderValue, Error> {
@@ -189,4 +206,85 @@ fn bearer_header(token: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
     value.set_sensitive(true);
     Some(value)
+}
+
+/// Decides whether a rejected credential is worth waiting for. It is if it comes from a file, and the server
+/// has accepted this client before. Otherwise the rejection is more likely a mistake in the configuration.
+pub(crate) struct Renewal {
+    /// Whether the credential that identifies the client, which is the token if there is one, is in a file.
+    is_identity_in_file: bool,
+    is_certificate_in_file: bool,
+    was_accepted: AtomicBool,
+    warning: RateLimitedWarning,
+}
+
+impl Renewal {
+    pub(crate) fn new(profile: &Profile) -> Self {
+        let is_certificate_in_file = matches!(profile.client_certificate, Some(Pem::File(_)));
+        Self {
+            is_identity_in_file: profile.token_file.is_some()
+                || (profile.token.is_none() && is_certificate_in_file),
+            is_certificate_in_file,
+            was_accepted: AtomicBool::new(false),
+            warning: RateLimitedWarning::default(),
+        }
+    }
+
+    pub(crate) fn record_accepted(&self) {
+        // Every call passes here, and a store would make their threads contend for the cache line.
+        if !self.was_accepted.load(Ordering::Relaxed) {
+            self.was_accepted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether to retry after `error` in the hope of a renewed credential. If so, logs a warning.
+    pub(crate) fn is_awaited_after(&self, error: &Error) -> bool {
+        if proves_acceptance(error) {
+            self.record_accepted();
+        }
+        let is_in_file = match error {
+            Error::Unauthenticated(details) if details.reason.is_some() => self.is_identity_in_file,
+            Error::Unauthenticated(_) | Error::Certificate { .. } => {
+                self.is_certificate_in_file && describe_certificate_rejection(&error.to_string()).is_some()
+            }
+            _ => false,
+        };
+        let is_awaited = is_in_file && self.was_accepted.load(Ordering::Relaxed);
+        if is_awaited {
+            self.warning.log(&format!("waiting for the credential to be renewed in its file: {error}"));
+        }
+        is_awaited
+    }
+}
+
+/// Whether the server sends `error` only to a client that it has authenticated.
+fn proves_acceptance(error: &Error) -> bool {
+    match error {
+        // Only the text tells a token that was revoked during the call from one that never was valid.
+        Error::Unauthenticated(details) => details.message.contains("during this call"),
+        Error::NotFound(_) | Error::AlreadyExists(_) | Error::PermissionDenied(_) => true,
+        _ => error.reason() == Some("TOKEN_EXPIRED"),
+    }
+}
+
+/// A warning that is logged at most once in `WARNING_INTERVAL`.
+#[derive(Default)]
+pub(crate) struct RateLimitedWarning(Mutex<Option<Instant>>);
+
+impl RateLimitedWarning {
+    /// Whether the warning may be logged now. If so, the interval begins anew.
+    pub(crate) fn is_due(&self) -> bool {
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *logged_at = Some(Instant::now());
+        }
+        is_due
+    }
+
+    fn log(&self, message: &str) {
+        if self.is_due() {
+            crate::unsent::warn(message);
+        }
+    }
 }

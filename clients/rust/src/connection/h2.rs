@@ -7,7 +7,8 @@
 //! Measured with `bbq bench` on two cores, this carries 1.24 times as many single-message calls as hyper's
 //! client (`hyper::client::conn::http2`) with the same settings. Batches are equally fast.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
@@ -17,16 +18,16 @@ use bbq_http3::gather::gather_writes;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
 use h2::client::{Builder, SendRequest};
-use h2::{Ping, PingPong, Reason, RecvStream};
+use h2::{Reason, RecvStream};
 use http::{Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{sleep_until, timeout};
 use tonic::body::Body;
 
 use super::socket::Socket;
 use super::target::Target;
+use super::tcp_liveness::Liveness;
 use crate::Error;
 use crate::error::{CallError, SendError, describe_certificate_rejection, root_cause};
 
@@ -35,8 +36,11 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 /// The largest frame that the server may send. The server writes each frame separately, so large frames save
-/// system calls. The default is 16 KiB.
-const FRAME_BYTES_MAX: u32 = 256 << 10;
+/// system calls, but on a slow link other responses wait for a whole one. This size fits in one TLS write. The
+/// default is 16 KiB.
+const FRAME_BYTES_MAX: u32 = 63 << 10;
+/// The largest DATA frame that the client sends. h2 switches between streams only after a whole frame.
+const SENT_FRAME_BYTES_MAX: usize = 32 << 10;
 /// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// The stream limit assumed until the server's SETTINGS arrive (RFC 9113 §6.5.2 recommends at least 100).
@@ -48,12 +52,15 @@ const RESET_STREAMS_MAX: usize = 1024;
 const SILENT_SOCKET_LINGER: Duration = Duration::from_secs(60);
 
 /// An established HTTP/2 connection.
-pub(crate) struct Connection {
+pub(super) struct Connection {
     /// Opens the stream of each call. Calls wait for this lock while the stream limit is reached. A call that
     /// is dropped while it waits is never sent.
     sender: Arc<Mutex<SendRequest<Bytes>>>,
     origin: Uri,
     close_state: Arc<CloseState>,
+    pub(super) liveness: Liveness,
+    /// How long a ping with no data ahead of it may take before the connection is suspect.
+    reply_timeout: Duration,
 }
 
 /// Whether the connection has stopped accepting calls, and why.
@@ -66,33 +73,41 @@ struct CloseState {
 }
 
 impl Connection {
-    /// Connects. The caller applies the timeout.
-    pub(crate) async fn connect(target: &Target) -> Result<Self, Error> {
+    /// Starts HTTP/2 on `socket`. The caller applies the timeout.
+    pub(super) async fn connect(
+        target: &Target,
+        socket: impl Future<Output = io::Result<Socket>>,
+    ) -> Result<Self, Error> {
         let connect_error = |reason| Error::Connect { url: target.url.clone(), reason };
         let origin =
             Uri::try_from(target.address.origin()).map_err(|error| connect_error(root_cause(&error)))?;
-        let socket =
-            Socket::connect(&target.address).await.map_err(|error| connect_error(root_cause(&error)))?;
+        let socket = socket.await.map_err(|error| connect_error(root_cause(&error)))?;
         let (sender, connection) = connection_builder()
             .handshake(socket.clone())
             .await
             .map_err(|error| connect_error(root_cause(&error)))?;
         let close_state = Arc::<CloseState>::default();
-        tokio::spawn(drive_connection(connection, socket, Arc::clone(&close_state), target.idle_timeout));
-        Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state })
+        let (liveness, reply_timeout) = (socket.liveness.clone(), target.idle_timeout / 3);
+        tokio::spawn(drive_connection(connection, socket, Arc::clone(&close_state), target.keep_alive()));
+        Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state, liveness, reply_timeout })
+    }
+
+    /// How long a ping may take before the connection is suspect.
+    pub(super) fn reply_timeout(&self) -> Duration {
+        self.reply_timeout + self.liveness.extra_time()
     }
 
     /// Whether the connection accepts new calls.
-    pub(crate) fn is_alive(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         !self.close_state.is_closed.load(Ordering::Relaxed)
     }
 
     /// Makes one call. Every request is a single message, so its body is collected and sent at once.
     ///
     /// Cancel safe: dropping the future cancels the call on the wire.
-    pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, SendError> {
+    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, SendError> {
         let (mut head, body) = request.into_parts();
-        let message = body.collect().await.map_err(|status| SendError::Failed(status.into()))?.to_bytes();
+        let mut message = body.collect().await.map_err(|status| SendError::Failed(status.into()))?.to_bytes();
         let mut uri = self.origin.clone().into_parts();
         uri.path_and_query = head.uri.path_and_query().cloned();
         let uri =
@@ -112,6 +127,9 @@ impl Connection {
             .send_request(Request::from_parts(head, ()), false)
             .map_err(|error| self.fail_connection(&error))?;
         // If sending fails, the response future reports why.
+        while message.len() > SENT_FRAME_BYTES_MAX {
+            _ = send_stream.send_data(message.split_to(SENT_FRAME_BYTES_MAX), false);
+        }
         _ = send_stream.send_data(message, true);
         drop(send_stream);
         release_when_open(sender);
@@ -208,7 +226,7 @@ async fn drive_connection(
     mut connection: h2::client::Connection<Socket>,
     socket: Socket,
     close_state: Arc<CloseState>,
-    idle_timeout: Duration,
+    ping_interval: Duration,
 ) {
     let pings = connection.ping_pong();
     let io_loop = poll_fn(|cx| match connection.poll_unpin(cx) {
@@ -222,7 +240,7 @@ async fn drive_connection(
     let cause = tokio::select! {
         biased;
         cause = gather_writes(io_loop) => cause,
-        () = keep_alive(pings, &socket, idle_timeout) => {
+        () = socket.liveness.keep_alive(pings, ping_interval) => {
             is_silent = true;
             Some("the server stopped responding".to_owned())
         }
@@ -235,19 +253,5 @@ async fn drive_connection(
     drop(connection);
     if is_silent {
         tokio::time::sleep(SILENT_SOCKET_LINGER).await;
-    }
-}
-
-/// Pings the server when it has been idle, and returns if a ping times out.
-async fn keep_alive(pings: Option<PingPong>, socket: &Socket, idle_timeout: Duration) {
-    let Some(mut pings) = pings else { return pending().await };
-    let (ping_interval, ping_timeout) = (idle_timeout.mul_f32(0.3), idle_timeout.mul_f32(0.7));
-    loop {
-        let last_read_at = socket.last_read_at();
-        sleep_until(last_read_at + ping_interval).await;
-        let is_idle = socket.last_read_at() == last_read_at;
-        if is_idle && !matches!(timeout(ping_timeout, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
-            return;
-        }
     }
 }

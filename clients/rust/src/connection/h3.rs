@@ -9,6 +9,7 @@ use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use http_body_util::{BodyExt, StreamBody};
 use quinn::{ConnectionError, VarInt};
 use tonic::body::Body;
 
+use super::established::Traffic;
 use super::target::{Target, bracketed};
 use crate::Error;
 use crate::error::{CallError, SendError, root_cause};
@@ -41,6 +43,11 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
+/// How long a reply may take before the connection is suspect: this long, or this many round trips if that is
+/// longer.
+const REPLY_TIMEOUT_MIN: Duration = Duration::from_millis(700);
+const REPLY_ROUND_TRIPS: u32 = 4;
+
 /// An established HTTP/3 connection.
 pub(crate) struct Connection {
     /// The `h3` crate's handle. It tracks GOAWAY, and closes the connection when dropped.
@@ -50,47 +57,29 @@ pub(crate) struct Connection {
     field_limit: FieldLimit,
     authority: String,
     url: String,
+    /// How many PING and STREAM frames had been sent at the last `take_has_sent`.
+    frames_sent: AtomicU64,
 }
 
 impl Connection {
-    /// Connects to the first address of `host` that accepts. The caller applies the timeout.
+    /// Connects to `peer`, and checks the certificate for `host`. The caller applies the timeout.
     pub(crate) async fn connect(
         target: &Target,
         host: &str,
-        port: u16,
+        peer: SocketAddr,
         tls: Arc<quinn::crypto::rustls::QuicClientConfig>,
     ) -> Result<Self, Error> {
         let connect_error = |reason: String| Error::Connect { url: target.url.clone(), reason };
-        let addresses =
-            tokio::net::lookup_host((host, port)).await.map_err(|error| connect_error(error.to_string()))?;
         let mut config = quinn::ClientConfig::new(tls);
-        config.transport_config(Arc::new(transport_config(target.idle_timeout)));
-        let mut last_error = connect_error(format!("{host} has no address"));
-        for address in addresses {
-            match handshake(address, host, config.clone()).await {
-                Ok((endpoint, connection)) => {
-                    return Self::start(target, host, port, endpoint, connection).await;
-                }
-                Err(reason) => last_error = connect_error(reason),
-            }
-        }
-        Err(last_error)
-    }
-
-    async fn start(
-        target: &Target,
-        host: &str,
-        port: u16,
-        endpoint: quinn::Endpoint,
-        connection: quinn::Connection,
-    ) -> Result<Self, Error> {
+        config.transport_config(Arc::new(transport_config(target)));
+        let (endpoint, connection) = handshake(peer, host, config).await.map_err(connect_error)?;
         let field_limit = FieldLimit::default();
         let (mut driver, h3) = h3::client::builder()
             .send_grease(false)
             .max_field_section_size(HEADER_BYTES_MAX)
             .build(ControlStreams::new(&connection, &field_limit))
             .await
-            .map_err(|error| Error::Connect { url: target.url.clone(), reason: error.to_string() })?;
+            .map_err(|error| connect_error(error.to_string()))?;
         // The task ends with the connection, so it does not need to be tracked.
         tokio::spawn(async move {
             let end = driver.wait_idle().await;
@@ -101,14 +90,35 @@ impl Connection {
             field_limit,
             connection,
             endpoint,
-            authority: format!("{}:{port}", bracketed(host)),
+            authority: format!("{}:{}", bracketed(host), peer.port()),
             url: target.url.clone(),
+            frames_sent: AtomicU64::new(0),
         })
     }
 
     /// Whether the connection accepts new calls.
     pub(crate) fn is_alive(&self) -> bool {
         !self.h3.is_closing() && self.connection.close_reason().is_none()
+    }
+
+    /// Life is counted in frames, because quinn counts datagrams before it has authenticated them.
+    pub(crate) fn traffic(&self) -> Traffic {
+        let quinn::ConnectionStats { frame_rx: frames, udp_tx, .. } = self.connection.stats();
+        let heard = frames.acks + frames.stream + frames.ping + frames.crypto;
+        Traffic { heard, bytes_sent: udp_tx.bytes }
+    }
+
+    /// Whether a ping or data has been sent since the last call of this method. Retransmissions count, so it
+    /// becomes true again while they are unacknowledged.
+    pub(crate) fn take_has_sent(&self) -> bool {
+        let frames = self.connection.stats().frame_tx;
+        let count = frames.ping + frames.stream;
+        self.frames_sent.swap(count, Ordering::Relaxed) != count
+    }
+
+    /// How long an acknowledgement may take before the connection is suspect.
+    pub(crate) fn reply_timeout(&self) -> Duration {
+        REPLY_TIMEOUT_MIN.max(REPLY_ROUND_TRIPS * self.connection.rtt())
     }
 
     /// Closes the connection, and waits up to a second for the close to reach the server.
@@ -188,6 +198,7 @@ fn reset_error(code: Code) -> Error {
 fn describe_connection_loss(error: &ConnectionError) -> String {
     match error {
         ConnectionError::TimedOut => "the server stopped responding".into(),
+        ConnectionError::Reset => "the server no longer knows it, and has probably restarted".into(),
         ConnectionError::ApplicationClosed(close)
             if close.error_code == http3::quic_code(Code::H3_NO_ERROR) =>
         {
@@ -197,11 +208,11 @@ fn describe_connection_loss(error: &ConnectionError) -> String {
     }
 }
 
-fn transport_config(idle_timeout: Duration) -> quinn::TransportConfig {
+fn transport_config(target: &Target) -> quinn::TransportConfig {
     let mut config = quinn::TransportConfig::default();
     config
-        .keep_alive_interval(Some(idle_timeout.mul_f32(0.3)))
-        .max_idle_timeout(idle_timeout.try_into().ok())
+        .keep_alive_interval(Some(target.keep_alive()))
+        .max_idle_timeout(target.idle_timeout.try_into().ok())
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))

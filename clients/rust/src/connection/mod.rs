@@ -1,48 +1,45 @@
-//! [`Channel`]: the transport under the generated stubs. It picks a node and an HTTP version, and reconnects.
+//! [`Channel`]: the transport under the generated stubs. It holds the connection for new calls, and
+//! reconnects. `dial` makes connections, and `monitor` replaces those that fall silent or fell back to HTTP/2.
 //!
 //! Invariants:
-//! - At most one connection attempt runs. All callers share it, and it continues if they are cancelled.
-//! - With [`Transport::Auto`], HTTP/3 is tried first on every reconnect.
+//! - One task reconnects for all waiting callers, and paces its attempts. So a caller may try again at once
+//!   after [`Error::Connect`].
 //! - A request that may have reached the server is never resent here; that is the retry policy's decision.
 //! - After `close`, no connection is made and every call fails.
 
 mod credentials;
+mod dial;
+mod established;
 mod h2;
 mod h3;
+mod monitor;
 mod nodes;
 mod socket;
 pub(crate) mod target;
+mod tcp_liveness;
 
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use bytes::Bytes;
-use credentials::TokenSource;
-use futures_util::future::{BoxFuture, Shared};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+pub(crate) use credentials::RateLimitedWarning;
+use credentials::{Renewal, TokenSource};
+use dial::{Dialed, Dialer, Event, Purpose};
+pub use established::Protocol;
+use established::{CallBody, NodeConnection};
+pub(crate) use established::{CallProgress, Traffic};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
-use http_body::{Frame, SizeHint};
+use monitor::Http3Backoff;
 use nodes::Nodes;
-use pin_project_lite::pin_project;
-use target::{Address, Target};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::error::{SendError, describe_certificate_rejection, is_client_certificate_expired};
-use crate::{Error, Profile, Transport};
-
-/// How long an attempt runs alone before the fallback (HTTP/2, or the next node) starts too, as in RFC 8305.
-const HEAD_START: Duration = Duration::from_millis(300);
-/// How much longer HTTP/3 may take after HTTP/2 has failed.
-const HTTP3_GRACE: Duration = Duration::from_secs(1);
-/// The timeout of one connection attempt.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::error::SendError;
+use crate::{Error, Profile};
 
 /// A tower service that sends calls over the current connection. Clones share the connection.
 #[derive(Clone)]
@@ -54,73 +51,42 @@ struct ChannelInner {
     /// The profile's URL.
     url: String,
     token: TokenSource,
-    nodes: Nodes,
+    renewal: Renewal,
+    nodes: Arc<Nodes>,
     state: Mutex<ConnectionState>,
+    http3_backoff: Http3Backoff,
     /// Cancelled by `close`, which fails the calls in progress and all later calls.
     closed: CancellationToken,
 }
 
-/// The state of the channel's single connection.
+/// The state of the connection for new calls. Earlier connections stay open while they have calls.
 enum ConnectionState {
     Disconnected,
-    Connecting(ConnectAttempt),
-    Connected(NodeConnection),
+    /// Each waiting caller holds a clone of the receiver.
+    Connecting(watch::Receiver<Option<Outcome>>),
+    Connected(Arc<NodeConnection>),
 }
 
-/// A connection and the node that it leads to.
-type NodeConnection = (Connection, Arc<Target>);
-
-type ConnectAttempt = Shared<BoxFuture<'static, Result<NodeConnection, Error>>>;
-
-/// The HTTP version of an established connection; see [`Client::protocol`](crate::Client::protocol).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// HTTP/3 over QUIC.
-    Http3,
-    /// HTTP/2 over TCP.
-    Http2,
-}
-
+/// How a connection attempt ended.
 #[derive(Clone)]
-enum Connection {
-    Http3(Arc<h3::Connection>),
-    Http2(Arc<h2::Connection>),
-}
-
-impl Connection {
-    fn is_alive(&self) -> bool {
-        match self {
-            Self::Http3(connection) => connection.is_alive(),
-            Self::Http2(connection) => connection.is_alive(),
-        }
-    }
-
-    fn protocol(&self) -> Protocol {
-        match self {
-            Self::Http3(_) => Protocol::Http3,
-            Self::Http2(_) => Protocol::Http2,
-        }
-    }
-
-    /// Makes one call.
-    ///
-    /// Cancel safe: dropping the future cancels the call on the wire.
-    async fn send(&self, request: Request<Body>) -> Result<Response<Body>, SendError> {
-        match self {
-            Self::Http3(connection) => connection.send(request).await,
-            Self::Http2(connection) => connection.send(request).await,
-        }
-    }
+enum Outcome {
+    Connected(Arc<NodeConnection>),
+    Failed { started_at: Instant, error: Error },
 }
 
 impl Channel {
     /// Validates `profile`. The channel connects on first use.
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        let nodes = Nodes::new(profile)?;
-        let token = TokenSource::new(profile)?;
-        let (state, closed) = (Mutex::new(ConnectionState::Disconnected), CancellationToken::new());
-        let url = profile.url.clone();
-        Ok(Self { inner: Arc::new(ChannelInner { url, token, nodes, state, closed }) })
+        let inner = ChannelInner {
+            url: profile.url.clone(),
+            nodes: Arc::new(Nodes::new(profile)?),
+            token: TokenSource::new(profile)?,
+            renewal: Renewal::new(profile),
+            state: Mutex::new(ConnectionState::Disconnected),
+            http3_backoff: Http3Backoff::default(),
+            closed: CancellationToken::new(),
+        };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Connects if there is no connection.
@@ -130,14 +96,7 @@ impl Channel {
 
     /// The protocol of the connection. `None` if there is no connection.
     pub(crate) fn protocol(&self) -> Option<Protocol> {
-        match &*self.state() {
-            ConnectionState::Connected((connection, _)) if connection.is_alive() => {
-                Some(connection.protocol())
-            }
-            ConnectionState::Connected(_)
-            | ConnectionState::Disconnected
-            | ConnectionState::Connecting(_) => None,
-        }
+        self.inner.protocol()
     }
 
     /// The profile's URL.
@@ -145,13 +104,18 @@ impl Channel {
         &self.inner.url
     }
 
-    /// Stops using the connection to `node` for new calls.
-    fn discard_connection(&self, node: &Arc<Target>) {
-        let mut state = self.state();
-        // Another call may have replaced the connection already.
-        if matches!(&*state, ConnectionState::Connected((_, connected)) if Arc::ptr_eq(connected, node)) {
-            *state = ConnectionState::Disconnected;
+    /// Records that the server has accepted the client's credentials.
+    pub(crate) fn record_accepted(&self) {
+        self.inner.renewal.record_accepted();
+    }
+
+    /// Whether `error` rejects a credential that may yet be renewed in its file. If so, it is logged.
+    pub(crate) fn awaits_renewal(&self, error: &Error) -> bool {
+        let awaits_renewal = self.inner.renewal.is_awaited_after(error);
+        if awaits_renewal {
+            self.inner.token.reload();
         }
+        awaits_renewal
     }
 
     /// Closes the channel permanently. On HTTP/3, waits briefly for the close to reach the server.
@@ -159,14 +123,10 @@ impl Channel {
     /// Cancel safe: the channel is closed at the first poll.
     pub(crate) async fn close(&self) {
         self.inner.closed.cancel();
-        let state = std::mem::replace(&mut *self.state(), ConnectionState::Disconnected);
-        if let ConnectionState::Connected((Connection::Http3(connection), _)) = state {
-            connection.close().await;
+        let state = std::mem::replace(&mut *self.inner.state(), ConnectionState::Disconnected);
+        if let ConnectionState::Connected(connection) = state {
+            connection.transport.close().await;
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, ConnectionState> {
-        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Awaits the future. `None` if the client is closed first.
@@ -179,60 +139,61 @@ impl Channel {
         }
     }
 
-    /// Returns the current connection if it is alive, and otherwise connects.
-    async fn connection(&self) -> Result<NodeConnection, Error> {
-        let attempt = {
-            let mut state = self.state();
+    /// Returns the current connection if it is alive. Otherwise waits for a new one, or for the failure of an
+    /// attempt that starts after this call.
+    async fn connection(&self) -> Result<Arc<NodeConnection>, Error> {
+        let (mut outcomes, waiting_since) = {
+            let mut state = self.inner.state();
             // `close` cancels the token before it takes the lock, so no attempt can start after it.
             if self.inner.closed.is_cancelled() {
                 return Err(Error::closed());
             }
-            match &*state {
-                ConnectionState::Connected(current) if current.0.is_alive() => return Ok(current.clone()),
-                ConnectionState::Connecting(attempt) => attempt.clone(),
-                ConnectionState::Connected(_) | ConnectionState::Disconnected => {
-                    if let ConnectionState::Connected((_, lost_node)) = &*state {
-                        // The node may be down, so try the others first.
-                        self.inner.nodes.try_last(lost_node);
-                    }
-                    let attempt = spawn_attempt(Arc::clone(&self.inner));
-                    *state = ConnectionState::Connecting(attempt.clone());
-                    attempt
+            let mut outcomes = match &*state {
+                ConnectionState::Connected(current) if current.transport.is_alive() => {
+                    return Ok(Arc::clone(current));
                 }
-            }
-        };
-        let Some(result) = self.until_closed(attempt.clone()).await else {
-            return Err(Error::closed());
-        };
-        let mut state = self.state();
-        if matches!(&*state, ConnectionState::Connecting(current) if current.ptr_eq(&attempt)) {
-            *state = match &result {
-                Ok(current) => {
-                    tracing::debug!(url = current.1.url, protocol = ?current.0.protocol(), "connected");
-                    ConnectionState::Connected(current.clone())
-                }
-                Err(_) => ConnectionState::Disconnected,
+                // The task is gone only if its runtime has stopped.
+                ConnectionState::Connecting(outcomes) if outcomes.has_changed().is_ok() => outcomes.clone(),
+                _ => self.inner.spawn_reconnect(&mut state),
             };
+            outcomes.mark_unchanged();
+            (outcomes, Instant::now())
+        };
+        while self.until_closed(outcomes.changed()).await.ok_or_else(Error::closed)?.is_ok() {
+            let outcome = outcomes.borrow_and_update().clone();
+            match outcome {
+                Some(Outcome::Connected(connection)) => return Ok(connection),
+                Some(Outcome::Failed { started_at, error }) if started_at >= waiting_since => {
+                    return Err(error);
+                }
+                Some(Outcome::Failed { .. }) | None => {}
+            }
         }
-        result
+        Err(Error::unprocessed("the tokio runtime stopped while the client was connecting"))
     }
 
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Error> {
-        if let Some(authorization) = self.inner.token.header() {
-            request.headers_mut().insert(AUTHORIZATION, authorization);
-        }
+        let progress = request.extensions_mut().remove::<CallProgress>().unwrap_or_default();
         // A connection can start closing between `connection()` and `send()`. `send` then returns the
         // request unsent, and the loop tries it on a new connection.
         for _ in 0..3 {
-            let (connection, node) = self.connection().await?;
-            SentFlag::set_in(&request);
-            let result = self.until_closed(std::pin::pin!(connection.send(request))).await;
-            request = match result.ok_or_else(Error::closed_during_call)? {
+            let connection = self.connection().await?;
+            if let Some(authorization) = self.inner.token.header() {
+                request.headers_mut().insert(AUTHORIZATION, authorization);
+            }
+            progress.record_sent(&connection);
+            let sending = pin!(connection.transport.send(request));
+            let result = tokio::select! {
+                biased;
+                () = connection.aborted.cancelled() => return Err(connection.abort_error()),
+                result = sending => result,
+            };
+            request = match result {
                 Ok(response) => {
-                    if self.inner.nodes.process_cluster_headers(&node, response.headers()) {
-                        self.discard_connection(&node);
+                    if self.inner.nodes.process_cluster_headers(&connection.node, response.headers()) {
+                        self.inner.discard(&connection);
                     }
-                    return Ok(response.map(|body| Body::new(UntilClosed::new(body, &self.inner.closed))));
+                    return Ok(response.map(|body| Body::new(CallBody::new(body, &connection, progress))));
                 }
                 Err(SendError::Failed(error)) => return Err(error),
                 Err(SendError::Closing(request)) => request,
@@ -242,6 +203,99 @@ impl Channel {
             "{} keeps closing new connections; it is probably shutting down",
             self.url()
         )))
+    }
+}
+
+impl ChannelInner {
+    fn state(&self) -> MutexGuard<'_, ConnectionState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn protocol(&self) -> Option<Protocol> {
+        match &*self.state() {
+            ConnectionState::Connected(current) if current.transport.is_alive() => {
+                Some(current.transport.protocol())
+            }
+            _ => None,
+        }
+    }
+
+    /// Stops using `connection` for new calls.
+    fn discard(&self, connection: &Arc<NodeConnection>) {
+        let mut state = self.state();
+        // Another call may have replaced the connection already.
+        if state.is(connection) {
+            *state = ConnectionState::Disconnected;
+        }
+    }
+
+    /// Makes `dialed` the connection for new calls.
+    fn install(self: &Arc<Self>, state: &mut ConnectionState, dialed: Dialed) -> Arc<NodeConnection> {
+        tracing::debug!(url = dialed.node.url, protocol = ?dialed.transport.protocol(), "connected");
+        self.nodes.record_connected(&dialed.node);
+        let connection = Arc::new(NodeConnection::new(dialed, &self.closed));
+        monitor::spawn(self, &connection);
+        *state = ConnectionState::Connected(Arc::clone(&connection));
+        connection
+    }
+
+    /// Uses `dialed` instead of `old` for new calls, unless `old` has or is getting a successor already.
+    fn replace(self: &Arc<Self>, old: &Arc<NodeConnection>, dialed: Dialed) {
+        let mut state = self.state();
+        let has_successor = match &*state {
+            ConnectionState::Connected(current) => !state.is(old) && current.transport.is_alive(),
+            ConnectionState::Connecting(_) => true,
+            ConnectionState::Disconnected => false,
+        };
+        if !has_successor && !self.closed.is_cancelled() {
+            self.install(&mut state, dialed);
+        }
+    }
+
+    fn spawn_reconnect(self: &Arc<Self>, state: &mut ConnectionState) -> watch::Receiver<Option<Outcome>> {
+        if let ConnectionState::Connected(lost) = state {
+            // The node may be down, so try the others first.
+            self.nodes.try_last(&lost.node);
+        }
+        let (sender, outcomes) = watch::channel(None);
+        *state = ConnectionState::Connecting(outcomes.clone());
+        tokio::spawn(self.closed.clone().run_until_cancelled_owned(Arc::clone(self).reconnect(sender)));
+        outcomes
+    }
+
+    /// Makes attempts until one succeeds or nobody waits. Those under way go on if their callers give up.
+    async fn reconnect(self: Arc<Self>, outcomes: watch::Sender<Option<Outcome>>) {
+        let mut dialer = Dialer::new();
+        loop {
+            let event = dialer.next().await;
+            let mut state = self.state();
+            if self.closed.is_cancelled() {
+                return;
+            }
+            match event {
+                // One receiver is that in `state`.
+                Event::Due if outcomes.receiver_count() > 1 => dialer.start(&self.nodes, Purpose::Connect),
+                Event::Due if dialer.has_attempts() => {}
+                Event::Due => {
+                    *state = ConnectionState::Disconnected;
+                    return;
+                }
+                Event::Failed { started_at, error } => {
+                    outcomes.send_replace(Some(Outcome::Failed { started_at, error }));
+                }
+                Event::Connected(dialed) => {
+                    outcomes.send_replace(Some(Outcome::Connected(self.install(&mut state, dialed))));
+                    return;
+                }
+            }
+        }
+    }
+}
+
+impl ConnectionState {
+    /// Whether new calls use `connection`.
+    fn is(&self, connection: &Arc<NodeConnection>) -> bool {
+        matches!(self, Self::Connected(current) if Arc::ptr_eq(current, connection))
     }
 }
 
@@ -257,230 +311,5 @@ impl tower_service::Service<Request<Body>> for Channel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let channel = self.clone();
         Box::pin(async move { channel.send(request).await.map_err(Error::into_status) })
-    }
-}
-
-/// Spawns a connection attempt that tries the nodes in order, staggered by `HEAD_START`.
-fn spawn_attempt(inner: Arc<ChannelInner>) -> ConnectAttempt {
-    let task = tokio::spawn(async move {
-        let mut untried = inner.nodes.in_order().into_iter();
-        let (mut attempts, mut best_error) = (FuturesUnordered::new(), None);
-        loop {
-            if let Some(target) = untried.next() {
-                attempts.push(async move {
-                    let connection = connect_to(&target).await;
-                    (target, connection)
-                });
-            }
-            tokio::select! {
-                finished = attempts.next() => match finished {
-                    Some((target, Ok(connection))) => {
-                        inner.nodes.try_first(&target);
-                        return Ok((connection, target));
-                    }
-                    // Report the first error, which is usually from the node last used. The exception is a
-                    // certificate error, which any later error replaces. Callers do not retry certificate
-                    // errors, and one misconfigured node must not make the client give up.
-                    Some((_, Err(error))) => match &best_error {
-                        None | Some(Error::Certificate { .. }) => best_error = Some(error),
-                        Some(_) => {}
-                    },
-                    None => {
-                        return Err(best_error.unwrap_or_else(|| Error::internal("the profile has no URL")));
-                    }
-                },
-                // The node may be down. Start the next one in parallel.
-                () = tokio::time::sleep(HEAD_START), if untried.len() > 0 => {}
-            }
-        }
-    });
-    task.map(|joined| joined.unwrap_or_else(|panic| Err(Error::internal(panic.to_string())))).boxed().shared()
-}
-
-async fn connect_to(target: &Target) -> Result<Connection, Error> {
-    match (&target.address, target.transport) {
-        (Address::Loopback { .. } | Address::Unix { .. }, _) | (_, Transport::Http2) => {
-            connect_http2(target).await
-        }
-        (Address::Tls { .. }, Transport::Http3) => connect_http3(target).await,
-        (Address::Tls { .. }, Transport::Auto) => race_http3_and_http2(target).await,
-    }
-}
-
-async fn connect_http2(target: &Target) -> Result<Connection, Error> {
-    with_timeout(target, "TCP", h2::Connection::connect(target))
-        .await
-        .map(|connection| Connection::Http2(Arc::new(connection)))
-}
-
-async fn connect_http3(target: &Target) -> Result<Connection, Error> {
-    let Address::Tls { host, port, certificates } = &target.address else {
-        return Err(Error::Profile(format!("{} does not support HTTP/3", target.url)));
-    };
-    with_timeout(target, "UDP", h3::Connection::connect(target, host, *port, certificates.current().http3))
-        .await
-        .map(|connection| Connection::Http3(Arc::new(connection)))
-}
-
-/// Races HTTP/3, with a head start, against HTTP/2. The first to connect wins.
-///
-/// An HTTP/2 win is not remembered, because it may be due to a busy moment or to a network that the client
-/// has left.
-async fn race_http3_and_http2(target: &Target) -> Result<Connection, Error> {
-    let (mut http3, mut http2) = (connect_http3(target).boxed(), connect_http2(target).boxed());
-    let head_start_result = tokio::select! {
-        result = &mut http3 => Some(result),
-        () = tokio::time::sleep(HEAD_START) => None,
-    };
-    let http2_error = match head_start_result {
-        Some(Ok(connection)) => return Ok(connection),
-        // If both fail, TCP's error is more useful: a closed port refuses TCP, but only times out on UDP.
-        Some(Err(_)) => return http2.await,
-        None => tokio::select! {
-            result = &mut http3 => match result {
-                Ok(connection) => return Ok(connection),
-                Err(_) => return http2.await,
-            },
-            result = &mut http2 => match result {
-                Ok(connection) => return Ok(connection),
-                Err(error) => error,
-            },
-        },
-    };
-    let http3_result = tokio::time::timeout(HTTP3_GRACE, http3).await;
-    http3_result.ok().and_then(Result::ok).ok_or(http2_error)
-}
-
-/// Applies the connect timeout to `attempt`, and adds a hint to its error.
-async fn with_timeout<T>(
-    target: &Target,
-    protocol: &str,
-    attempt: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let result = tokio::time::timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or_else(|_| {
-        Err(Error::Connect {
-            url: target.url.clone(),
-            reason: format!("no response over {protocol} within {} s", CONNECT_TIMEOUT.as_secs()),
-        })
-    });
-    result.map_err(|error| match error {
-        Error::Connect { url, reason } => {
-            let reason_with_hint =
-                describe_certificate_rejection(&reason).unwrap_or_else(|| with_hint(&reason, protocol));
-            if is_certificate_error(&reason) && !is_client_certificate_expired(&reason) {
-                Error::Certificate { url, reason: reason_with_hint }
-            } else {
-                Error::Connect { url, reason: reason_with_hint }
-            }
-        }
-        error => error,
-    })
-}
-
-/// Whether `reason` describes a certificate error.
-fn is_certificate_error(reason: &str) -> bool {
-    let lowercase = reason.to_lowercase();
-    ["certificate", "unknownissuer", "unknown issuer"].iter().any(|word| lowercase.contains(word))
-}
-
-fn with_hint(reason: &str, protocol: &str) -> String {
-    let lowercase = reason.to_lowercase();
-    if lowercase.contains("refused") || lowercase.contains("no such file") {
-        let cause =
-            if lowercase.contains("refused") { "connection refused" } else { "there is no such socket" };
-        format!("{cause}; is the server running? start it with `bbq serve`")
-    } else if lowercase.contains("certificate expired") {
-        format!("{reason}; renew the server's certificate, or check this machine's clock")
-    } else if is_certificate_error(reason) {
-        format!(
-            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate \
-             is not valid for this host"
-        )
-    } else if lowercase.contains("invalidcontenttype") {
-        "the server at that address does not speak TLS; is it the right port?".to_owned()
-    } else if lowercase.contains("no response") && protocol == "UDP" {
-        format!("{reason}; is UDP blocked? transport = \"auto\" in the profile falls back to HTTP/2")
-    } else if lowercase.contains("no response") {
-        format!("{reason}; is the server running there?")
-    } else {
-        reason.to_owned()
-    }
-}
-
-/// A request extension that records whether the request was handed to a connection.
-#[derive(Clone, Default)]
-pub(crate) struct SentFlag(Arc<AtomicBool>);
-
-impl SentFlag {
-    pub(crate) fn set_in<B>(request: &http::Request<B>) {
-        if let Some(Self(flag)) = request.extensions().get() {
-            flag.store(true, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-pin_project! {
-    /// A response body that fails once the client is closed. Without it, an HTTP/2 connection would stay
-    /// open after the close for as long as it has calls.
-    pub(crate) struct UntilClosed {
-        // Set to `None` on close: dropping the body resets the stream.
-        body: Option<Body>,
-        #[pin]
-        closed: WaitForCancellationFutureOwned,
-    }
-}
-
-impl UntilClosed {
-    pub(crate) fn new(body: Body, closed: &CancellationToken) -> Self {
-        Self { body: Some(body), closed: closed.clone().cancelled_owned() }
-    }
-}
-
-impl http_body::Body for UntilClosed {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.project();
-        let Some(body) = this.body else { return Poll::Ready(None) };
-        if this.closed.poll(cx).is_ready() {
-            *this.body = None;
-            return Poll::Ready(Some(Err(Error::closed_during_call().into_status())));
-        }
-        Pin::new(body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(http_body::Body::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(SizeHint::default, http_body::Body::size_hint)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connect_errors_get_a_hint() {
-        let refused = "cannot connect: Connection refused (os error 111)";
-        assert_eq!(
-            with_hint(refused, "TCP"),
-            "connection refused; is the server running? start it with `bbq serve`"
-        );
-        assert!(
-            with_hint("No such file or directory (os error 2)", "TCP")
-                .starts_with("there is no such socket; ")
-        );
-        assert!(with_hint("no response over UDP within 5 s", "UDP").contains("transport = \"auto\""));
-        assert!(with_hint("no response over TCP within 5 s", "TCP").contains("is the server running"));
-        assert!(with_hint("invalid peer certificate: UnknownIssuer", "TCP").contains("`ca`"));
-        assert_eq!(with_hint("something else", "TCP"), "something else");
     }
 }

@@ -26,12 +26,20 @@ struct NodeList {
     advertised: Option<HeaderValue>,
     /// The index in `all()` of the node to try first.
     first_index: usize,
+    has_connected: bool,
 }
 
 impl Nodes {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
         let configured = Target::all(profile)?.into_iter().map(Arc::new).collect();
-        Ok(Self(Mutex::new(NodeList { configured, learned: Vec::new(), advertised: None, first_index: 0 })))
+        let list = NodeList {
+            configured,
+            learned: Vec::new(),
+            advertised: None,
+            first_index: 0,
+            has_connected: false,
+        };
+        Ok(Self(Mutex::new(list)))
     }
 
     /// All nodes, in the order in which to try them.
@@ -42,10 +50,16 @@ impl Nodes {
         all
     }
 
-    /// Makes `target` the first node that future connection attempts try.
-    pub(crate) fn try_first(&self, target: &Target) {
+    /// Records a connection to `target`, which future connection attempts then try first.
+    pub(crate) fn record_connected(&self, target: &Target) {
         let mut list = self.list();
         list.first_index = list.index_of(&target.url).unwrap_or(0);
+        list.has_connected = true;
+    }
+
+    /// Whether any node has ever been reached.
+    pub(crate) fn has_connected(&self) -> bool {
+        self.list().has_connected
     }
 
     /// Makes future connection attempts start at the node after `lost`.

@@ -3,10 +3,13 @@
 //! h2 flushes after each frame. This socket ignores those flushes, and buffers the frames until
 //! [`Socket::poll_send`], so that they share one system call.
 //!
-//! Invariant: at most `UNSENT_BYTES_MAX` are buffered. Beyond that, writes wait for the peer.
+//! Invariant: at most `UNSENT_BYTES_MAX` are buffered, here and in TLS together. Beyond that, writes wait for
+//! the peer.
 
 use std::io;
 use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
@@ -14,15 +17,19 @@ use std::task::{Context, Poll, Waker, ready};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
 
-use super::target::Address;
+use super::tcp_liveness::Liveness;
 
 /// The size of the write buffer. It matches the largest write that rustls accepts.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// The size of the read buffer between TCP and TLS. The buffer is needed because rustls reads only a few
 /// kilobytes at a time.
 const READ_BUFFER_BYTES: usize = 64 << 10;
+/// How many unsent bytes the kernel accepts (`TCP_NOTSENT_LOWAT`). By default it takes megabytes, and on a
+/// slow link every ping and ack would wait behind them.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const KERNEL_UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -31,60 +38,65 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A buffered socket that is shared by its clones. h2 reads and writes through one clone, and the task that
 /// polls h2 uses another clone to send the buffered bytes.
 #[derive(Clone)]
-pub(crate) struct Socket(Arc<Mutex<SocketState>>);
+pub(super) struct Socket {
+    state: Arc<Mutex<SocketState>>,
+    pub(super) liveness: Liveness,
+}
 
 struct SocketState {
     stream: Box<dyn ByteStream>,
     unsent: Vec<u8>,
     /// How many bytes of `unsent` have been written to the stream.
     written: usize,
-    last_read_at: Instant,
     read_error: Option<String>,
 }
 
 impl Socket {
-    /// Connects. The caller applies the timeout.
-    pub(crate) async fn connect(address: &Address) -> io::Result<Self> {
-        match address {
-            Address::Tls { host, port, certificates } => {
-                let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                let tcp = BufReader::with_capacity(READ_BUFFER_BYTES, connect_tcp(host, *port).await?);
-                let tls = certificates.current().http2.connect(name, tcp).await?;
-                if tls.get_ref().1.alpn_protocol().is_none() {
-                    return Err(io::Error::other("the server at that address does not speak HTTP/2"));
-                }
-                Ok(Self::new(tls))
-            }
-            Address::Loopback { host, port } => connect_tcp(host, *port).await.map(Self::new),
-            #[cfg(unix)]
-            Address::Unix { path } => tokio::net::UnixStream::connect(path).await.map(Self::new),
-            #[cfg(not(unix))]
-            Address::Unix { .. } => Err(io::Error::other("this system has no Unix sockets")),
+    /// Connects with TLS, and checks the certificate for `host`.
+    pub(super) async fn connect_tls(peer: SocketAddr, host: &str, tls: &TlsConnector) -> io::Result<Self> {
+        let (name, liveness) =
+            (ServerName::try_from(host.to_owned()).map_err(io::Error::other)?, Liveness::new());
+        let tcp = open_tcp(peer).await?;
+        let stream =
+            tls.connect(name, BufReader::with_capacity(READ_BUFFER_BYTES, liveness.watch(tcp))).await?;
+        if stream.get_ref().1.alpn_protocol().is_none() {
+            return Err(io::Error::other("the server at that address does not speak HTTP/2"));
         }
+        Ok(Self::new(stream, liveness))
     }
 
-    fn new(stream: impl ByteStream + 'static) -> Self {
-        Self(Arc::new(Mutex::new(SocketState {
-            stream: Box::new(stream),
-            unsent: Vec::new(),
-            written: 0,
-            last_read_at: Instant::now(),
-            read_error: None,
-        })))
+    pub(super) async fn connect_tcp(peer: SocketAddr) -> io::Result<Self> {
+        open_tcp(peer).await.map(Self::plaintext)
+    }
+
+    #[cfg(unix)]
+    pub(super) async fn connect_unix(path: &Path) -> io::Result<Self> {
+        tokio::net::UnixStream::connect(path).await.map(Self::plaintext)
+    }
+
+    #[cfg(not(unix))]
+    pub(super) async fn connect_unix(_: &Path) -> io::Result<Self> {
+        Err(io::Error::other("this system has no Unix sockets"))
+    }
+
+    fn plaintext(stream: impl ByteStream + 'static) -> Self {
+        let liveness = Liveness::new();
+        Self::new(liveness.watch(stream), liveness)
+    }
+
+    fn new(stream: impl ByteStream + 'static, liveness: Liveness) -> Self {
+        let state =
+            SocketState { stream: Box::new(stream), unsent: Vec::new(), written: 0, read_error: None };
+        Self { state: Arc::new(Mutex::new(state)), liveness }
     }
 
     /// Writes and flushes the buffered bytes.
-    pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.state().poll_send(cx)
     }
 
-    /// When the last read completed.
-    pub(crate) fn last_read_at(&self) -> Instant {
-        self.state().last_read_at
-    }
-
     /// The read error of a connection that has ended, such as the TLS alert that rejects our certificate.
-    pub(crate) fn take_read_error(mut self) -> Option<String> {
+    pub(super) fn take_read_error(mut self) -> Option<String> {
         // A write may have failed before the alert was read, so read once more.
         _ = Pin::new(&mut self)
             .poll_read(&mut Context::from_waker(Waker::noop()), &mut ReadBuf::new(&mut [0]));
@@ -92,7 +104,7 @@ impl Socket {
     }
 
     fn state(&self) -> MutexGuard<'_, SocketState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,15 +116,21 @@ impl SocketState {
                 written => self.written += written,
             }
         }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         self.unsent.clear();
         self.written = 0;
-        Pin::new(&mut self.stream).poll_flush(cx)
+        Poll::Ready(Ok(()))
     }
 }
 
-async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((host, port)).await?;
+async fn open_tcp(peer: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(peer).await?;
     stream.set_nodelay(true)?;
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX) {
+        // Only some sandboxes lack the option, and it matters only on slow links.
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
     Ok(stream)
 }
 
@@ -124,9 +142,8 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let result = ready!(Pin::new(&mut state.stream).poll_read(cx, buffer));
-        match &result {
-            Ok(()) => state.last_read_at = Instant::now(),
-            Err(error) => _ = state.read_error.get_or_insert_with(|| error.to_string()),
+        if let Err(error) = &result {
+            state.read_error.get_or_insert_with(|| error.to_string());
         }
         Poll::Ready(result)
     }
@@ -181,7 +198,7 @@ mod tests {
     #[tokio::test]
     async fn frames_are_buffered_until_poll_send() {
         let (local, mut peer) = duplex(100);
-        let mut socket = Socket::new(local);
+        let mut socket = Socket::plaintext(local);
         for frame in [b"ab", b"cd"] {
             socket.write_all(frame).await.unwrap();
             socket.flush().await.unwrap();
@@ -196,7 +213,7 @@ mod tests {
     #[tokio::test]
     async fn a_slow_peer_makes_the_writer_wait_and_gets_every_byte() {
         let (local, mut peer) = duplex(777);
-        let mut socket = Socket::new(local);
+        let mut socket = Socket::plaintext(local);
         let bytes: Vec<u8> = (0..3 * UNSENT_BYTES_MAX + 5).map(|_| rand::random()).collect();
         let mut writing = Box::pin(async {
             socket.write_all(&bytes).await.unwrap();

@@ -21,6 +21,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout for a node of a cluster. It is short, because the client can fail over.
 const CLUSTER_IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// The longest time that a connection is idle before the client pings the server.
+const KEEP_ALIVE_MAX: Duration = Duration::from_secs(2);
+
 /// Where to connect and how.
 #[derive(Clone)]
 pub(crate) struct Target {
@@ -28,7 +31,7 @@ pub(crate) struct Target {
     pub(crate) url: String,
     pub(crate) address: Address,
     pub(crate) transport: Transport,
-    /// How long the server may be silent before the connection counts as lost.
+    /// How long the server may be silent before a QUIC connection counts as lost.
     pub(crate) idle_timeout: Duration,
 }
 
@@ -85,6 +88,7 @@ impl Target {
         let (url, transport) = (profile.url.clone(), profile.transport);
         Ok(Self { url, address, transport, idle_timeout: IDLE_TIMEOUT })
     }
+
     /// A target for another node at `host_port` (`host:port`), with the same certificates. `None` if this
     /// target has no TLS or the address is invalid.
     pub(crate) fn with_address(&self, host_port: &str) -> Option<Self> {
@@ -108,6 +112,11 @@ impl Target {
             }
             (Address::Tls { .. } | Address::Loopback { .. } | Address::Unix { .. }, _) => false,
         }
+    }
+
+    /// How long a connection is idle before the client pings the server.
+    pub(crate) fn keep_alive(&self) -> Duration {
+        self.idle_timeout.mul_f32(0.3).min(KEEP_ALIVE_MAX)
     }
 
     /// Switches to the idle timeout for a cluster.

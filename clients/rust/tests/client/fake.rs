@@ -98,6 +98,11 @@ impl SubscribeCall {
         within(self.responses.send(Err(status))).await.unwrap();
     }
 
+    /// Like `end`, for a stream that the client may have dropped already.
+    pub fn try_end(self, status: Status) {
+        let _ = self.responses.try_send(Err(status));
+    }
+
     /// Resolves once the server's side of the stream was dropped.
     pub async fn cancelled(self) {
         within(self.responses.closed()).await;

@@ -15,7 +15,10 @@ mod publisher;
 mod publishing;
 mod raw;
 mod reconnecting;
+mod relay;
+mod renewing;
 mod settling;
+mod silence;
 mod subscribing;
 #[cfg(feature = "opentelemetry")]
 mod tracing;

@@ -36,11 +36,20 @@ impl Raw {
     }
 
     async fn accept(&self) -> Connection {
-        let quic = self.endpoint.accept().await.unwrap().await.unwrap();
-        let mut control = quic.open_uni().await.unwrap();
+        loop {
+            // On a busy machine the client makes further attempts, and abandons them when one succeeds.
+            if let Some(connection) = Self::handshake(self.endpoint.accept().await.unwrap()).await {
+                return connection;
+            }
+        }
+    }
+
+    async fn handshake(incoming: quinn::Incoming) -> Option<Connection> {
+        let quic = incoming.await.ok()?;
+        let mut control = quic.open_uni().await.ok()?;
         // A control stream with empty SETTINGS.
-        control.write_all(&[0x00, 0x04, 0x00]).await.unwrap();
-        Connection { quic, control }
+        control.write_all(&[0x00, 0x04, 0x00]).await.ok()?;
+        Some(Connection { quic, control })
     }
 }
 

@@ -134,6 +134,35 @@ async fn an_untrusted_certificate_is_rejected() {
     }
 }
 
+#[tokio::test]
+async fn a_certificate_error_is_reported_rather_than_a_refusal_by_another_node() {
+    let (impostor, mut down) = (Fake::start().await, Fake::start().await);
+    down.stop().await;
+    for [first, second] in [[impostor.address, down.address], [down.address, impostor.address]] {
+        let url = format!("https://{first},https://{second}");
+        let error = within(Client::connect(Profile { url, ..down.profile(Transport::Http2) })).await;
+        assert!(matches!(error, Err(Error::Certificate { .. })), "{:?}", error.err());
+    }
+}
+
+#[tokio::test]
+async fn a_misconfigured_node_does_not_end_a_client_whose_own_node_restarts() {
+    let (impostor, mut own) = (Fake::start().await, Fake::start().await);
+    let url = format!("https://{},https://{}", own.address, impostor.address);
+    let client = within(Client::connect(Profile { url, ..own.profile(Transport::Http2) })).await.unwrap();
+    own.stop().await;
+    let error = within(async {
+        loop {
+            // Until the client has noticed the loss, a subscription starts and then resubscribes.
+            if let Err(error) = client.subscribe("q").start().await {
+                break error;
+            }
+        }
+    })
+    .await;
+    assert!(error.is_retryable() && error.to_string().contains("`ca`"), "{error:?}");
+}
+
 /// A Unix socket and loopback without TLS speak HTTP/2.
 #[tokio::test]
 async fn plain_transports_speak_http2() {
