@@ -250,18 +250,23 @@ def use_greenlets(client: Client, queue: str) -> None:
     expect_equal("a sequence number", publisher.publish("x").result().sequence, 2)
     expect_equal("the pending futures", wait([publisher.publish("x") for _ in range(4)]).not_done, set())
 
-    hub, hubs, all_started = gevent.get_hub(), [], gevent.event.Event()
+    hub, hubs, codes, all_started = gevent.get_hub(), [], [], gevent.event.Event()
 
     def handler(job: Delivery) -> None:
         hubs.append(gevent.get_hub())
         if len(hubs) == 5:
             all_started.set()
+            # The other handlers end in the child too, and must not end it.
+            if (pid := os.fork()) == 0:
+                gevent.sleep(0.01)
+                sys.exit(3)
+            codes.append(exit_code(pid))
             os.kill(os.getpid(), signal.SIGTERM)
         all_started.wait()
         job.ack()
 
-    client.work(queue, handler, concurrency=5)
-    expect_equal("the handlers' hubs", hubs, [hub] * 5)
+    client.work(queue, handler, concurrency=5, lease=LONG_LEASE)
+    expect_equal("the handlers' hubs, and the child's exit code", (hubs, codes), ([hub] * 5, [3]))
     expect_equal("the messages", (stats(client, queue).ready, stats(client, queue).leased), (0, 0))
 
 

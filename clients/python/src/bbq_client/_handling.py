@@ -15,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -81,18 +83,21 @@ class Handling:
         self._idle: asyncio.Future[None] | None = None
         # The errors of `next` calls that ended after their middleware had returned. None until then.
         self._late_errors: list[BaseException] | None = None
+        # Whether this process is a child that one of these steps forked.
+        self._has_forked = False
 
     async def run(self) -> BaseException | None:
         """Runs the steps and starts the settlement. Returns the exception that ended them, if any."""
         delivery, task = self._delivery, asyncio.current_task()
         assert task is not None
         delivery._on_cancel = self._cancel
+        _current.set(self)
         try:
             with _tracing.process(delivery) as span:
                 error = await self._capture(self._run_steps())
                 if task.cancelling() and self._is_aborted():
                     # `asyncio.run` cancels all tasks at once when it ends.
-                    delivery.is_lost = True
+                    delivery._cancel("the worker is stopping")
                 nack = None if error is None else nack_for(error)
                 if not delivery.is_lost:
                     delivery._settle_later(nack)
@@ -196,7 +201,7 @@ class Handling:
 
     def _end_if_forked(self, error: BaseException | None) -> None:
         # The garbage collector of a child also ends up here, with GeneratorExit.
-        if self._threads.bridge.process.is_inherited and not isinstance(error, GeneratorExit):
+        if self._has_forked and not isinstance(error, GeneratorExit):
             _exit.end_forked_child(error)
 
     def _next_argument(self, index: int) -> tuple[Callable[[], Any], ...]:
@@ -241,6 +246,19 @@ class Handling:
         while self._running:
             self._idle = self._threads.bridge.loop.create_future()
             await self._idle
+
+
+_current: ContextVar[Handling | None] = ContextVar("bbq_handling", default=None)
+
+
+def _after_fork_in_child() -> None:
+    """Marks only the handler that forked. Under gevent, the others go on in the child too."""
+    if (handling := _current.get()) is not None:
+        handling._has_forked = True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class _HandlerDelivery(Delivery):

@@ -91,9 +91,8 @@ class LoopState:
         self._is_closing = True
         try:
             await self._close(cause, timeout)
-        except asyncio.CancelledError:
+        finally:
             self._is_closing = False
-            raise
 
     async def _close(self, cause: BaseException | None, timeout: float) -> None:
         await asyncio.gather(*(worker.stop_and_wait() for worker in self.workers))

@@ -151,6 +151,9 @@ def in_thread(loop: asyncio.AbstractEventLoop, function: Callable[[], Result]) -
 
 def _call(bridge: Bridge, function: Callable[[], object], on_done: OnDone) -> None:
     """Calls `function` here, and then `on_done` on the loop."""
+    if bridge.process.is_inherited:
+        # A child inherits the greenlets that have not started yet.
+        return
     result, error = None, None
     try:
         result = function()

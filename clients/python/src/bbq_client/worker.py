@@ -127,11 +127,11 @@ class Worker:
 
     def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
         self._replaced.discard(slot)
-        if not slot.cancelled() and isinstance(error := slot.exception(), Exception):
-            _log.warning("%s: cannot handle a message", self._queue, exc_info=error)
         if slot in self._slots:
             self._slots.discard(slot)
             self._add_slot()
+        if not slot.cancelled() and isinstance(error := slot.exception(), Exception):
+            _log.warning("%s: cannot handle a message", self._queue, exc_info=error)
 
     async def _work(self) -> None:
         try:
