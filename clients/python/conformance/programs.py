@@ -13,6 +13,7 @@ if sys.argv[1:2] == ["gevent_first"]:
     monkey.patch_all()
 
 import asyncio
+import logging
 import multiprocessing
 import os
 import signal
@@ -268,6 +269,19 @@ def use_greenlets(client: Client, queue: str) -> None:
     client.work(queue, handler, concurrency=5, lease=LONG_LEASE)
     expect_equal("the handlers' hubs, and the child's exit code", (hubs, codes), ([hub] * 5, [3]))
     expect_equal("the messages", (stats(client, queue).ready, stats(client, queue).leased), (0, 0))
+
+    def on_warning(record: logging.LogRecord) -> bool:
+        if record.exc_info and not hubs:
+            hubs.append(gevent.get_hub())
+            os.kill(os.getpid(), signal.SIGTERM)
+        return False
+
+    hubs.clear()
+    logging.getLogger("bbq_client").addFilter(on_warning)
+    client.publish(queue, "x")
+    client.work(queue, lambda job: 1 / 0)
+    logging.getLogger("bbq_client").removeFilter(on_warning)
+    expect_equal("the hub that logged", hubs, [hub])
 
 
 if __name__ == "__main__":

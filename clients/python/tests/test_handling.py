@@ -196,7 +196,7 @@ def test_errors_survive_a_process_pool() -> None:
 
 @pytest.mark.parametrize(
     ("path", "program"),
-    [("/a/mail.py", "mail.py@"), ("/a/mail/__main__.py", "mail@"), ("-c", "python@"), ("\udcffж" * 99, "_ж")],
+    [("/a/mail.py", "mail.py@"), ("/mail/__main__.py", "mail@"), ("-c", "python@"), ("\0ж" * 99, "_ж")],
 )
 def test_the_default_consumer_name_is_valid(path: str, program: str) -> None:
     with mock.patch("sys.argv", [path]):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -22,13 +21,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from . import _exit, _signals, _tracing
+from . import _exit, _log, _signals, _tracing
 from ._failures import headline, nack_for
 from ._handlers import check_handler, finish, is_async
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery, Delivery
-
-_log = logging.getLogger("bbq_client")
 
 Result = TypeVar("Result")
 Call = Coroutine[Any, Any, Any]
@@ -282,11 +279,5 @@ class _HandlerDelivery(Delivery):
 
 
 def _warn(job: AsyncDelivery, event: str, why: str, error: BaseException | None = None) -> None:
-    line, details = "%s: message %d %s at attempt %d: %s", (job.queue, job.sequence, event, job.attempt, why)
-    # A tuple, because `logging` would skip an exception that is falsy.
-    trace = None if error is None else (type(error), error, error.__traceback__)
-    try:
-        _log.warning(line, *details, exc_info=trace)
-    except BaseException:
-        # Formatting the traceback calls methods of the exception.
-        _log.warning(line, *details)
+    line = "%s: message %d %s at attempt %d: %s"
+    _log.warning(line, job.queue, job.sequence, event, job.attempt, why, error=error)

@@ -12,7 +12,7 @@ from _queue import SimpleQueue
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import Any, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 Value = TypeVar("Value")
 
@@ -50,9 +50,15 @@ def is_patched() -> bool:
 class Hub:
     """The gevent hub of the thread that creates this object."""
 
+    # That of the main thread, once that thread has used a client.
+    main: ClassVar[Hub | None] = None
+
     def __init__(self) -> None:
         self._gevent: Any = sys.modules["gevent"]
-        self._loop = self._gevent.get_hub().loop
+        hub = self._gevent.get_hub()
+        self._loop = hub.loop
+        if hub.main_hub:
+            Hub.main = self
 
     @staticmethod
     def current() -> Hub | None:

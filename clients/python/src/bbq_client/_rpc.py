@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 import math
 import random
 import secrets
@@ -20,7 +19,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 
-from . import _connection, _tracing
+from . import _connection, _log, _tracing
 from ._channel import Channel
 from ._connection import Connection
 from ._schema import METHODS, Request, StreamRequest
@@ -40,7 +39,6 @@ from .proto import PublishRequest, TransactRequest
 
 Response = TypeVar("Response", bound=Message)
 
-_log = logging.getLogger("bbq_client")
 # These errors arise before the server checks for a duplicate, so they say nothing about earlier attempts.
 _BEFORE_DEDUPLICATION = (Unavailable, DeadlineExceeded, Unauthenticated, PermissionDenied)
 

@@ -8,7 +8,6 @@ unconfirmed messages of publishers and the pending acks and nacks, is then sent 
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import sys
 import weakref
@@ -18,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import _exit, _process
+from . import _exit, _log, _process
 from ._rpc import Rpc
 from ._stub import QueueStub
 from .errors import BbqError, Closed
@@ -26,8 +25,6 @@ from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, PublishCoalescer
 from .subscription import AsyncSubscription
 from .worker import Worker
-
-_log = logging.getLogger("bbq_client")
 
 
 @dataclass

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import select
 import selectors
 import threading
@@ -21,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from . import _native, _process
+from . import _log, _native, _process
 from ._native import Hub, Waiter
 from .errors import Closed, LoopStopped
 
@@ -29,7 +28,6 @@ Result = TypeVar("Result")
 # Takes the result of a function and the exception that it raised; one of them is None.
 OnDone = Callable[[Any, BaseException | None], object]
 
-_log = logging.getLogger("bbq_client")
 # Seconds that the remaining tasks of a stopping loop get to clean up.
 CANCEL_TIMEOUT = 1.0
 

@@ -8,11 +8,10 @@ Invariant: a delivery is settled once. Later acks and nacks report the outcome o
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
-from . import _tracing, proto
+from . import _log, _tracing, proto
 from ._stub import QueueStub
 from ._threads import Bridge, inherited_error
 from .errors import BbqError, Closed, FailedPrecondition, LoopStopped, ReceiptError
@@ -20,7 +19,6 @@ from .message import Message, Nack, Received, Seconds, routes, seconds, to_wire
 
 Result = TypeVar("Result")
 
-_log = logging.getLogger("bbq_client")
 # The range to which the server clamps a lease, in seconds.
 LEASE_MIN, LEASE_MAX = 1.0, 12 * 3600.0
 

@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 import sys
@@ -19,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import takewhile
 from typing import TypedDict
 
-from . import _process, _tracing, proto
+from . import _log, _process, _tracing, proto
 from ._failures import report
 from ._rpc import RENEWAL_WARNING, Backoff
 from ._stub import ITEMS_MAX, QueueStub
@@ -28,7 +27,6 @@ from .delivery import LEASE_MIN, AsyncDelivery
 from .errors import BbqError, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
 from .message import Nack, Seconds, duration, seconds
 
-_log = logging.getLogger("bbq_client")
 # A stream that lasted this many seconds resets the backoff.
 BACKOFF_RESET_AFTER = 1.0
 # The server waits 3 s for a session whose stream broke. That long, retries are at most 0.25 s apart.

@@ -11,17 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from . import _log
 from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
-
-_log = logging.getLogger("bbq_client")
 
 # The default grace period at shutdown, in seconds. Kubernetes sends SIGKILL after 30.
 GRACE = 25.0
@@ -131,7 +129,7 @@ class Worker:
             self._slots.discard(slot)
             self._add_slot()
         if not slot.cancelled() and isinstance(error := slot.exception(), Exception):
-            _log.warning("%s: cannot handle a message", self._queue, exc_info=error)
+            _log.warning("%s: cannot handle a message", self._queue, error=error)
 
     async def _work(self) -> None:
         try:
