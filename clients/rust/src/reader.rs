@@ -162,8 +162,8 @@ impl Reader {
         }
     }
 
-    /// Buffers deliveries until the stream ends, and returns why it did. Returns `None` if the stream is still
-    /// open, but the session should move to a better connection.
+    /// Buffers deliveries until the stream ends, and returns why it did. Returns `None` if the stream is
+    /// still open, but the session should move to a better connection.
     async fn read(&mut self) -> Option<Error> {
         let mut resumed_at = Some(self.requested_at);
         let (stream, channel) = (self.stream.as_mut()?, &self.leases.source.client.rpc.channel);

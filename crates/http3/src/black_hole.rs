@@ -1,8 +1,8 @@
 //! Cubic, adapted to a path whose MTU shrinks without notice (a black hole, RFC 8899 §4.3).
 //!
 //! quinn falls back to 1,200-byte packets after four bursts of losses that contain only larger packets. Each
-//! burst takes a probe timeout and a round trip. Cubic alone takes those losses for congestion, and would then
-//! need many seconds on a long path to regain its window. So this controller:
+//! burst takes a probe timeout and a round trip. Cubic alone takes those losses for congestion, and would
+//! then need many seconds on a long path to regain its window. So this controller:
 //! - sends only a few packets after a whole window was lost, until a large one arrives. That makes the
 //!   remaining bursts short.
 //! - undoes the reductions of the window when quinn finds the black hole.
@@ -142,13 +142,16 @@ mod tests {
     const NARROW: [usize; 2] = [1_372, 1_252];
     const COST_MAX: Duration = Duration::from_secs(2);
 
+    /// Takes packets with the time of their arrival.
+    type Outbox = mpsc::UnboundedSender<(Instant, Vec<u8>)>;
+
     /// One end of the path. Like a kernel or a router, it drops a whole batch if its packets are too large.
     #[derive(Debug)]
     struct Socket {
         address: SocketAddr,
         peer: SocketAddr,
         mtu: Arc<AtomicUsize>,
-        outbox: mpsc::UnboundedSender<(Instant, Vec<u8>)>,
+        outbox: Outbox,
         inbox: Mutex<mpsc::UnboundedReceiver<Vec<u8>>>,
     }
 
@@ -203,7 +206,7 @@ mod tests {
     }
 
     /// One direction of the path.
-    fn delay_line() -> (mpsc::UnboundedSender<(Instant, Vec<u8>)>, mpsc::UnboundedReceiver<Vec<u8>>) {
+    fn delay_line() -> (Outbox, mpsc::UnboundedReceiver<Vec<u8>>) {
         let ((entrance, mut in_transit), (arrivals, exit)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         tokio::spawn(async move {

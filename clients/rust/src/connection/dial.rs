@@ -1,6 +1,6 @@
 //! Makes connections. One attempt tries every node, every address of its name, and both HTTP versions,
-//! staggered as in RFC 8305. [`Dialer`] starts fresh attempts at a steady pace, because the retransmissions of
-//! QUIC and TCP back off, and would notice late that a server is back.
+//! staggered as in RFC 8305. [`Dialer`] starts fresh attempts at a steady pace, because the retransmissions
+//! of QUIC and TCP back off, and would notice late that a server is back.
 //!
 //! Invariants:
 //! - Each attempt resolves the names and reads the certificates again.

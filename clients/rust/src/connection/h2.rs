@@ -36,8 +36,8 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 /// The largest frame that the server may send. The server writes each frame separately, so large frames save
-/// system calls, but on a slow link other responses wait for a whole one. This size fits in one TLS write. The
-/// default is 16 KiB.
+/// system calls, but on a slow link other responses wait for a whole one. This size fits in one TLS write.
+/// The default is 16 KiB.
 const FRAME_BYTES_MAX: u32 = 63 << 10;
 /// The largest DATA frame that the client sends. h2 switches between streams only after a whole frame.
 const SENT_FRAME_BYTES_MAX: usize = 32 << 10;

@@ -1,5 +1,6 @@
 //! [`Channel`]: the transport under the generated stubs. It holds the connection for new calls, and
-//! reconnects. `dial` makes connections, and `monitor` replaces those that fall silent or fell back to HTTP/2.
+//! reconnects. `dial` makes connections, and `monitor` replaces those that fall silent or fell back to
+//! HTTP/2.
 //!
 //! Invariants:
 //! - One task reconnects for all waiting callers, and paces its attempts. So a caller may try again at once
