@@ -10,15 +10,21 @@ import io.grpc.protobuf.StatusProto;
 import java.io.FileNotFoundException;
 import java.io.Serializable;
 import java.net.ConnectException;
+import java.net.UnknownHostException;
 import java.nio.channels.ClosedChannelException;
 import java.security.cert.CertPathBuilderException;
 import java.security.cert.CertPathValidatorException;
 import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.util.List;
-import java.util.Locale;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.TimeoutException;
+import java.util.function.Predicate;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
+import javax.net.ssl.SSLException;
 
 /** A call failed: the server rejected it, its deadline passed, or the connection was lost. */
 public final class CallException extends BbqException {
@@ -39,21 +45,26 @@ public final class CallException extends BbqException {
    * What is known about a failure besides its code and message.
    *
    * @param unprocessed the call certainly had no effect
-   * @param connectFailure no connection could be established
-   * @param isPermanent a retry would fail in the same way, whatever the status code
    */
-  private record FailureInfo(
-      String reason, Duration retryAfter, boolean unprocessed, boolean connectFailure, boolean isPermanent)
+  private record FailureInfo(String reason, Duration retryAfter, boolean unprocessed, Retry retry)
       implements Serializable {
-    static final FailureInfo NONE = new FailureInfo(null, null, false, false, false);
-    static final FailureInfo UNPROCESSED = new FailureInfo(null, null, true, false, false);
-    static final FailureInfo CONNECT_FAILURE = new FailureInfo(null, null, true, true, false);
-    static final FailureInfo PERMANENT = new FailureInfo(null, null, false, false, true);
-    static final FailureInfo UNPROCESSED_AND_PERMANENT = new FailureInfo(null, null, true, false, true);
+    static final FailureInfo NONE = new FailureInfo(null, null, false, Retry.BY_STATUS);
+    static final FailureInfo UNPROCESSED = new FailureInfo(null, null, true, Retry.BY_STATUS);
+    static final FailureInfo PERMANENT = new FailureInfo(null, null, false, Retry.NEVER);
+    static final FailureInfo UNPROCESSED_AND_PERMANENT = new FailureInfo(null, null, true, Retry.NEVER);
 
     FailureInfo withUnknownOutcome() {
-      return new FailureInfo(reason, retryAfter, false, connectFailure, isPermanent);
+      return new FailureInfo(reason, retryAfter, false, retry);
     }
+  }
+
+  /** Whether a retry can succeed. */
+  private enum Retry {
+    /** The status code and its details tell. */
+    BY_STATUS,
+    NEVER,
+    /** Once the file with the refused credential has been renewed. */
+    AFTER_RENEWAL
   }
 
   private CallException(Status.Code code, String message, FailureInfo info, Throwable cause) {
@@ -94,19 +105,51 @@ public final class CallException extends BbqException {
     if (unsent && code == Status.Code.DEADLINE_EXCEEDED) {
       return new CallException(code, "no connection before the deadline", FailureInfo.UNPROCESSED, error);
     }
-    boolean connectFailure = unsent && code == Status.Code.UNAVAILABLE;
     boolean notStarted = "DRAINING".equals(reason) || "NO_LEADER".equals(reason);
     boolean rejected = notStarted || isRejection(code, reason != null || retryAfter != null);
-    FailureInfo info =
-        new FailureInfo(reason, retryAfter, unsent || rejected, connectFailure, isCertificateError(cause));
-    return new CallException(code, message(status, cause, info), info, error);
+    Retry retry = isCertificateError(cause) ? Retry.NEVER : Retry.BY_STATUS;
+    return new CallException(
+        code, message(status, cause), new FailureInfo(reason, retryAfter, unsent || rejected, retry), error);
+  }
+
+  /** Converts whatever ended a connection attempt that had {@code timeout}. */
+  static CallException connecting(String url, Throwable failure, Duration timeout) {
+    // Netty's handshake timeout equals ours and may fire first.
+    if (failure instanceof TimeoutException || String.valueOf(failure).contains("handshake timed out")) {
+      return unreachable(url, timeout);
+    }
+    String message = "cannot connect to " + url + ": " + failure;
+    return failure instanceof CallException known
+        ? known : new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.UNPROCESSED, failure);
+  }
+
+  static CallException unresolved(String host, UnknownHostException cause) {
+    String message = "cannot resolve the name " + host + " (" + cause.getMessage() + "); check the URL";
+    return new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.UNPROCESSED, cause);
+  }
+
+  /** Returns the connection error that says more, else the later one. Either may be null. */
+  static CallException moreTelling(CallException earlier, CallException later) {
+    return later == null || (earlier != null && earlier.stage() > later.stage()) ? earlier : later;
+  }
+
+  /** How far a connection attempt got. */
+  private int stage() {
+    if (isCertificateError(this)) {
+      return 4;
+    } else if (hasCause(this, SSLException.class::isInstance)) {
+      return 3;
+    } else if (getMessage().contains("refused")) {
+      return 2;
+    }
+    return getCause() instanceof UnknownHostException ? 0 : 1;
   }
 
   /** A full connection attempt timed out, so the server did nothing. */
   static CallException unreachable(String url, Duration attempt) {
     String message = "cannot reach " + url + ": no answer within " + attempt.toSeconds()
         + " s; is the server running there?";
-    return new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.CONNECT_FAILURE, null);
+    return new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.UNPROCESSED, null);
   }
 
   /** The caller's deadline passed before a connection was established. */
@@ -137,6 +180,13 @@ public final class CallException extends BbqException {
   /** Returns a copy that is not marked unprocessed, because an earlier attempt may have taken effect. */
   CallException afterUnknownOutcome() {
     return new CallException(code, getMessage(), info.withUnknownOutcome(), getCause());
+  }
+
+  /** Returns a copy that is transient, because the refused credential may be renewed. */
+  CallException awaitingRenewal() {
+    FailureInfo renewable =
+        new FailureInfo(info.reason(), info.retryAfter(), info.unprocessed(), Retry.AFTER_RENEWAL);
+    return new CallException(code, getMessage(), renewable, getCause());
   }
 
   /** Returns a copy whose message says whether anything was stored. For calls that publish. */
@@ -181,7 +231,8 @@ public final class CallException extends BbqException {
 
   /** Whether the failure allows an automatic retry. {@code RetryPolicy} decides whether the call does. */
   boolean isTransient() {
-    return !isPermanent() && (code == Status.Code.UNAVAILABLE || retryAfter().isPresent());
+    return isAwaitingRenewal()
+        || (!isPermanent() && (code == Status.Code.UNAVAILABLE || retryAfter().isPresent()));
   }
 
   /** Whether a subscription whose stream ended with this error should open a new stream. */
@@ -193,7 +244,7 @@ public final class CallException extends BbqException {
       case UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, ABORTED, INTERNAL, UNKNOWN, DATA_LOSS -> true;
       // The server always sends a reason. Without one, a proxy closed the connection.
       case RESOURCE_EXHAUSTED -> retryAfter().isPresent() || reason().isEmpty();
-      default -> false;
+      default -> isAwaitingRenewal();
     };
   }
 
@@ -214,13 +265,17 @@ public final class CallException extends BbqException {
     return "STALE_RECEIPT".equals(info.reason());
   }
 
-  boolean isConnectFailure() {
-    return info.connectFailure();
+  boolean isAwaitingRenewal() {
+    return info.retry() == Retry.AFTER_RENEWAL;
+  }
+
+  boolean isClientCertificateRefused() {
+    return isCertificateAlert(this);
   }
 
   /** Whether a retry would fail in the same way, whatever the status code. */
   boolean isPermanent() {
-    return info.isPermanent();
+    return info.retry() == Retry.NEVER;
   }
 
   /**
@@ -250,7 +305,7 @@ public final class CallException extends BbqException {
   }
 
   /** Joins the status description, the message of the innermost cause that has one, and a remedy. */
-  private static String message(Status status, Throwable cause, FailureInfo info) {
+  private static String message(Status status, Throwable cause) {
     String message = status.getDescription() == null ? status.getCode().name() : status.getDescription();
     String causeMessage = null;
     Throwable root = null;
@@ -261,12 +316,10 @@ public final class CallException extends BbqException {
     if (causeMessage != null) {
       message += ": " + causeMessage;
     }
-    // TLS alerts come from the server, so an alert is about the client's certificate.
-    if (info.isPermanent() && causeMessage != null
-        && (causeMessage.contains("_ALERT_") || causeMessage.contains("Received fatal alert"))) {
+    if (isCertificateAlert(cause)) {
       message += "; the server refused the profile's `client_certificate`: "
           + "it may be missing, expired, revoked or from another authority";
-    } else if (info.isPermanent()) {
+    } else if (isCertificateError(cause)) {
       message += "; the profile's `ca` did not sign this server's certificate, "
           + "or the certificate does not name this host";
     } else if (root instanceof ConnectException || root instanceof FileNotFoundException) {
@@ -275,16 +328,25 @@ public final class CallException extends BbqException {
     return message;
   }
 
-  /** Whether TLS rejected the server's or the client's certificate, which no retry can fix. */
+  /** Whether TLS rejected the server's or the client's certificate. */
   private static boolean isCertificateError(Throwable failure) {
-    for (Throwable cause = failure; cause != null; cause = cause.getCause()) {
-      if (cause instanceof CertificateException
-          || cause instanceof CertPathBuilderException
-          || cause instanceof CertPathValidatorException
-          || String.valueOf(cause.getMessage()).toLowerCase(Locale.ROOT).contains("certificate")) {
-        return true;
-      }
-    }
-    return false;
+    return hasCause(failure, cause -> cause instanceof CertificateException
+        || cause instanceof CertPathBuilderException
+        || cause instanceof CertPathValidatorException
+        || isTlsError(cause, "certificate|unknown_ca"));
+  }
+
+  /** TLS alerts come from the server, so an alert is about the client's certificate. */
+  private static boolean isCertificateAlert(Throwable failure) {
+    return hasCause(failure, cause -> isTlsError(cause, "(_alert_|fatal alert).*(certificate|unknown_ca)"));
+  }
+
+  private static boolean isTlsError(Throwable error, String pattern) {
+    return error instanceof SSLException
+        && Pattern.compile(pattern, Pattern.CASE_INSENSITIVE).matcher(error.toString()).find();
+  }
+
+  private static boolean hasCause(Throwable failure, Predicate<Throwable> matches) {
+    return Stream.iterate(failure, Objects::nonNull, Throwable::getCause).anyMatch(matches);
   }
 }

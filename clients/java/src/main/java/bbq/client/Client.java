@@ -1,8 +1,10 @@
 package bbq.client;
 
+import static bbq.client.Outstanding.futures;
 import static bbq.client.Tracing.TRACING;
 
 import bbq.client.Connection.RetryPolicy;
+import bbq.client.Deadline.Timeout;
 import bbq.v1.AckRequest;
 import bbq.v1.AdminServiceGrpc;
 import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
@@ -11,27 +13,32 @@ import bbq.v1.CreateBindingRequest;
 import bbq.v1.CreateQueueRequest;
 import bbq.v1.CreateTopicRequest;
 import bbq.v1.DeleteBindingRequest;
+import bbq.v1.DeleteTopicRequest;
 import bbq.v1.ExtendRequest;
 import bbq.v1.GetQueueRequest;
+import bbq.v1.ListTopicsRequest;
+import bbq.v1.ListTopicsResponse;
 import bbq.v1.NackRequest;
 import bbq.v1.PublishRequest;
 import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.ReceiveRequest;
+import bbq.v1.Topic;
 import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
 import com.google.protobuf.FieldMask;
+import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
@@ -42,14 +49,15 @@ import java.util.function.Function;
 /**
  * A client of one server or cluster. Thread-safe.
  *
- * <p>Each call has a deadline of 30 s; see {@link #withDeadline}. Until the deadline, a failed call is
+ * <p>Each call fails after 30 s without progress; see {@link #withDeadline}. Until then, a failed call is
  * retried with backoff and jitter where that is safe. The server deduplicates retries, so a message is stored
  * once. A call that still fails throws {@link CallException}, which says whether anything was stored.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Client implements AutoCloseable {
-  /** The default deadline of a call. */
+  /** The default deadline of a call. It is renewed while a large request or response is moving. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
+  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** The server's limit on receipts in one Ack, Nack or Extend call. */
   private static final int RECEIPTS_MAX = 10_000;
   /** How long {@code close} waits for unconfirmed publishes. Abandoning one can lose a message. */
@@ -66,23 +74,15 @@ public final class Client implements AutoCloseable {
 
   private final Connection connection;
   private final Producer producer;
-  private final Duration deadline;
+  private final Timeout timeout;
   private final Outstanding outstanding;
   /** Keyed by queue name. Each client has its own, so that settlements use this client's deadline. */
   private final Map<String, Settler> settlers = new ConcurrentHashMap<>();
 
-  /** The work that {@code close} must drain. Shared by all clients of one connection. */
-  private record Outstanding(
-      Set<Settler> settlers, Set<Publisher> publishers, Set<Subscription> subscriptions) {
-    Outstanding() {
-      this(ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet());
-    }
-  }
-
-  private Client(Connection connection, Producer producer, Duration deadline, Outstanding outstanding) {
+  private Client(Connection connection, Producer producer, Timeout timeout, Outstanding outstanding) {
     this.connection = connection;
     this.producer = producer;
-    this.deadline = deadline;
+    this.timeout = timeout;
     this.outstanding = outstanding;
   }
 
@@ -107,9 +107,9 @@ public final class Client implements AutoCloseable {
   public static Client connect(Profile profile, Duration wait) {
     Client client = connectLazily(profile);
     try {
-      client.connection.connectWithRetry(wait);
+      client.connection.connect(wait);
     } catch (CallException unreachable) {
-      client.connection.close();
+      client.close();
       throw unreachable;
     }
     return client;
@@ -118,12 +118,15 @@ public final class Client implements AutoCloseable {
   /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
     Connection connection = new Connection(profile);
-    return new Client(connection, new Producer(connection), DEADLINE, new Outstanding());
+    return new Client(connection, new Producer(connection), Timeout.DEFAULT, new Outstanding());
   }
 
-  /** Returns a client that shares this connection and gives each call this deadline, retries included. */
+  /**
+   * Returns a client that shares this connection and gives each call this deadline, retries included. Unlike
+   * the default one, it also ends a call that is still moving.
+   */
   public Client withDeadline(Duration other) {
-    return new Client(connection, producer, other, outstanding);
+    return new Client(connection, producer, Timeout.absolute(other), outstanding);
   }
 
   /** Returns the profile's URL. */
@@ -163,9 +166,27 @@ public final class Client implements AutoCloseable {
   }
 
   /** Creates a topic unless it exists. */
-  public void ensureTopic(String name) {
+  public void createTopic(String name) {
     CreateTopicRequest request = CreateTopicRequest.newBuilder().setName(name).build();
     admin(calls -> calls.createTopic(request));
+  }
+
+  /** Deletes a topic and its bindings. The queues keep their messages. */
+  public void deleteTopic(String name) {
+    DeleteTopicRequest request = DeleteTopicRequest.newBuilder().setName(name).build();
+    admin(calls -> calls.deleteTopic(request));
+  }
+
+  /** Returns all topics with their bindings, ordered by name. */
+  public List<Topic> listTopics() {
+    List<Topic> topics = new ArrayList<>();
+    ListTopicsRequest.Builder request = ListTopicsRequest.newBuilder();
+    do {
+      ListTopicsResponse page = admin(calls -> calls.listTopics(request.build()));
+      topics.addAll(page.getTopicsList());
+      request.setPageToken(page.getNextPageToken());
+    } while (!request.getPageToken().isEmpty());
+    return topics;
   }
 
   /**
@@ -209,11 +230,17 @@ public final class Client implements AutoCloseable {
     return publish(PublishRequest.newBuilder().setQueue(queue), messages, true);
   }
 
+  /** Publishes one message to a topic. The result lists the queues that received it. */
+  public Published publishToTopic(String topic, String routingKey, Message message) {
+    PublishRequest.Builder request = PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey);
+    return publish(request, List.of(message), false).get(0);
+  }
+
   /**
    * Publishes messages to a topic atomically, with one routing key. Each result lists the queues that
    * received the message.
    */
-  public List<Published> publishToTopic(String topic, String routingKey, List<Message> messages) {
+  public List<Published> publishAllToTopic(String topic, String routingKey, List<Message> messages) {
     return publish(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages, true);
   }
 
@@ -221,7 +248,7 @@ public final class Client implements AutoCloseable {
     Tracing.Span span = TRACING.send(destination(request), messages, isBatch);
     return span.during(() -> {
       List<Published> published = publishInSpan(request, span.injectInto(messages));
-      if (!isBatch) {
+      if (!isBatch && !request.hasTopic()) {
         span.setMessageId(published.get(0).sequence());
       }
       return published;
@@ -235,7 +262,7 @@ public final class Client implements AutoCloseable {
   /** Publishes without starting a span; the caller has already started one. */
   List<Published> publishInSpan(PublishRequest.Builder request, List<Message> messages) {
     messages.forEach(message -> request.addMessages(message.wire()));
-    return producer.publish(request, deadline);
+    return producer.publish(request, timeout.start());
   }
 
   /** Returns a publisher that batches messages for one queue, with default options. */
@@ -246,7 +273,7 @@ public final class Client implements AutoCloseable {
   /** Returns a publisher that batches messages for one queue. */
   public Publisher publisher(String queue, Publisher.Options options) {
     Objects.requireNonNull(queue, "queue");
-    return new Publisher(this, outstanding.publishers(), queue, options, connection.calls);
+    return new Publisher(this, outstanding, queue, options, connection.calls);
   }
 
   /**
@@ -259,7 +286,8 @@ public final class Client implements AutoCloseable {
         request.getTransactionId().isEmpty()
             ? request.toBuilder().setTransactionId(RandomId.generate()).build() : request;
     try {
-      return connection.unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, deadline)
+      return connection
+          .unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, timeout.start())
           .getPublishesList();
     } catch (CallException error) {
       throw error.withStorageOutcome();
@@ -297,10 +325,16 @@ public final class Client implements AutoCloseable {
   public void work(String queue, Handler handler, WorkOptions options) {
     // A null handler would fail, and so use up, every attempt of every message.
     Objects.requireNonNull(handler, "handler");
-    Settler settler = withDeadline(WORKER_SETTLE_DEADLINE).settler(queue);
+    Settler settler = newSettler(queue, withDeadline(WORKER_SETTLE_DEADLINE));
     Subscription subscription =
-        new Subscription(this, connection, settler, options.subscription(), outstanding.subscriptions());
-    new Worker(settler, subscription, new Transactor(connection, deadline), handler, options).run();
+        new Subscription(this, connection, settler, options.subscription(), outstanding.subscriptions);
+    Worker worker = new Worker(settler, subscription, new Transactor(connection, timeout), handler, options);
+    outstanding.workers.add(worker);
+    try {
+      worker.run();
+    } finally {
+      outstanding.workers.remove(worker);
+    }
   }
 
   /** Opens a subscription with default options. */
@@ -310,8 +344,8 @@ public final class Client implements AutoCloseable {
 
   /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return new Subscription(this, connection, settler(queue), options, outstanding.subscriptions())
-        .open(deadline);
+    return new Subscription(this, connection, settler(queue), options, outstanding.subscriptions)
+        .open(timeout.start());
   }
 
   /**
@@ -325,13 +359,15 @@ public final class Client implements AutoCloseable {
 
   /** Like {@link #receive(String, int, Duration)}, with access to every field of the request. */
   public List<Delivery> receive(ReceiveRequest request) {
-    Duration timeout = deadline.plus(Times.duration(request.getWait()));
+    Deadline deadline = timeout.plus(Times.duration(request.getWait())).start();
+    ReceiveRequest named =
+        request.toBuilder().setConsumerName(ConsumerName.orDefault(request.getConsumerName())).build();
     Settler settler = settler(request.getQueue());
     Tracing.Span span = TRACING.receive(request.getQueue());
     return span.during(() -> {
-      List<Delivery> deliveries = connection.unary(QueueServiceGrpc.getReceiveMethod(), request, timeout)
+      List<Delivery> deliveries = connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline)
           .getDeliveriesList().stream()
-          .map(wire -> new Delivery(wire, this, settler, null))
+          .map(wire -> new Delivery(wire, settler, null))
           .toList();
       span.recordReceived(deliveries);
       return deliveries;
@@ -345,9 +381,9 @@ public final class Client implements AutoCloseable {
 
   List<ReceiptFailure> ackInSpan(String queue, List<String> receipts) {
     AckRequest.Builder request = AckRequest.newBuilder().setQueue(queue);
-    return inChunks(receipts, chunk -> connection
-        .unary(QueueServiceGrpc.getAckMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
-        .getFailuresList());
+    return inChunks(receipts, chunk ->
+        unary(QueueServiceGrpc.getAckMethod(), request.clone().addAllReceipts(chunk).build())
+            .getFailuresList());
   }
 
   /** Nacks messages by receipt. Returns the receipts that failed; all others succeeded. */
@@ -365,9 +401,9 @@ public final class Client implements AutoCloseable {
     if (how.delay() != null) {
       request.setDelay(Times.wire(how.delay()));
     }
-    return inChunks(receipts, chunk -> connection
-        .unary(QueueServiceGrpc.getNackMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
-        .getFailuresList());
+    return inChunks(receipts, chunk ->
+        unary(QueueServiceGrpc.getNackMethod(), request.clone().addAllReceipts(chunk).build())
+            .getFailuresList());
   }
 
   /**
@@ -379,9 +415,9 @@ public final class Client implements AutoCloseable {
     if (lease != null) {
       request.setLeaseDuration(Times.wire(lease));
     }
-    return inChunks(receipts, chunk -> connection
-        .unary(QueueServiceGrpc.getExtendMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
-        .getFailuresList());
+    return inChunks(receipts, chunk ->
+        unary(QueueServiceGrpc.getExtendMethod(), request.clone().addAllReceipts(chunk).build())
+            .getFailuresList());
   }
 
   /**
@@ -391,7 +427,7 @@ public final class Client implements AutoCloseable {
    */
   public <R> R admin(Function<AdminServiceBlockingStub, R> calls) {
     try {
-      return calls.apply(AdminServiceGrpc.newBlockingStub(new RetryingChannel(connection, deadline)));
+      return calls.apply(AdminServiceGrpc.newBlockingStub(new RetryingChannel(connection, timeout)));
     } catch (StatusRuntimeException error) {
       throw CallException.from(error);
     }
@@ -411,16 +447,18 @@ public final class Client implements AutoCloseable {
 
   /** Like {@link #close()}, with a custom timeout for unconfirmed publishes. */
   void close(Duration publishersMax) {
-    List<Publisher> publishers = List.copyOf(outstanding.publishers());
+    outstanding.beginClose();
+    List<Publisher> publishers = List.copyOf(outstanding.publishers);
     publishers.forEach(publisher -> publisher.stopAccepting("client"));
     List<Optional<BbqException>> before = publishers.stream().map(Publisher::lastFailure).toList();
     SerialRunner.handOff();
-    CompletableFuture<?>[] left = futures(outstanding.subscriptions(), Subscription::leave);
-    awaitQuietly(CLOSE_TIMEOUT, futures(outstanding.settlers(), Settler::flush));
+    CompletableFuture<?>[] left = futures(outstanding.subscriptions, Subscription::leave);
+    awaitQuietly(CLOSE_TIMEOUT, futures(outstanding.settlers, Settler::flush));
     CompletableFuture.allOf(left).join();
     awaitQuietly(publishersMax, futures(publishers, Publisher::whenDrained));
     connection.close();
     awaitQuietly(CLOSE_CANCELLED, futures(publishers, Publisher::whenDrained));
+    outstanding.losses().forEach(loss -> LOGGER.log(Level.WARNING, "the client is closed, and " + loss));
     for (int i = 0; i < publishers.size(); i++) {
       Optional<BbqException> lastFailure = publishers.get(i).lastFailure();
       if (!lastFailure.equals(before.get(i))) {
@@ -438,11 +476,6 @@ public final class Client implements AutoCloseable {
     } catch (ExecutionException | TimeoutException late) {
       // Callers inspect the futures if they need the outcome.
     }
-  }
-
-  private static <T> CompletableFuture<?>[] futures(
-      Collection<T> all, Function<T, CompletableFuture<Void>> future) {
-    return all.stream().map(future).toArray(CompletableFuture[]::new);
   }
 
   boolean isClosed() {
@@ -468,6 +501,10 @@ public final class Client implements AutoCloseable {
     }
   }
 
+  private <Q, R> R unary(MethodDescriptor<Q, R> method, Q request) {
+    return connection.unary(method, request, timeout.start());
+  }
+
   private static Binding binding(String queue, String pattern) {
     return Binding.newBuilder().setQueue(queue).setPattern(pattern).build();
   }
@@ -482,7 +519,10 @@ public final class Client implements AutoCloseable {
   }
 
   private Settler settler(String queue) {
-    return settlers.computeIfAbsent(
-        queue, name -> new Settler(this, outstanding.settlers(), name, connection.calls));
+    return settlers.computeIfAbsent(queue, name -> newSettler(name, this));
+  }
+
+  private Settler newSettler(String queue, Client settling) {
+    return new Settler(this, settling, outstanding.settlers, queue, connection.calls);
   }
 }

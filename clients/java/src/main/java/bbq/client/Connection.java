@@ -1,38 +1,34 @@
 package bbq.client;
 
+import bbq.v1.AdminServiceGrpc;
+import bbq.v1.QueueServiceGrpc;
 import com.google.protobuf.DescriptorProtos.MethodOptions.IdempotencyLevel;
+import com.google.protobuf.MessageLite;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
 import io.grpc.ClientInterceptors;
-import io.grpc.ConnectivityState;
-import io.grpc.Grpc;
-import io.grpc.InsecureChannelCredentials;
-import io.grpc.ManagedChannel;
-import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
-import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
-import io.grpc.netty.shaded.io.netty.channel.ChannelOption;
 import io.grpc.protobuf.ProtoMethodDescriptorSupplier;
 import io.grpc.stub.ClientCalls;
-import java.io.ByteArrayInputStream;
-import java.io.IOException;
-import java.io.InputStream;
-import java.io.UncheckedIOException;
-import java.net.URI;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /**
  * The connection to a server or cluster. Reconnects when it is lost, and applies deadlines and retries to
@@ -83,30 +79,13 @@ final class Connection {
     }
   }
 
-  private static final int PORT = 6789;
-  /** The largest accepted response. The server stays below 4 MiB unless a single message is larger. */
-  private static final int RESPONSE_MAX = 64 * 1024 * 1024;
-  /** The keep-alive interval; grpc-java allows no shorter one. */
-  private static final long PING_S = 10;
-  private static final long PING_TIMEOUT_S = 7;
-  /** The timeout of one connection attempt to a single server. */
-  private static final Duration CONNECT = Duration.ofSeconds(10);
-  /**
-   * The timeout of the TCP handshake. The kernel's retransmissions soon get further apart than the 3 s for
-   * which the server waits for a session, whereas a new attempt starts at once.
-   */
-  private static final int TCP_CONNECT_MS = 3_000;
-  /** A liveness probe. It needs no token, and any response counts as success. */
-  static final MethodDescriptor<byte[], byte[]> PROBE = MethodDescriptor.<byte[], byte[]>newBuilder()
-      .setType(MethodDescriptor.MethodType.UNARY)
-      .setFullMethodName("grpc.health.v1.Health/Check")
-      .setRequestMarshaller(new Bytes())
-      .setResponseMarshaller(new Bytes())
-      .build();
+  /** The calls whose response may be large, whatever the size of the request. */
+  private static final Set<MethodDescriptor<?, ?>> DOWNLOADS =
+      Set.of(QueueServiceGrpc.getReceiveMethod(), AdminServiceGrpc.getPeekMessagesMethod());
+  /** The size of such a response, unless a single message is larger. */
+  private static final int DOWNLOAD_BYTES = 4 * 1024 * 1024;
 
   final String url;
-  /** The channel for generated stubs. It adds the token and the trace context to each call. */
-  final Channel channel;
   /**
    * Runs background calls: settlements, lease extensions and batched publishes. After shutdown, a task runs
    * on the submitting thread, where its call fails.
@@ -114,75 +93,141 @@ final class Connection {
   final ExecutorService calls = new ThreadPoolExecutor(
       0, Integer.MAX_VALUE, 60, TimeUnit.SECONDS, new SynchronousQueue<>(), daemon("bbq-call"),
           (call, pool) -> call.run());
-  final ScheduledExecutorService timer = Executors.newSingleThreadScheduledExecutor(daemon("bbq-timer"));
-  final Nodes nodes;
-  /** The timeout of one connection attempt. */
-  private final Duration attemptMax;
+  /** After shutdown, it drops its tasks. */
+  final ScheduledExecutorService timer =
+      new ScheduledThreadPoolExecutor(1, daemon("bbq-timer"), new ThreadPoolExecutor.DiscardPolicy());
+  private final Authorization authorization;
+  private final Nodes nodes;
   private volatile boolean closed;
 
   Connection(Profile profile) {
     url = profile.url();
-    Authorization authorization = new Authorization(profile);
-    Certificates certificates = new Certificates(profile);
-    // Validate every URL before building any channel, because a built channel must be closed.
-    List<Nodes.Target> targets = profile.perUrl().map(one -> target(one, certificates)).toList();
-    attemptMax = targets.size() == 1 ? CONNECT : Nodes.SEARCH_TIMEOUT;
-    nodes = new Nodes(targets, address -> target(profile.withUrl("https://" + address), certificates));
-    nodes.watch(timer);
-    channel = Tracing.TRACING.propagating(ClientInterceptors.intercept(nodes, authorization));
-  }
-
-  /** Makes one connection attempt unless connected; throws if it fails within {@code timeout}. */
-  void connect(Duration timeout) {
-    tryConnect(timeout).ifPresent(error -> {
-      throw error;
-    });
+    if ("http3".equals(profile.transport())) {
+      throw Endpoint.invalid(url, "grpc-java has no HTTP/3; use transport = \"auto\" or \"http2\"");
+    }
+    if ((profile.clientCertificate() == null) != (profile.clientKey() == null)) {
+      throw Endpoint.invalid(url, "`client_certificate` and `client_key` must be set together");
+    }
+    authorization = new Authorization(profile);
+    List<Endpoint> endpoints = Endpoint.parseAll(url);
+    boolean usesTls = endpoints.stream().anyMatch(endpoint -> endpoint.scheme() == Endpoint.Scheme.HTTPS);
+    Sockets sockets = new Sockets(usesTls ? new Certificates(profile).credentials() : null);
+    nodes = new Nodes(url, endpoints, sockets, timer, calls);
   }
 
   /** Connects, retrying for up to {@code wait} because the server may still be starting. */
-  void connectWithRetry(Duration wait) {
-    long end = System.nanoTime() + wait.toNanos();
-    Backoff backoff = new Backoff();
-    while (true) {
-      CallException error = tryConnect(CONNECT).orElse(null);
-      if (error == null) {
-        return;
-      }
-      Optional<Duration> delay = backoff.within(left(end), error);
-      if (!RetryPolicy.UNPROCESSED.allows(error) || delay.isEmpty()) {
-        throw error;
-      }
-      sleep(delay.get());
+  void connect(Duration wait) {
+    Deadline deadline = Deadline.after(wait);
+    CallException first;
+    try {
+      // The first pass may take longer than `wait`.
+      Client.await(transport());
+      return;
+    } catch (CallException failed) {
+      first = failed;
     }
+    if (!first.isTransient() || deadline.hasPassed()) {
+      throw first;
+    }
+    awaitTransport(deadline, first);
+  }
+
+  /** Like {@link Nodes#transport}. A callback that takes a lock or blocks must run on another thread. */
+  CompletableFuture<Transport> transport() {
+    CompletableFuture<Transport> waiter = nodes.transport();
+    if (waiter.isDone() && !waiter.isCompletedExceptionally()) {
+      return waiter;
+    }
+    CompletableFuture<Transport> result = new CompletableFuture<>();
+    waiter.whenComplete((transport, error) -> {
+      if (error instanceof CallException failed) {
+        result.completeExceptionally(authorization.allowingRenewal(failed));
+      } else {
+        result.complete(transport);
+      }
+    });
+    result.whenComplete((transport, error) -> waiter.cancel(false));
+    return result;
+  }
+
+  /** Waits for a transport. At the deadline, it throws the most telling reason why there is none. */
+  Transport awaitTransport(Deadline deadline) {
+    return awaitTransport(deadline, null);
+  }
+
+  private Transport awaitTransport(Deadline deadline, CallException earlier) {
+    CallException failure = earlier;
+    do {
+      CompletableFuture<Transport> waiter = transport();
+      try {
+        return waiter.get(deadline.left().toNanos(), TimeUnit.NANOSECONDS);
+      } catch (ExecutionException failed) {
+        CallException error = (CallException) failed.getCause();
+        if (!error.isTransient()) {
+          throw error;
+        }
+        failure = CallException.moreTelling(failure, error);
+      } catch (TimeoutException late) {
+        failure = CallException.moreTelling(failure, nodes.failure());
+      } catch (InterruptedException interrupted) {
+        throw interrupted();
+      } finally {
+        waiter.cancel(false);
+      }
+    } while (!deadline.hasPassed());
+    throw failure == null ? CallException.connectDeadline(url) : failure;
+  }
+
+  /** Returns the channel for calls on a transport. It adds the token and the trace context. */
+  Channel channel(Transport transport) {
+    return Tracing.TRACING.propagating(ClientInterceptors.intercept(transport, authorization));
+  }
+
+  /** Returns the deadline as renewed by the progress on the current transport. */
+  Deadline renewed(Deadline deadline) {
+    Transport transport = nodes.current();
+    return transport == null ? deadline : deadline.renewedAt(transport.movedAt());
   }
 
   /** Makes a unary call, with the retry policy that proto/ implies for the method. */
-  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, Duration deadline) {
+  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
     return unary(method, request, RetryPolicy.of(method), deadline);
   }
 
-  /** Makes a unary call, retrying as {@code policy} allows until {@code deadline} has passed. */
-  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Duration deadline) {
-    long end = System.nanoTime() + deadline.toNanos();
+  /** Makes a unary call, retrying as {@code policy} allows until the deadline has passed. */
+  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial) {
+    long bytes = DOWNLOADS.contains(method) ? DOWNLOAD_BYTES : ((MessageLite) request).getSerializedSize();
+    Deadline limit = initial.limitFor(bytes);
+    Deadline deadline = initial;
     Backoff backoff = new Backoff();
     // The start time of the first failed attempt that may have taken effect.
     Long firstUnknownAt = null;
     while (true) {
+      Transport transport;
+      try {
+        transport = awaitTransport(deadline);
+      } catch (CallException unreachable) {
+        throw firstUnknownAt == null ? unreachable : unreachable.afterUnknownOutcome();
+      }
       long started = System.nanoTime();
-      CallException error = tryConnect(left(end)).orElse(null);
-      if (error == null) {
-        try {
-          CallOptions options =
-              CallOptions.DEFAULT.withDeadlineAfter(left(end).toNanos(), TimeUnit.NANOSECONDS);
-          return ClientCalls.blockingUnaryCall(channel, method, options, request);
-        } catch (StatusRuntimeException failed) {
-          error = error(failed);
+      if (firstUnknownAt != null && !policy.allowsAfter(Duration.ofNanos(started - firstUnknownAt))) {
+        throw new CallException(Status.Code.UNAVAILABLE,
+            "the connection came back after the time for which the server deduplicates a retry");
+      }
+      CallException error;
+      try {
+        return attempt(transport, method, request, deadline, limit);
+      } catch (StatusRuntimeException failed) {
+        error = error(transport, failed);
+      }
+      if (!error.isUnprocessed()) {
+        firstUnknownAt = firstUnknownAt == null ? started : firstUnknownAt;
+        // A transfer that broke off was progress until then. One that the server has refused was not.
+        if (transport.movedAt() - started > 0 && error.reason().isEmpty()) {
+          deadline = deadline.renewedAt(transport.movedAt()).atMost(limit);
         }
       }
-      Optional<Duration> delay = backoff.within(left(end), error);
-      if (firstUnknownAt == null && !error.isUnprocessed()) {
-        firstUnknownAt = started;
-      }
+      Optional<Duration> delay = backoff.within(deadline.left(), error);
       Duration since =
           firstUnknownAt == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - firstUnknownAt);
       if (!policy.allows(error) || delay.isEmpty() || !policy.allowsAfter(since.plus(delay.get()))) {
@@ -192,59 +237,32 @@ final class Connection {
     }
   }
 
-  static Duration left(long end) {
-    return Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
-  }
-
-  /**
-   * Makes one connection attempt of at most {@code timeout} unless connected. Returns the failure, if any.
-   */
-  private Optional<CallException> tryConnect(Duration timeout) {
-    if (closed) {
-      return Optional.of(CallException.closed("client"));
+  /** Makes one attempt. It ends at {@code deadline}, which progress may move up to {@code limit}. */
+  private <Q, R> R attempt(
+      Transport transport, MethodDescriptor<Q, R> method, Q request, Deadline deadline, Deadline limit) {
+    CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(limit.left().toNanos(), TimeUnit.NANOSECONDS);
+    if (limit.end() == deadline.end()) {
+      return ClientCalls.blockingUnaryCall(channel(transport), method, options, request);
     }
-    long end = System.nanoTime() + timeout.toNanos();
-    Client.awaitQuietly(timeout, nodes.choose());
-    ManagedChannel node = nodes.currentChannel();
-    if (node.getState(false) == ConnectivityState.READY) {
-      return Optional.empty();
-    }
-    Nodes.reconnect(node);
-    boolean hasTime = timeout.compareTo(attemptMax) >= 0;
-    Duration left = left(end);
-    Duration attempt = left.compareTo(attemptMax) > 0 ? attemptMax : left;
+    Future<R> response = ClientCalls.futureUnaryCall(channel(transport).newCall(method, options), request);
     try {
-      CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(attempt.toNanos(), TimeUnit.NANOSECONDS);
-      ClientCalls.blockingUnaryCall(node, PROBE, options, new byte[0]);
-      return Optional.empty();
-    } catch (StatusRuntimeException failed) {
-      return closed ? Optional.of(CallException.closed("client")) : probeFailure(
-          node, CallException.from(failed), hasTime);
-    }
-  }
-
-  /**
-   * Maps a failed probe to a connection error, if it is one. {@code hadTime} means that the caller's deadline
-   * did not shorten the attempt.
-   */
-  private Optional<CallException> probeFailure(ManagedChannel node, CallException error, boolean hadTime) {
-    if (error.code() == Status.Code.DEADLINE_EXCEEDED) {
-      if (!hadTime) {
-        return Optional.of(CallException.connectDeadline(url));
+      for (Deadline next = deadline; !next.hasPassed(); next = next.renewedAt(transport.movedAt())) {
+        try {
+          return response.get(next.left().toNanos(), TimeUnit.NANOSECONDS);
+        } catch (TimeoutException stillRunning) {
+          // The loop goes on if there has been progress.
+        }
       }
-      if (node.getState(false) == ConnectivityState.CONNECTING) {
-        // Abort the stalled attempt, so that the next retry starts a new one.
-        node.enterIdle();
-      }
-      return Optional.of(CallException.unreachable(url, attemptMax));
+      long seconds = deadline.timeout().length().toSeconds();
+      throw Status.DEADLINE_EXCEEDED.withDescription("no response, and no progress for " + seconds + " s")
+          .asRuntimeException();
+    } catch (ExecutionException failed) {
+      throw (StatusRuntimeException) failed.getCause();
+    } catch (InterruptedException interrupted) {
+      throw interrupted();
+    } finally {
+      response.cancel(true);
     }
-    // Netty's handshake timeout equals ours and may fire first.
-    if (error.isConnectFailure() && error.getMessage().contains("handshake timed out")) {
-      return Optional.of(CallException.unreachable(url, attemptMax));
-    }
-    // Any other status is a response, or an error that the real call will report. CANCELLED is an interrupt.
-    return error.isConnectFailure()
-        || error.code() == Status.Code.CANCELLED ? Optional.of(error) : Optional.empty();
   }
 
   /** Starts a call and requests its first response. The caller requests further ones and cancels the call. */
@@ -255,19 +273,24 @@ final class Connection {
     call.halfClose();
   }
 
-  CallException error(StatusRuntimeException failed) {
+  /** Converts the failure of a call on {@code transport}. */
+  CallException error(Transport transport, StatusRuntimeException failed) {
     CallException error = CallException.from(failed);
-    if (!closed) {
-      return error;
+    if (closed) {
+      return error.isUnprocessed() ? CallException.closed("client") : CallException.closedInFlight(failed);
     }
-    return error.isUnprocessed() ? CallException.closed("client") : CallException.closedInFlight(failed);
+    error = authorization.allowingRenewal(error);
+    if (error.isAwaitingRenewal() && authorization.dependsOnConnection()) {
+      transport.retire();
+    }
+    return error;
   }
 
   boolean isClosed() {
     return closed;
   }
 
-  /** Cancels all calls and closes the channels, waiting up to a second for them to terminate. */
+  /** Cancels all calls and closes the transports, waiting up to a second for them to terminate. */
   void close() {
     closed = true;
     timer.shutdownNow();
@@ -289,84 +312,11 @@ final class Connection {
     return new CallException(Status.Code.CANCELLED, "the thread was interrupted");
   }
 
-  /** Passes bytes through unchanged. */
-  private static final class Bytes implements MethodDescriptor.Marshaller<byte[]> {
-    @Override
-    public InputStream stream(byte[] value) {
-      return new ByteArrayInputStream(value);
-    }
-
-    @Override
-    public byte[] parse(InputStream stream) {
-      try {
-        return stream.readAllBytes();
-      } catch (IOException broken) {
-        throw new UncheckedIOException(broken);
-      }
-    }
-  }
-
   private static ThreadFactory daemon(String name) {
     return work -> {
       Thread thread = new Thread(work, name);
       thread.setDaemon(true);
       return thread;
     };
-  }
-
-  /** Validates a profile that has a single URL, and configures a channel for it. */
-  private static Nodes.Target target(Profile profile, Certificates certificates) {
-    if ("http3".equals(profile.transport())) {
-      throw invalidProfile(profile, "grpc-java has no HTTP/3; use transport = \"auto\" or \"http2\"");
-    }
-    if ((profile.clientCertificate() == null) != (profile.clientKey() == null)) {
-      throw invalidProfile(profile, "`client_certificate` and `client_key` must be set together");
-    }
-    String url = profile.url();
-    if (url.startsWith("unix:")) {
-      String path = url.replaceFirst("^unix:(//)?", "");
-      return target(null, Grpc.newChannelBuilder("unix:" + path, InsecureChannelCredentials.create())
-          .overrideAuthority("localhost"));
-    }
-    URI uri = parse(profile);
-    int port = uri.getPort() == -1 ? PORT : uri.getPort();
-    String host = uri.getHost();
-    if (uri.getScheme().equals("https")) {
-      return target(
-          host + ":" + port, Grpc.newChannelBuilderForAddress(host, port, certificates.credentials()));
-    }
-    if (!host.matches("localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]")) {
-      throw invalidProfile(profile, "http would send everything in the clear; it is for loopback only");
-    }
-    return target(null, Grpc.newChannelBuilderForAddress(host, port, InsecureChannelCredentials.create()));
-  }
-
-  private static Nodes.Target target(String address, ManagedChannelBuilder<?> channel) {
-    channel
-        .maxInboundMessageSize(RESPONSE_MAX)
-        .keepAliveTime(PING_S, TimeUnit.SECONDS)
-        .keepAliveTimeout(PING_TIMEOUT_S, TimeUnit.SECONDS)
-        .keepAliveWithoutCalls(true)
-        .intercept(new Unsent.Interceptor());
-    if (channel instanceof NettyChannelBuilder netty) {
-      netty.withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, TCP_CONNECT_MS);
-    }
-    return new Nodes.Target(address, channel);
-  }
-
-  private static URI parse(Profile profile) {
-    try {
-      URI uri = URI.create(profile.url());
-      if (uri.getHost() != null && ("https".equals(uri.getScheme()) || "http".equals(uri.getScheme()))) {
-        return uri;
-      }
-    } catch (IllegalArgumentException malformed) {
-      // Reported below.
-    }
-    throw invalidProfile(profile, "`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
-  }
-
-  private static ProfileException invalidProfile(Profile profile, String problem) {
-    return new ProfileException("the profile for " + profile.url() + ": " + problem);
   }
 }

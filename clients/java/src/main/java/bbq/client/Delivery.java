@@ -7,6 +7,7 @@ import bbq.v1.PublishRequest;
 import bbq.v1.PublishResponse;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
+import com.fasterxml.jackson.core.type.TypeReference;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.List;
@@ -23,8 +24,7 @@ import java.util.function.Consumer;
  */
 public final class Delivery {
   private final bbq.v1.Delivery wire;
-  private final Client client;
-  private final Settler settler;
+  private final Origin origin;
   /** Null if the message came from {@code receive}. */
   private final Leases leases;
   /** The settlement that counts. It is replaced only if its call failed. */
@@ -38,10 +38,9 @@ public final class Delivery {
   /** Cancels the handler; null outside a worker. */
   private Consumer<String> onLost;
 
-  Delivery(bbq.v1.Delivery wire, Client client, Settler settler, Leases leases) {
+  Delivery(bbq.v1.Delivery wire, Origin origin, Leases leases) {
     this.wire = wire;
-    this.client = client;
-    this.settler = settler;
+    this.origin = origin;
     this.leases = leases;
   }
 
@@ -60,6 +59,20 @@ public final class Delivery {
     return wire.getMessage().getBody().toStringUtf8();
   }
 
+  /**
+   * Decodes the body like {@link Message#json(Class)}.
+   *
+   * @throws Permanent if it is not JSON of this type, so that a worker dead-letters the message
+   */
+  public <T> T json(Class<T> type) {
+    return message().json(type);
+  }
+
+  /** Like {@link #json(Class)}, for a generic type. */
+  public <T> T json(TypeReference<T> type) {
+    return message().json(type);
+  }
+
   /** Returns the attributes as an unmodifiable map. */
   public Map<String, String> attributes() {
     return wire.getMessage().getAttributesMap();
@@ -67,7 +80,7 @@ public final class Delivery {
 
   /** Returns the name of the queue that delivered the message. */
   public String queue() {
-    return settler.queue();
+    return origin.queue();
   }
 
   /**
@@ -199,7 +212,7 @@ public final class Delivery {
   private PublishResponse transact(TransactRequest request, Tracing.Span span) {
     boolean inBatchWindow = transactor != null && System.nanoTime() - batchUntil < 0;
     return inBatchWindow && Transactor.isBatchable(request)
-        ? transactor.transact(request, span) : client.transact(request).get(0);
+        ? transactor.transact(request, span) : origin.transact(request);
   }
 
   void batchTransactionsWith(Transactor shared, Duration within) {
@@ -217,7 +230,7 @@ public final class Delivery {
     if (receipt().isEmpty()) {
       return;
     }
-    List<ReceiptFailure> failures = client.extend(queue(), List.of(receipt()), lease);
+    List<ReceiptFailure> failures = origin.extend(receipt(), lease);
     if (!failures.isEmpty()) {
       throw new ReceiptException(failures.get(0));
     }
@@ -277,7 +290,7 @@ public final class Delivery {
         return settlement;
       }
       Tracing.Span span = TRACING.settle(name, this);
-      started = settler.settle(receipt(), how, span);
+      started = origin.settle(receipt(), how, span);
       span.endWith(started);
       settlement = started;
     }

@@ -1,7 +1,6 @@
 package bbq.client;
 
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 
 /** The function that a worker runs for each message. */
@@ -10,7 +9,8 @@ public interface Handler {
   /**
    * Handles one message. The message is acked when this method returns, and nacked when it throws.
    * {@link Permanent} dead-letters it, {@link RetryAfter} sets the retry delay, and {@link Snooze} postpones
-   * it. If the handler settles the message itself, the worker does nothing more.
+   * it, also as the cause of another exception. Returning with the thread's interrupt flag set is a failure.
+   * If the handler settles the message itself, the worker does nothing more.
    *
    * <p>The thread is interrupted if the lease is lost, or if the worker's grace period ends. Returning or
    * throwing then settles nothing: the message is redelivered, unless the handler has settled it itself.
@@ -19,7 +19,9 @@ public interface Handler {
 
   /**
    * A handler with a result. If that is a {@link Future} or a {@link CompletionStage}, the worker waits for
-   * it, and its outcome settles the message. An interrupt cancels the future. Other results are ignored.
+   * it, and its outcome settles the message. An interrupt cancels the future. An exception as the result
+   * counts as thrown. Work that the worker cannot wait for, such as a thread, a {@link Runnable} or a
+   * reactive publisher, is a failure. Other results are ignored.
    *
    * <p>As the subtype, it wins overload resolution for every lambda whose body is an expression. So
    * {@code client.work(queue, job -> sendAsync(job))} cannot discard the future. The price is that a call to
@@ -32,23 +34,7 @@ public interface Handler {
 
     @Override
     default void handle(Delivery job) throws Exception {
-      Object result = start(job);
-      if (result instanceof CompletionStage<?> stage) {
-        await(stage.toCompletableFuture());
-      } else if (result instanceof Future<?> work) {
-        await(work);
-      }
-    }
-
-    private static void await(Future<?> work) throws Exception {
-      try {
-        work.get();
-      } catch (ExecutionException failed) {
-        throw failed.getCause() instanceof Exception cause ? cause : failed;
-      } catch (InterruptedException interrupted) {
-        work.cancel(true);
-        throw interrupted;
-      }
+      Endings.await(start(job));
     }
   }
 }

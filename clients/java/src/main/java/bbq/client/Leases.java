@@ -9,7 +9,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Executor;
-import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.TimeUnit;
@@ -205,11 +204,6 @@ final class Leases {
       tickTask.cancel(false);
     }
     nextTickAt = at;
-    try {
-      tickTask =
-          timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
-    } catch (RejectedExecutionException closed) {
-      // The client is closed, and so are its subscriptions.
-    }
+    tickTask = timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
   }
 }

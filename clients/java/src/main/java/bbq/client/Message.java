@@ -1,9 +1,11 @@
 package bbq.client;
 
+import com.fasterxml.jackson.core.type.TypeReference;
 import com.google.protobuf.ByteString;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 
 /**
@@ -26,6 +28,18 @@ public final class Message {
   /** Creates a message with a copy of this body, which may be empty. */
   public static Message of(byte[] body) {
     return new Message(bbq.v1.Message.newBuilder().setBody(ByteString.copyFrom(body)).build());
+  }
+
+  /**
+   * Creates a message whose body is this value as JSON, with the attribute {@code content-type:
+   * application/json}. Jackson 2 encodes it, so its annotations apply; times are written in ISO 8601.
+   *
+   * @throws IllegalArgumentException if JSON cannot represent the value, as with NaN or a cycle
+   */
+  public static Message ofJson(Object value) {
+    Objects.requireNonNull(value, "value");
+    return new Message(bbq.v1.Message.newBuilder().setBody(Json.encode(value))
+        .putAttributes("content-type", "application/json").build());
   }
 
   static Message of(bbq.v1.Message wire) {
@@ -77,6 +91,21 @@ public final class Message {
   /** Returns the body decoded as UTF-8. */
   public String text() {
     return wire.getBody().toString(StandardCharsets.UTF_8);
+  }
+
+  /**
+   * Decodes the body as JSON, whatever its {@code content-type}. Unknown fields are ignored.
+   *
+   * @throws Permanent if the body is not JSON of this type, or is {@code null}
+   * @throws IllegalArgumentException if Jackson cannot create this type at all
+   */
+  public <T> T json(Class<T> type) {
+    return Json.decode(wire.getBody(), type);
+  }
+
+  /** Like {@link #json(Class)}, for a generic type. */
+  public <T> T json(TypeReference<T> type) {
+    return Json.decode(wire.getBody(), type.getType());
   }
 
   /** Returns the attributes as an unmodifiable map. */

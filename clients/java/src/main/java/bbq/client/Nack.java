@@ -16,7 +16,7 @@ import java.time.Duration;
  */
 public record Nack(Duration delay, boolean deadLetter, String reason, boolean unstarted, boolean snooze) {
   /** The server's limit on the length of a reason. */
-  private static final int REASON_BYTES_MAX = 1_024;
+  static final int REASON_BYTES_MAX = 1_024;
   /** The server's limit on the delay. */
   private static final Duration DELAY_MAX = Duration.ofDays(30);
 
@@ -25,7 +25,7 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
     if (delay != null) {
       delay = delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
     }
-    reason = reason == null ? "" : truncate(reason);
+    reason = reason == null ? "" : truncate(reason, REASON_BYTES_MAX);
   }
 
   /** Retries after the queue's backoff. */
@@ -53,25 +53,29 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
     return new Nack(null, false, "", true, false);
   }
 
-  /** Maps a handler's exception to a nack. */
+  /** Maps a handler's exception to a nack. The outermost instruction among it and its causes applies. */
   static Nack forFailure(Throwable failure) {
-    if (failure instanceof Snooze later) {
-      return snooze(later.delay());
+    for (Throwable cause : Failures.chain(failure)) {
+      if (cause instanceof Snooze later) {
+        return snooze(later.delay());
+      } else if (cause instanceof Permanent) {
+        return toDeadLetters(Failures.report(failure));
+      } else if (cause instanceof RetryAfter retry) {
+        return new Nack(retry.delay(), false, Failures.report(failure), false, false);
+      }
     }
-    Duration delay = failure instanceof RetryAfter retry ? retry.delay() : null;
-    return new Nack(delay, failure instanceof Permanent, textOf(failure), false, false);
+    return new Nack(null, false, Failures.report(failure), false, false);
   }
 
-  /** Returns the text of an exception, truncated like a reason. */
-  static String textOf(Throwable failure) {
-    boolean isOurs = failure instanceof Permanent || failure instanceof RetryAfter;
-    return truncate(isOurs && failure.getMessage() != null ? failure.getMessage() : failure.toString());
+  /** Returns the length in UTF-8. */
+  static int bytes(String text) {
+    return text.getBytes(StandardCharsets.UTF_8).length;
   }
 
-  /** Truncates to {@code REASON_BYTES_MAX} at a UTF-8 character boundary. */
-  private static String truncate(String text) {
+  /** Truncates at a UTF-8 character boundary. */
+  static String truncate(String text, int bytesMax) {
     byte[] bytes = text.getBytes(StandardCharsets.UTF_8);
-    int length = Math.min(bytes.length, REASON_BYTES_MAX);
+    int length = Math.min(bytes.length, bytesMax);
     while (length < bytes.length && (bytes[length] & 0xc0) == 0x80) {
       length--;
     }

@@ -91,7 +91,7 @@ final class OpenTelemetryTracing extends Tracing {
         String reason = error instanceof CallException failed
             ? failed.reason().orElse(failed.code().name()) : error.getClass().getName();
         span().setAttribute("error.type", reason);
-        span().setStatus(StatusCode.ERROR, String.valueOf(error.getMessage()));
+        span().setStatus(StatusCode.ERROR, Failures.message(error));
       }
       span().end();
     }

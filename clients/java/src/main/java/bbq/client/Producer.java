@@ -5,7 +5,6 @@ import bbq.v1.PublishRequest;
 import bbq.v1.PublishResult;
 import bbq.v1.QueueServiceGrpc;
 import io.grpc.Status;
-import java.time.Duration;
 import java.util.List;
 import java.util.TreeSet;
 import java.util.concurrent.TimeUnit;
@@ -28,19 +27,17 @@ final class Producer {
     this.connection = connection;
   }
 
-  List<Published> publish(PublishRequest.Builder request, Duration deadline) {
+  List<Published> publish(PublishRequest.Builder request, Deadline deadline) {
     if (request.getMessagesCount() == 0) {
       return List.of();
     }
-    long end = System.nanoTime() + deadline.toNanos();
     try {
-      long sequence = begin(end);
+      long sequence = begin(deadline.end());
       try {
         request.setProducerId(id).setRequestSequence(sequence)
             .setFirstUnconfirmedSequence(firstUnconfirmed());
-        Duration left = Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
         List<PublishResult> results = connection
-            .unary(QueueServiceGrpc.getPublishMethod(), request.build(), RetryPolicy.PUBLISH, left)
+            .unary(QueueServiceGrpc.getPublishMethod(), request.build(), RetryPolicy.PUBLISH, deadline)
             .getResultsList();
         if (results.size() != request.getMessagesCount()) {
           throw new CallException(

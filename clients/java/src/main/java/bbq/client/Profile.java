@@ -5,10 +5,10 @@ import com.fasterxml.jackson.dataformat.toml.TomlMapper;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.util.Arrays;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
-import java.util.stream.Stream;
+import java.util.function.Function;
 
 /**
  * The server's address and the client's credentials. Certificates and keys are PEM text or the path of a PEM
@@ -32,6 +32,9 @@ public record Profile(
   /** The environment variable that names a profile file. */
   public static final String VARIABLE = "BBQ_PROFILE";
 
+  private static final String URL_VARIABLE = "BBQ_URL";
+  private static final String CA_VARIABLE = "BBQ_CA_FILE";
+  private static final String TOKEN_VARIABLE = "BBQ_TOKEN";
   private static final String TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
   private static final Set<String> PATH_KEYS = Set.of("ca", "client_certificate", "client_key", "token_file");
   private static final Set<String> TEXT_KEYS = Set.of("url", "token", "transport");
@@ -64,17 +67,12 @@ public record Profile(
     return new Profile(url, ca, null, clientCertificate, clientKey, transport, file);
   }
 
-  /** Returns one profile for each comma-separated URL. */
-  Stream<Profile> perUrl() {
-    return Arrays.stream(url.split(",", -1)).map(one -> withUrl(one.trim()));
-  }
-
   Profile withUrl(String other) {
     return new Profile(other, ca, token, clientCertificate, clientKey, transport, tokenFile);
   }
 
   /**
-   * Reads a profile from a TOML file. Paths in it are relative to that file.
+   * Reads a profile from a TOML file. Paths in it are relative to that file. The environment is ignored.
    *
    * @throws ProfileException if the file is unreadable or invalid
    */
@@ -112,28 +110,98 @@ public record Profile(
   }
 
   /**
-   * Loads the profile that {@code BBQ_PROFILE} names, else {@code ./bbq-data/client.toml}.
-   * {@code BBQ_TOKEN_FILE} replaces its token.
+   * Finds the profile from the environment. It starts with the file that {@code BBQ_PROFILE} names, else with
+   * nothing if {@code BBQ_URL} is set, else with {@code ./bbq-data/client.toml}. Then {@code BBQ_URL},
+   * {@code BBQ_CA_FILE}, and {@code BBQ_TOKEN} or {@code BBQ_TOKEN_FILE} replace those fields. Values are
+   * trimmed, and an empty one counts as unset.
+   *
+   * @throws ProfileException if there is no profile, a variable is invalid, or both token variables are set
    */
   public static Profile find() {
     return find(System.getenv());
   }
 
+  /**
+   * Like {@link #find()}, for a path that the user has chosen, as with a command-line option. That file wins
+   * over all variables but {@code BBQ_TOKEN_FILE}.
+   */
+  public static Profile find(Path path) {
+    return find(path, System.getenv());
+  }
+
+  static Profile find(Path path, Map<String, String> environment) {
+    Profile profile = load(path);
+    return tokenFile(environment).map(profile::withTokenFile).orElse(profile);
+  }
+
   static Profile find(Map<String, String> environment) {
-    String chosen = environment.getOrDefault(VARIABLE, "");
-    if (chosen.isEmpty() && !Files.exists(Path.of(PATH))) {
-      throw new ProfileException(
-          "there is no profile at ./" + PATH
-              + "; start a server here with `bbq serve`, or name a profile with " + VARIABLE);
+    Optional<String> tokenFile = tokenFile(environment);
+    Optional<String> url = variable(environment, URL_VARIABLE, value -> {
+      Endpoint.parseAll(value);
+      return value;
+    });
+    // The default file has an administrator's token, which must not go to another server.
+    Profile base = variable(environment, VARIABLE, path -> load(Path.of(path)))
+        .or(() -> url.map(value -> of(value, null, null)))
+        .orElseGet(Profile::loadDefault);
+    String ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(base.ca);
+    Profile profile = new Profile(
+        url.orElse(base.url), ca, base.token, base.clientCertificate, base.clientKey, base.transport,
+        base.tokenFile);
+    return variable(environment, TOKEN_VARIABLE, Profile::checkedToken).map(profile::withToken)
+        .or(() -> tokenFile.map(profile::withTokenFile))
+        .orElse(profile);
+  }
+
+  /** Parses a variable if it is set, and puts its name into the error. */
+  private static <T> Optional<T> variable(
+      Map<String, String> environment, String name, Function<String, T> parse) {
+    try {
+      return Optional.ofNullable(environment.get(name)).map(String::strip).filter(value -> !value.isEmpty())
+          .map(parse);
+    } catch (ProfileException invalid) {
+      throw new ProfileException(name + ": " + invalid.getMessage());
     }
-    Profile profile = load(Path.of(chosen.isEmpty() ? PATH : chosen));
-    String file = environment.getOrDefault(TOKEN_FILE_VARIABLE, "");
-    return file.isEmpty() ? profile : profile.withTokenFile(file);
+  }
+
+  private static Optional<String> tokenFile(Map<String, String> environment) {
+    Optional<String> file = variable(environment, TOKEN_FILE_VARIABLE, path -> path);
+    if (file.isPresent() && variable(environment, TOKEN_VARIABLE, token -> token).isPresent()) {
+      throw new ProfileException(TOKEN_VARIABLE + " and " + TOKEN_FILE_VARIABLE + " are both set; unset one");
+    }
+    return file;
+  }
+
+  private static Profile loadDefault() {
+    if (!Files.exists(Path.of(PATH))) {
+      throw new ProfileException("there is no profile at ./" + PATH + "; start a server here with `bbq serve`"
+          + ", name a profile with " + VARIABLE + ", or set " + URL_VARIABLE);
+    }
+    return load(Path.of(PATH));
+  }
+
+  private static String checkedCaFile(String path) {
+    if (!pem(path).contains("-----BEGIN")) {
+      throw new ProfileException(path + " contains no certificate in PEM format");
+    }
+    return path;
+  }
+
+  private static String checkedToken(String token) {
+    if (!token.matches("[!-~]+")) {
+      throw new ProfileException("the token contains spaces or characters that are not printable ASCII");
+    }
+    return token;
+  }
+
+  /** Whether a certificate or key is given as the path of a file, rather than as PEM text or not at all. */
+  static boolean isPath(String value) {
+    return value != null && !value.contains("-----BEGIN");
   }
 
   /** Returns {@code value} if it is PEM text or null, else the content of the file that it names. */
   static String pem(String value) {
-    if (value == null || value.contains("-----BEGIN")) {
+    if (!isPath(value)) {
       return value;
     }
     try {
@@ -155,6 +223,6 @@ public record Profile(
 
   private static String file(JsonNode table, String key, Path base) {
     String value = text(table, key, null);
-    return value == null || value.contains("-----BEGIN") ? value : base.resolve(value).toString();
+    return isPath(value) ? base.resolve(value).toString() : value;
   }
 }

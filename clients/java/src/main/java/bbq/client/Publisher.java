@@ -43,23 +43,25 @@ public final class Publisher implements AutoCloseable {
   private final String queue;
   private final Options options;
   private final Executor executor;
-  private final Set<Publisher> busy;
+  private final Outstanding outstanding;
   private final Deque<Entry> waiting = new ArrayDeque<>();
   /** The futures of accepted messages, until their callbacks have run. */
   private final Set<CompletableFuture<Published>> pending = ConcurrentHashMap.newKeySet();
   private int calls;
   /** The number of accepted messages without a response. */
   private int unconfirmed;
+  /** The first failure since the last flush, and the number of messages that have failed since then. */
   private BbqException failed;
+  private int failedMessages;
   /** The most recent failure. Unlike {@code failed}, a flush does not clear it. */
   private BbqException lastFailure;
   /** What was closed, "publisher" or "client"; null while open. */
   private String closed;
 
-  /** The publisher keeps itself in {@code busy} while it has pending messages. */
-  Publisher(Client client, Set<Publisher> busy, String queue, Options options, Executor executor) {
+  /** The publisher keeps itself in {@code outstanding} while it has pending messages. */
+  Publisher(Client client, Outstanding outstanding, String queue, Options options, Executor executor) {
     this.client = client;
-    this.busy = busy;
+    this.outstanding = outstanding;
     this.queue = queue;
     this.options = options;
     this.executor = executor;
@@ -84,7 +86,7 @@ public final class Publisher implements AutoCloseable {
     waiting.add(new Entry(span.injectInto(List.of(message)).get(0), confirmed));
     unconfirmed++;
     pending.add(confirmed);
-    busy.add(this);
+    outstanding.publishers.add(this);
     start();
     return confirmed;
   }
@@ -117,6 +119,14 @@ public final class Publisher implements AutoCloseable {
     notifyAll();
   }
 
+  String queue() {
+    return queue;
+  }
+
+  synchronized int unconfirmed() {
+    return unconfirmed;
+  }
+
   synchronized boolean isClosed() {
     return closed != null || client.isClosed();
   }
@@ -133,6 +143,8 @@ public final class Publisher implements AutoCloseable {
   private synchronized BbqException takeFailed() {
     BbqException first = failed;
     failed = null;
+    outstanding.addUnreported(queue, -failedMessages);
+    failedMessages = 0;
     return first;
   }
 
@@ -214,22 +226,24 @@ public final class Publisher implements AutoCloseable {
           parts.push(part.subList(0, part.size() / 2));
           return;
         }
-        failed(error);
+        failed(error, part.size());
         part.forEach(entry -> outcomes.add(() -> {
           entry.confirmed().completeExceptionally(error);
           removePending(entry.confirmed());
         }));
-        releaseCapacity(part.size());
       }
     }
   }
 
   /** Runs before the futures fail, so that a callback that closes the client does not get the error twice. */
-  private synchronized void failed(BbqException error) {
+  private synchronized void failed(BbqException error, int count) {
     if (failed == null) {
       failed = error;
     }
     lastFailure = error;
+    failedMessages += count;
+    outstanding.addUnreported(queue, count);
+    releaseCapacity(count);
   }
 
   private synchronized void releaseCapacity(int count) {
@@ -240,7 +254,7 @@ public final class Publisher implements AutoCloseable {
   private synchronized void removePending(CompletableFuture<Published> confirmed) {
     pending.remove(confirmed);
     if (pending.isEmpty()) {
-      busy.remove(this);
+      outstanding.publishers.remove(this);
     }
   }
 }

@@ -14,7 +14,7 @@ public class RetryAfter extends RuntimeException {
   }
 
   /** Returns the delay before the next attempt. */
-  public Duration delay() {
+  public final Duration delay() {
     return delay;
   }
 }

@@ -19,16 +19,16 @@ import java.util.concurrent.TimeUnit;
  */
 final class RetryingChannel extends Channel {
   private final Connection connection;
-  private final Duration deadline;
+  private final Deadline.Timeout timeout;
 
-  RetryingChannel(Connection connection, Duration deadline) {
+  RetryingChannel(Connection connection, Deadline.Timeout timeout) {
     this.connection = connection;
-    this.deadline = deadline;
+    this.timeout = timeout;
   }
 
   @Override
   public String authority() {
-    return connection.channel.authority();
+    return connection.url;
   }
 
   @Override
@@ -36,8 +36,8 @@ final class RetryingChannel extends Channel {
     if (method.getType() == MethodType.UNARY) {
       return new UnaryCall<>(method, options);
     }
-    Client.awaitQuietly(deadline, connection.nodes.choose());
-    return new Stream<>(connection.channel.newCall(method, options));
+    Transport transport = connection.awaitTransport(timeout.start());
+    return new Stream<>(connection.channel(transport).newCall(method, options));
   }
 
   /** Runs the whole call, with its retries, on the stub's thread in {@code halfClose}. */
@@ -64,11 +64,11 @@ final class RetryingChannel extends Channel {
 
     @Override
     public void halfClose() {
-      Duration time = options.getDeadline() == null
-          ? deadline
-          : Duration.ofNanos(options.getDeadline().timeRemaining(TimeUnit.NANOSECONDS));
+      Deadline deadline = options.getDeadline() == null
+          ? timeout.start()
+          : Deadline.after(Duration.ofNanos(options.getDeadline().timeRemaining(TimeUnit.NANOSECONDS)));
       try {
-        R response = connection.unary(method, request, time);
+        R response = connection.unary(method, request, deadline);
         listener.onHeaders(new Metadata());
         listener.onMessage(response);
         listener.onClose(Status.OK, new Metadata());

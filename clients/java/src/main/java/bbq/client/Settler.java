@@ -1,6 +1,9 @@
 package bbq.client;
 
+import bbq.v1.PublishResponse;
 import bbq.v1.ReceiptFailure;
+import bbq.v1.TransactRequest;
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -21,8 +24,11 @@ import java.util.concurrent.Executor;
  *
  * <p>Invariant: a flush completes only after every settlement submitted before it.
  */
-final class Settler {
+final class Settler implements Origin {
+  /** Makes the calls of a delivery that are not batched. */
   private final Client client;
+  /** Makes the acks and nacks; in a worker, with a longer deadline. */
+  private final Client settling;
   private final String queue;
   private final Executor calls;
   /** The next round, grouped by nack options. The empty key holds the acks. */
@@ -37,19 +43,36 @@ final class Settler {
   private record Entry(String receipt, CompletableFuture<Void> settled, Tracing.Span span) {}
 
   /** The settler keeps itself in {@code busy} while it runs. */
-  Settler(Client client, Set<Settler> busy, String queue, Executor calls) {
+  Settler(Client client, Client settling, Set<Settler> busy, String queue, Executor calls) {
     this.client = client;
+    this.settling = settling;
     this.busy = busy;
     this.queue = queue;
     this.calls = calls;
   }
 
-  String queue() {
+  @Override
+  public String queue() {
     return queue;
   }
 
-  /** Queues an ack if {@code how} is empty, else a nack. */
-  synchronized CompletableFuture<Void> settle(String receipt, Optional<Nack> how, Tracing.Span span) {
+  @Override
+  public PublishResponse transact(TransactRequest request) {
+    return client.transact(request).get(0);
+  }
+
+  @Override
+  public List<ReceiptFailure> extend(String receipt, Duration lease) {
+    return client.extend(queue, List.of(receipt), lease);
+  }
+
+  /** Returns the number of settlements without an outcome. */
+  int unconfirmed() {
+    return pending.size();
+  }
+
+  @Override
+  public synchronized CompletableFuture<Void> settle(String receipt, Optional<Nack> how, Tracing.Span span) {
     CompletableFuture<Void> settled = new CompletableFuture<>();
     next.computeIfAbsent(how, key -> new ArrayList<>()).add(new Entry(receipt, settled, span));
     pending.add(settled);
@@ -101,7 +124,7 @@ final class Settler {
       // The call belongs to the trace of its first receipt.
       List<ReceiptFailure> failures = entries.get(0).span().within(() ->
           how.isPresent()
-              ? client.nackInSpan(queue, receipts, how.get()) : client.ackInSpan(queue, receipts));
+              ? settling.nackInSpan(queue, receipts, how.get()) : settling.ackInSpan(queue, receipts));
       Map<String, ReceiptFailure> failed = new HashMap<>();
       failures.forEach(failure -> failed.put(failure.getReceipt(), failure));
       for (Entry entry : entries) {

@@ -13,8 +13,8 @@ import java.util.concurrent.TimeUnit;
  * Makes SIGTERM and SIGINT stop all workers gracefully and then exit the process with code 0.
  *
  * <p>A shutdown hook cannot do that: the JVM would exit with 143, and other hooks would close resources that
- * handlers still need. Signals are caught only while a worker runs, and a second one ends the process
- * immediately.
+ * handlers still need. Signals are caught only while a worker runs on the main thread. Otherwise they belong
+ * to a framework, and {@link Worker#onExit} applies. A second signal goes to the previous handler.
  */
 final class Signals {
   private static final List<String> NAMES = List.of("TERM", "INT");
@@ -27,16 +27,22 @@ final class Signals {
   private static final Map<Runnable, Thread> WORKERS = new LinkedHashMap<>();
   /** The previous handler of each signal. */
   private static final Map<String, Object> PREVIOUS = new HashMap<>();
+  /** Our handler; null until it is first needed. */
+  private static Object ours;
 
   private Signals() {}
 
+  static boolean isMainThread() {
+    return Thread.currentThread().getName().equals("main");
+  }
+
   /** Registers a worker that runs on the current thread. */
   static synchronized void add(Runnable stop) {
-    if (WORKERS.isEmpty()) {
+    if (isMainThread() && PREVIOUS.isEmpty()) {
       try {
-        Object signalHandler = signalHandler();
+        ours = signalHandler();
         for (String name : NAMES) {
-          PREVIOUS.put(name, handle(name, signalHandler));
+          PREVIOUS.put(name, handle(name, ours));
         }
       } catch (ReflectiveOperationException unsupported) {
         // This JVM leaves signals to the system, as with `java -Xrs`.
@@ -48,7 +54,7 @@ final class Signals {
   /** Unregisters a worker that has stopped. */
   static synchronized void remove(Runnable stop) {
     WORKERS.remove(stop);
-    if (WORKERS.isEmpty()) {
+    if (isMainThread()) {
       restoreHandlers();
     }
     Signals.class.notifyAll();
@@ -57,7 +63,11 @@ final class Signals {
   private static synchronized void restoreHandlers() {
     try {
       for (Map.Entry<String, Object> signal : PREVIOUS.entrySet()) {
-        handle(signal.getKey(), signal.getValue());
+        Object replaced = handle(signal.getKey(), signal.getValue());
+        if (replaced != ours) {
+          // The application has installed its own handler since.
+          handle(signal.getKey(), replaced);
+        }
       }
     } catch (ReflectiveOperationException impossible) {
       throw new IllegalStateException(impossible);

@@ -14,7 +14,7 @@ public class Snooze extends RuntimeException {
   }
 
   /** Returns the delay before the next delivery. */
-  public Duration delay() {
+  public final Duration delay() {
     return delay;
   }
 }

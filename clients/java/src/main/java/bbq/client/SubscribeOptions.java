@@ -10,7 +10,8 @@ import java.time.Duration;
  * @param concurrency how many messages the program processes at once; 1 by default.
  * @param lease how long the program may be disconnected before its messages are redelivered: 1 s to 12 h;
  *     null means the queue's lease duration
- * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes
+ * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
+ *     {@code PROGRAM@HOST:PID}
  */
 public record SubscribeOptions(
     int maxInFlight, long maxInFlightBytes, int concurrency, Duration lease, String consumerName) {

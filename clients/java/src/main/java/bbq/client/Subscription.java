@@ -54,10 +54,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final Set<Subscription> all;
   private final String session = RandomId.generate();
   private final Leases leases;
-  private final Client client;
   private final Deque<Delivery> ready = new ArrayDeque<>();
   /** Completes when the session is over. */
   private final CompletableFuture<Void> left = new CompletableFuture<>();
+  /** Completes when the first stream has been accepted or has ended. Fails if the subscription has. */
+  private final CompletableFuture<Void> opened = new CompletableFuture<>();
+  private final String consumerName;
   private Backoff backoff = new Backoff();
   private Phase phase = Phase.OPEN;
   /** The latest stream; null before the first. */
@@ -65,6 +67,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** The stream that a drain has replaced. The server ends it when it accepts the new one. */
   private Stream previous;
   private CallException error;
+  /** Whether the next stream is waiting for a transport. */
+  private boolean isConnecting;
   /** Whether the latest attempt to open a stream has failed. */
   private volatile boolean isUnreachable;
   /** When the last accepted stream ended. */
@@ -72,22 +76,23 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
   Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options,
       Set<Subscription> all) {
-    this.client = client;
     this.connection = connection;
     this.settler = settler;
     this.options = options;
     this.all = all;
+    consumerName = ConsumerName.orDefault(options.consumerName());
     this.leases = new Leases(
         (receipts, length) -> client.withDeadline(length).extend(settler.queue(), receipts, length),
         connection.timer, connection.calls, System::nanoTime, this::wake);
     all.add(this);
   }
 
-  /** Opens the first stream, waiting up to {@code deadline} for the server to accept it. */
-  Subscription open(Duration deadline) {
+  /** Opens the first stream, waiting until the deadline for the server to accept it. */
+  Subscription open(Deadline deadline) {
     try {
-      connection.connect(deadline);
-      Client.await(start().orTimeout(deadline.toNanos(), TimeUnit.NANOSECONDS));
+      connection.awaitTransport(deadline);
+      openInBackground();
+      Client.await(opened.orTimeout(deadline.left().toNanos(), TimeUnit.NANOSECONDS));
       return this;
     } catch (BbqException failed) {
       leave();
@@ -95,9 +100,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     }
   }
 
-  /** Opens the next stream in the background, on a node that is reachable if there is one. */
-  void openInBackground() {
-    connection.nodes.choose().thenRun(this::start);
+  /** Opens the next stream as soon as there is a transport. */
+  synchronized void openInBackground() {
+    if (isOver()) {
+      leave();
+    } else if (!isConnecting) {
+      isConnecting = true;
+      CompletableFuture<Transport> transport = connection.transport();
+      transport.whenCompleteAsync(this::connected, transport.isDone() ? Runnable::run : connection.calls);
+    }
+  }
+
+  /** Whether no further stream is needed. */
+  private boolean isOver() {
+    return phase == Phase.ENDED || (phase == Phase.DRAINING && leases.receipts().isEmpty());
   }
 
   /**
@@ -197,11 +213,10 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       Client.awaitQuietly(Client.CLOSE_TIMEOUT, settler.flush());
       leases.releaseAll();
       if (stream != null && !isUnreachable) {
-        long end = System.nanoTime() + Client.CLOSE_TIMEOUT.toNanos();
+        Deadline deadline = Deadline.after(Client.CLOSE_TIMEOUT);
         // A stream that is still being opened could overtake the last one, and get new messages.
         Client.awaitQuietly(Client.CLOSE_TIMEOUT, stream.opened);
-        connection.unary(
-            QueueServiceGrpc.getSubscribeMethod(), request(), RetryPolicy.IDEMPOTENT, Connection.left(end));
+        connection.unary(QueueServiceGrpc.getSubscribeMethod(), request(), RetryPolicy.IDEMPOTENT, deadline);
       }
     } catch (CallException ended) {
       // Success looks like this too, because the stream ends without a response. Otherwise the leases lapse.
@@ -217,6 +232,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       }
     }
     all.remove(this);
+    opened.complete(null);
     left.complete(null);
   }
 
@@ -225,7 +241,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     if (phase == Phase.OPEN) {
       stopReceiving(Phase.DRAINING);
       previous = stream;
-      start();
+      openInBackground();
     }
   }
 
@@ -237,16 +253,24 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     notifyAll();
   }
 
-  /** Opens a stream that takes over the session's leases, and returns {@link Stream#opened}. */
-  private synchronized CompletableFuture<Void> start() {
-    SubscribeRequest request = request();
-    if (phase == Phase.ENDED || (request.getClosing() && request.getReceiptsCount() == 0)) {
-      return leave();
+  /** Opens a stream that takes over the session's leases, unless connecting has failed. */
+  private synchronized void connected(Transport transport, Throwable failure) {
+    isConnecting = false;
+    if (isOver()) {
+      leave();
+    } else if (failure instanceof CallException cause) {
+      if (cause.isTransient() && !connection.isClosed()) {
+        noteUnreachable(cause);
+        // Connection attempts have their own pace.
+        openInBackground();
+      } else {
+        isUnreachable = true;
+        fail(cause);
+      }
+    } else {
+      stream = new Stream(transport, request());
+      Connection.start(stream.call, stream.request, stream);
     }
-    Nodes.reconnect(connection.nodes.currentChannel());
-    stream = new Stream(request);
-    Connection.start(stream.call, request, stream);
-    return stream.opened;
   }
 
   private synchronized SubscribeRequest request() {
@@ -256,7 +280,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         .setClosing(phase != Phase.OPEN)
         .setMaxInFlightBytes(options.maxInFlightBytes())
         .setConcurrency(options.concurrency())
-        .setConsumerName(options.consumerName())
+        .setConsumerName(consumerName)
         .setSession(session)
         .addAllReceipts(leases.receipts());
     if (options.lease() != null) {
@@ -271,11 +295,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     isUnreachable = false;
     leases.resumed(from.request.getReceiptsList(), from.since);
     from.opened.complete(null);
+    opened.complete(null);
   }
 
   private synchronized void buffer(Stream from, SubscribeResponse response) {
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
-      Delivery delivery = new Delivery(wire, client, settler, leases);
+      Delivery delivery = new Delivery(wire, settler, leases);
       if (wire.getReceipt().isEmpty()) {
         ready.add(delivery);
       } else if (phase == Phase.OPEN) {
@@ -301,23 +326,35 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       if (cause.allowsResubscribe() && !connection.isClosed()) {
         scheduleReconnect(cause);
       } else {
-        error = connection.isClosed() ? CallException.closed("client") : cause;
         isUnreachable = !from.isAccepted;
-        from.opened.completeExceptionally(error);
-        leave();
+        fail(cause);
       }
     }
     from.opened.complete(null);
+    opened.complete(null);
+  }
+
+  private void fail(CallException cause) {
+    error = connection.isClosed() ? CallException.closed("client") : cause;
+    opened.completeExceptionally(error);
+    leave();
+  }
+
+  /** Logs the first failure of an outage. */
+  private void noteUnreachable(CallException cause) {
+    if (!isUnreachable) {
+      LOGGER.log(Level.WARNING, "cannot subscribe to " + settler.queue() + " yet: " + cause.getMessage());
+    }
+    isUnreachable = true;
   }
 
   private void scheduleReconnect(CallException cause) {
     if (stream.isAccepted) {
       brokeAt = System.nanoTime();
       backoff = new Backoff();
-    } else if (!isUnreachable) {
-      LOGGER.log(Level.WARNING, "cannot subscribe to " + settler.queue() + " yet: " + cause.getMessage());
+    } else {
+      noteUnreachable(cause);
     }
-    isUnreachable = !stream.isAccepted;
     // After an outage, the server sees the old connection close only when the network is back. So the window
     // may open at any time while there are leases.
     if (System.nanoTime() - brokeAt < RECONNECT_WINDOW.toNanos() || !leases.receipts().isEmpty()) {
@@ -330,17 +367,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** One Subscribe call. */
   private final class Stream extends ClientCall.Listener<SubscribeResponse> {
     final SubscribeRequest request;
-    /** Completes when the server has answered or the call has ended. Fails if the subscription has. */
+    /** Completes when the server has answered or the call has ended. */
     final CompletableFuture<Void> opened = new CompletableFuture<>();
     final long since = System.nanoTime();
-    final ClientCall<SubscribeRequest, SubscribeResponse> call =
-        connection.channel.newCall(QueueServiceGrpc.getSubscribeMethod(), CallOptions.DEFAULT);
+    final Transport transport;
+    final ClientCall<SubscribeRequest, SubscribeResponse> call;
     boolean isAccepted;
     /** Whether the next response has yet to be requested from gRPC. */
     boolean needsRequest;
 
-    Stream(SubscribeRequest request) {
+    Stream(Transport transport, SubscribeRequest request) {
+      this.transport = transport;
       this.request = request;
+      call =
+          connection.channel(transport).newCall(QueueServiceGrpc.getSubscribeMethod(), CallOptions.DEFAULT);
     }
 
     /**
@@ -368,7 +408,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     public void onClose(Status status, Metadata trailers) {
       Status ending =
           status.isOk() ? Status.UNAVAILABLE.withDescription("the server ended the subscription") : status;
-      ended(this, connection.error(ending.asRuntimeException(trailers)));
+      ended(this, connection.error(transport, ending.asRuntimeException(trailers)));
     }
   }
 }

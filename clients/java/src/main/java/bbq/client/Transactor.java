@@ -35,23 +35,19 @@ final class Transactor {
 
   /** {@code alone} is set if the batch had no other transaction, so a rejection is about this one. */
   private record Transaction(
-      TransactRequest request, Tracing.Span span, long end, AtomicBoolean alone,
-          CompletableFuture<PublishResponse> response) {
-    Duration left() {
-      return Connection.left(end);
-    }
-  }
+      TransactRequest request, Tracing.Span span, Deadline deadline, AtomicBoolean alone,
+          CompletableFuture<PublishResponse> response) {}
 
   private final Connection connection;
-  private final Duration deadline;
+  private final Deadline.Timeout timeout;
   private final Deque<Transaction> waiting = new ArrayDeque<>();
   private boolean running;
   /** The size of the next batch if every handler of the last one submits again. */
   private int expected;
 
-  Transactor(Connection connection, Duration deadline) {
+  Transactor(Connection connection, Deadline.Timeout timeout) {
     this.connection = connection;
-    this.deadline = deadline;
+    this.timeout = timeout;
   }
 
   static boolean isBatchable(TransactRequest request) {
@@ -60,8 +56,8 @@ final class Transactor {
 
   /** Runs a transaction that consists of exactly one ack and one publish. */
   PublishResponse transact(TransactRequest request, Tracing.Span span) {
-    Transaction transaction = new Transaction(request, span, System.nanoTime() + deadline.toNanos(),
-        new AtomicBoolean(), new CompletableFuture<>());
+    Transaction transaction =
+        new Transaction(request, span, timeout.start(), new AtomicBoolean(), new CompletableFuture<>());
     try {
       return submit(transaction);
     } catch (CallException batchError) {
@@ -81,13 +77,22 @@ final class Transactor {
       throw Connection.interrupted();
     }
     add(transaction);
-    Client.awaitQuietly(transaction.left(), transaction.response());
+    do {
+      Client.awaitQuietly(deadline(transaction).left(), transaction.response());
+    } while (!transaction.response().isDone() && !Thread.currentThread().isInterrupted()
+        && !deadline(transaction).hasPassed());
     if (!transaction.response().isDone()) {
       transaction.response().completeExceptionally(Thread.currentThread().isInterrupted()
           ? Connection.interrupted()
           : new CallException(Status.Code.DEADLINE_EXCEEDED, "no response before the deadline"));
     }
     return Client.await(transaction.response());
+  }
+
+  /** A transaction may wait for a whole batch to cross a slow link, and then for its own. */
+  private Deadline deadline(Transaction transaction) {
+    Deadline initial = transaction.deadline();
+    return connection.renewed(initial).atMost(initial.limitFor(2L * BATCH_MAX * BYTES_MAX));
   }
 
   private synchronized void add(Transaction transaction) {
@@ -158,9 +163,9 @@ final class Transactor {
       acks.mergeFrom(one.request().getAcks(0));
       request.addPublishes(one.request().getPublishes(0));
     }
-    Duration left = batch.get(batch.size() - 1).left();
+    Deadline last = deadline(batch.get(batch.size() - 1));
     return batch.get(0).span()
-        .within(() -> connection.unary(QueueServiceGrpc.getTransactMethod(), request.build(), policy, left))
+        .within(() -> connection.unary(QueueServiceGrpc.getTransactMethod(), request.build(), policy, last))
         .getPublishesList();
   }
 }

@@ -1,6 +1,8 @@
 package bbq.client;
 
 import java.time.Duration;
+import java.util.List;
+import java.util.stream.Stream;
 
 /**
  * The options of a worker: {@code new WorkOptions().concurrency(20)}.
@@ -10,54 +12,70 @@ import java.time.Duration;
  *     {@code concurrency}
  * @param lease how long the worker may be disconnected before its messages are redelivered: 1 s to 12 h; null
  *     means the queue's lease duration
- * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes
+ * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
+ *     {@code PROGRAM@HOST:PID}
  * @param grace how long running handlers may continue after a stop; 25 s by default
- * @param stopsOnSignals whether SIGTERM and SIGINT stop the worker; true by default. Interrupting the thread
- *     that called {@code work} always stops it
+ * @param stopsOnSignals whether SIGTERM and SIGINT stop the worker; true by default. A worker on the main
+ *     thread catches them, and any other leaves them to the JVM and stops during its shutdown. Interrupting
+ *     the thread that called {@code work} always stops it
+ * @param middleware wrappers around the handler, of which the first is outermost; none by default
  */
+@SuppressWarnings("overloads") // See Handler.Async.
 public record WorkOptions(
     int concurrency, int maxInFlight, Duration lease, String consumerName, Duration grace,
-        boolean stopsOnSignals) {
+    boolean stopsOnSignals, List<Middleware> middleware) {
   /** Throws {@link IllegalArgumentException} if {@code concurrency} is below 1. */
   public WorkOptions {
     if (concurrency < 1) {
       throw new IllegalArgumentException("concurrency is " + concurrency + "; it must be at least 1");
     }
+    middleware = List.copyOf(middleware);
   }
 
   /** The defaults. */
   public WorkOptions() {
-    this(8, 0, null, "", Duration.ofSeconds(25), true);
+    this(8, 0, null, "", Duration.ofSeconds(25), true, List.of());
   }
 
   /** Returns a copy with this concurrency. */
   public WorkOptions concurrency(int messages) {
-    return new WorkOptions(messages, maxInFlight, lease, consumerName, grace, stopsOnSignals);
+    return new WorkOptions(messages, maxInFlight, lease, consumerName, grace, stopsOnSignals, middleware);
   }
 
   /** Returns a copy with this limit on leased messages. */
   public WorkOptions maxInFlight(int messages) {
-    return new WorkOptions(concurrency, messages, lease, consumerName, grace, stopsOnSignals);
+    return new WorkOptions(concurrency, messages, lease, consumerName, grace, stopsOnSignals, middleware);
   }
 
   /** Returns a copy with this lease duration. */
   public WorkOptions lease(Duration length) {
-    return new WorkOptions(concurrency, maxInFlight, length, consumerName, grace, stopsOnSignals);
+    return new WorkOptions(concurrency, maxInFlight, length, consumerName, grace, stopsOnSignals, middleware);
   }
 
   /** Returns a copy with this consumer name. */
   public WorkOptions consumerName(String name) {
-    return new WorkOptions(concurrency, maxInFlight, lease, name, grace, stopsOnSignals);
+    return new WorkOptions(concurrency, maxInFlight, lease, name, grace, stopsOnSignals, middleware);
   }
 
   /** Returns a copy with this grace period. */
   public WorkOptions grace(Duration time) {
-    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, time, stopsOnSignals);
+    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, time, stopsOnSignals, middleware);
   }
 
   /** Returns a copy that handles signals, or leaves them to the application. */
   public WorkOptions stopsOnSignals(boolean stops) {
-    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, grace, stops);
+    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, grace, stops, middleware);
+  }
+
+  /** Returns a copy with one more middleware, which runs inside those that were added before. */
+  public WorkOptions middleware(Middleware inner) {
+    List<Middleware> all = Stream.concat(middleware.stream(), Stream.of(inner)).toList();
+    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, grace, stopsOnSignals, all);
+  }
+
+  /** Like {@link #middleware(Middleware)}, and waits for the future that the middleware returns. */
+  public WorkOptions middleware(Middleware.Async inner) {
+    return middleware((Middleware) inner);
   }
 
   SubscribeOptions subscription() {

@@ -3,9 +3,10 @@ package bbq.client;
 import static bbq.client.Subscription.FOREVER;
 import static bbq.client.Tracing.TRACING;
 
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -19,9 +20,9 @@ import java.util.concurrent.atomic.AtomicInteger;
  * reachable. An interrupt meant for one message never reaches the handler of the next.
  */
 final class Worker {
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** How long handlers get to finish after being interrupted. */
   private static final Duration INTERRUPT_TIMEOUT = Duration.ofSeconds(1);
+  private static final String EXIT = "java.lang.Runtime.exit";
 
   private final Subscription subscription;
   private final Transactor transactor;
@@ -35,6 +36,8 @@ final class Worker {
   private final Runnable taking = TRACING.withCurrentContext(this::take);
   /** Completes on a stop request, or with the error that has ended the subscription. */
   private final CompletableFuture<Void> stopping = new CompletableFuture<>();
+  private final CompletableFuture<Void> stopped = new CompletableFuture<>();
+  private final boolean isOnMainThread = Signals.isMainThread();
   private boolean isInterrupted;
 
   Worker(Settler settler, Subscription subscription, Transactor transactor, Handler handler,
@@ -42,7 +45,7 @@ final class Worker {
     this.settler = settler;
     this.subscription = subscription;
     this.transactor = transactor;
-    this.handler = handler;
+    this.handler = Endings.wrap(handler, options.middleware());
     this.options = options;
   }
 
@@ -59,18 +62,19 @@ final class Worker {
       }
       await(FOREVER, stopping);
       subscription.drain();
-      long graceEnd = System.nanoTime() + options.grace().toNanos();
+      Deadline grace = Deadline.after(options.grace());
       CompletableFuture<?>[] running = threads.toArray(CompletableFuture[]::new);
-      await(options.grace(), running);
+      await(grace.left(), running);
       attempts.forEach(Attempt::endGrace);
       await(INTERRUPT_TIMEOUT, running);
       // Finished work that is not acked would be done again, so it gets the rest of the grace period.
-      await(Connection.left(graceEnd), settler.flush());
+      await(grace.left(), settler.flush());
     } finally {
       subscription.close();
       if (options.stopsOnSignals()) {
         Signals.remove(stop);
       }
+      stopped.complete(null);
       if (isInterrupted) {
         Thread.currentThread().interrupt();
       }
@@ -78,6 +82,20 @@ final class Worker {
     if (stopping.isCompletedExceptionally()) {
       Client.await(stopping);
     }
+  }
+
+  /**
+   * Reacts to the JVM's shutdown, and returns what that should wait for. A worker that has left the signals
+   * to the JVM stops now.
+   */
+  CompletableFuture<Void> onExit() {
+    // A handler that has called System.exit never ends, so its worker would only wait in vain.
+    boolean isCalledByHandler = attempts.stream().filter(Attempt::failIfExiting).count() > 0;
+    if (isCalledByHandler || isOnMainThread || !options.stopsOnSignals()) {
+      return CompletableFuture.completedFuture(null);
+    }
+    stopping.complete(null);
+    return stopped;
   }
 
   /** An interrupt ends only this wait, and is restored when {@code run} returns. */
@@ -98,7 +116,7 @@ final class Worker {
 
   private void take() {
     try {
-      for (var next = subscription.take(FOREVER); next.isPresent(); next = subscription.take(FOREVER)) {
+      for (var next = next(); next.isPresent(); next = next()) {
         Delivery delivery = next.get();
         Tracing.Span span = TRACING.process(delivery);
         if (!span.within(() -> handle(delivery, span))) {
@@ -111,6 +129,21 @@ final class Worker {
     }
   }
 
+  /** Ignores interrupts between two handlers, such as that of a timer which the first has left behind. */
+  private Optional<Delivery> next() {
+    while (true) {
+      try {
+        Optional<Delivery> next = subscription.take(FOREVER);
+        Thread.interrupted();
+        return next;
+      } catch (CallException ended) {
+        if (!Thread.interrupted()) {
+          throw ended;
+        }
+      }
+    }
+  }
+
   /** Returns whether this thread is still in the pool. */
   private boolean handle(Delivery delivery, Tracing.Span span) {
     if (options.concurrency() > 1) {
@@ -119,58 +152,23 @@ final class Worker {
     Attempt attempt = new Attempt(delivery);
     attempts.add(attempt);
     delivery.onLost(why -> {
-      log(delivery, "is cancelled, because " + why + "; a handler that ignores that keeps running", null);
+      String what = "is cancelled, because " + why + "; a handler that ignores that keeps running";
+      Endings.log(delivery, what, null);
       attempt.interrupt();
     });
-    Throwable failure = null;
-    try {
-      handler.handle(delivery);
-    } catch (Throwable thrown) {
-      failure = thrown;
-    }
+    Throwable failure = Endings.run(handler, delivery);
     boolean isInPool = attempt.end();
     attempts.remove(attempt);
     span.end(failure);
-    settle(delivery, failure);
+    Endings.settle(delivery, failure);
     return isInPool;
-  }
-
-  private void settle(Delivery delivery, Throwable failure) {
-    if (delivery.isLost()) {
-      // The server has taken the message back, or will when the lease expires or the session ends.
-      log(delivery, "ended after it was cancelled, so its outcome is ignored", failure);
-      delivery.release();
-      return;
-    }
-    // An at-most-once message cannot be snoozed, and is lost.
-    if (failure != null && (!(failure instanceof Snooze) || delivery.receipt().isEmpty())) {
-      log(delivery, failure instanceof Permanent ? "failed permanently" : "failed", failure);
-    }
-    // If the handler has settled the message itself, this returns the outcome of that settlement.
-    var settled = failure == null ? delivery.ackAsync() : delivery.nackAsync(Nack.forFailure(failure));
-    settled.whenComplete((done, error) -> {
-      if (error != null && error != failure) {
-        log(delivery, "was handled, but not settled, and may be redelivered", error);
-      }
-    });
-  }
-
-  /** Logs one line as a warning, and the stack trace at debug level. */
-  private void log(Delivery delivery, String what, Throwable error) {
-    String message =
-        "attempt " + delivery.attempt() + " at message " + delivery.sequence() + " of " + delivery.queue();
-    String why = error == null ? "" : ": " + Nack.textOf(error).replaceAll("\\s*\\R\\s*", " ");
-    LOGGER.log(Level.WARNING, message + " " + what + why);
-    if (error != null) {
-      LOGGER.log(Level.DEBUG, "stack trace for " + message, error);
-    }
   }
 
   /** One run of the handler on the current thread. */
   private final class Attempt {
     private final Delivery delivery;
     /** Null once the handler has ended or was interrupted. */
-    private Thread thread = Thread.currentThread();
+    private volatile Thread thread = Thread.currentThread();
 
     Attempt(Delivery delivery) {
       this.delivery = delivery;
@@ -180,6 +178,21 @@ final class Worker {
     void endGrace() {
       delivery.markLost("the worker's grace period has ended");
       interrupt();
+    }
+
+    /** If the handler is inside {@code System.exit}, nacks its message and returns true. */
+    boolean failIfExiting() {
+      Thread running = thread;
+      StackTraceElement[] stack = running == null ? new StackTraceElement[0] : running.getStackTrace();
+      List<StackTraceElement> fromExit = Arrays.stream(stack)
+          .dropWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(EXIT))
+          .toList();
+      if (!fromExit.isEmpty()) {
+        Throwable failure = new IllegalStateException("the handler called System.exit");
+        failure.setStackTrace(fromExit.toArray(StackTraceElement[]::new));
+        Endings.settle(delivery, failure);
+      }
+      return !fromExit.isEmpty();
     }
 
     synchronized void interrupt() {

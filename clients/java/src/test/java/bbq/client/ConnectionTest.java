@@ -164,9 +164,10 @@ class ConnectionTest {
   }
 
   @Test
-  void aSilentNodeIsAbandonedBeforeGrpcKeepAliveNoticesIt() throws Exception {
+  void aSilentNodeIsReplacedByTheNext() throws Exception {
     try (Server first = Server.open(); Server second = Server.open(); Proxy proxy = new Proxy(first.port());
-        Client client = Client.connect(nodes("http://127.0.0.1:" + proxy.port(), second))) {
+        Proxy later = new Proxy(0); Client client = Client.connect(nodes(proxy.port(), later.port()))) {
+      later.switchTo(second.port());
       client.publish("q", "x");
       assertTrue(first.probes.tryAcquire(3, 60, TimeUnit.SECONDS), "it was not asked whether it lives");
       proxy.blackhole();
@@ -197,7 +198,9 @@ class ConnectionTest {
     noLeader.put(Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER), "");
     try (Server first = Server.open();
         Server second = Server.open();
-        Client client = Client.connect(nodes("http://127.0.0.1:" + first.port(), second))) {
+        Proxy later = new Proxy(0);
+        Client client = Client.connect(nodes(first.port(), later.port()))) {
+      later.switchTo(second.port());
       first.failures.add(Status.UNAVAILABLE.asRuntimeException(noLeader));
       client.publish("q", "x");
       client.publish("q", "y");
@@ -212,6 +215,39 @@ class ConnectionTest {
     CallException error = CallException.from(broken.asRuntimeException());
     assertTrue(Connection.RetryPolicy.IDEMPOTENT.allows(error));
     assertFalse(error.isUnprocessed());
+  }
+
+  @Test
+  void aSilentConnectionKeepsItsStreamIfItSpeaksBeforeANewOneConnects() throws Exception {
+    try (Server server = Server.scripted(); Proxy proxy = new Proxy(server.port());
+        Proxy other = new Proxy(0);
+        Client client = Client.connect(nodes(proxy.port(), other.port()));
+        Subscription subscription = client.subscribe("q")) {
+      Server.ServerStream stream = Server.takeNext(server.streams);
+      proxy.freeze();
+      other.refused.drainPermits();
+      assertTrue(other.refused.tryAcquire(3, 60, TimeUnit.SECONDS), "no new connection was raced");
+      proxy.thaw();
+      stream.deliver("r1");
+      assertEquals("r1", subscription.next(Duration.ofSeconds(60)).orElseThrow().text());
+      assertTrue(server.streams.isEmpty());
+    }
+  }
+
+  @Test
+  void aCertificateErrorBeatsARefusedConnectionInEitherOrder() throws Exception {
+    try (Server server = Server.secure("another")) {
+      String wrong = "https://127.0.0.1:" + server.port();
+      for (String url : List.of(wrong + ",https://127.0.0.1:1", "https://127.0.0.1:1," + wrong)) {
+        Profile profile = Profile.of(url, Server.pem("ours.pem"), null);
+        refused(unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(profile)));
+      }
+    }
+  }
+
+  /** Tests open the second port late, because on a busy machine it could win the first race. */
+  private static Profile nodes(int first, int second) {
+    return Profile.of("http://127.0.0.1:" + first + ",http://127.0.0.1:" + second, null, null);
   }
 
   private static Profile nodes(String first, Server second) {

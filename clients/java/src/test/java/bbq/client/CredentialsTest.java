@@ -76,6 +76,29 @@ class CredentialsTest {
     assertTrue(said.contains("`client_certificate`") && !said.contains("`ca`"), said);
   }
 
+  @Test
+  void aRefusedTokenIsAwaitedOnlyIfItComesFromAFileAndHasBeenAccepted() throws Exception {
+    Throwable refused = Server.rejection(Status.Code.UNAUTHENTICATED, "BAD_TOKEN");
+    try (Server server = Server.scripted()) {
+      Profile literal = Profile.of("http://127.0.0.1:" + server.port(), null, "t");
+      try (Client client = Client.connect(literal)) {
+        client.publish("q", "x");
+        server.failures.add(refused);
+        assertThrows(CallException.class, () -> client.publish("q", "x"));
+      }
+      try (Client client = Client.connect(literal.withTokenFile(write("token", "t")))) {
+        server.failures.add(refused);
+        assertThrows(CallException.class, () -> client.publish("q", "x"));
+        Subscription subscription = client.subscribe("q");
+        server.failures.addAll(List.of(refused, refused));
+        client.publish("q", "x");
+        Server.takeNext(server.streams).answer().onError(refused);
+        Server.takeNext(server.streams).deliver("r1");
+        assertEquals("r1", subscription.next().orElseThrow().text());
+      }
+    }
+  }
+
   private Profile files(String certificate, String key) throws IOException {
     String chain = write("chain", Server.pem(certificate + ".pem"));
     return new Profile("https://a", chain, null, chain, write("key", Server.pem(key + ".key")), "auto");

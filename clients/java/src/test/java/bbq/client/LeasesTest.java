@@ -39,7 +39,7 @@ class LeasesTest {
   void aLeaseThatArrivesNearlyOverIsExtendedSoonAndByItsFullDuration() {
     bbq.v1.Delivery late = Server.delivery("late", Duration.ofSeconds(10)).toBuilder()
         .setLeaseRemaining(Times.wire(Duration.ofMillis(300))).build();
-    leases.hold(new Delivery(late, null, null, null), late);
+    leases.hold(new Delivery(late, null, null), late);
     pass(Duration.ofMillis(100));
     assertEquals(List.of("late by 10"), calls);
   }
@@ -132,7 +132,7 @@ class LeasesTest {
   }
 
   private Delivery hold(String receipt, Duration lease) {
-    Delivery delivery = new Delivery(Server.delivery(receipt, lease), null, null, null);
+    Delivery delivery = new Delivery(Server.delivery(receipt, lease), null, null);
     leases.hold(delivery, Server.delivery(receipt, lease));
     leases.take(receipt);
     return delivery;

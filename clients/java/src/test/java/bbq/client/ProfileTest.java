@@ -8,6 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.Map;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
@@ -42,12 +43,33 @@ class ProfileTest {
     wrong("must be https", () -> Client.connect(Profile.of("https://a,", null, null)));
   }
 
+  @Test
+  void variablesReplaceTheFieldsOfAProfileButNotOfAnExplicitPath() throws IOException {
+    Path path = Files.writeString(directory.resolve("p.toml"), "url = 'https://a'\ntoken_file = 'token'");
+    String ca = Files.writeString(directory.resolve("ca.pem"), Server.pem("ours.pem")).toString();
+    Map<String, String> environment = Map.of("BBQ_PROFILE", path.toString(), "BBQ_URL", " https://[::1]:1\n",
+        "BBQ_TOKEN", "t\n", "BBQ_CA_FILE", ca, "BBQ_TOKEN_FILE", " ");
+    assertEquals(Profile.of("https://[::1]:1", ca, "t"), Profile.find(environment));
+    assertEquals(Profile.load(path), Profile.find(path, environment));
+    assertEquals(Profile.of("https://b", null, null), Profile.find(Map.of("BBQ_URL", "https://b")));
+  }
+
+  @Test
+  void errorsNameTheVariableAndNeverTheToken() {
+    wrong("BBQ_URL: ", () -> Profile.find(Map.of("BBQ_URL", "host:6789")));
+    wrong("BBQ_PROFILE: ", () -> Profile.find(Map.of("BBQ_PROFILE", "/no/such/file")));
+    wrong("BBQ_CA_FILE: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "pom.xml")));
+    wrong("BBQ_TOKEN: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "a\nsecret")));
+    wrong("BBQ_TOKEN and BBQ_TOKEN_FILE",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "secret", "BBQ_TOKEN_FILE", "f")));
+  }
+
   private Profile load(String text) throws IOException {
     return Profile.load(Files.writeString(directory.resolve("client.toml"), text));
   }
 
   private static void wrong(String what, org.junit.jupiter.api.function.Executable call) {
     String said = assertThrows(ProfileException.class, call).getMessage();
-    assertTrue(said.contains(what), said);
+    assertTrue(said.contains(what) && !said.contains("secret"), said);
   }
 }

@@ -8,6 +8,7 @@ import java.net.Socket;
 import java.nio.ByteBuffer;
 import java.util.Queue;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Semaphore;
@@ -24,6 +25,7 @@ final class Proxy implements AutoCloseable {
   /** The server's port. With 0, connections are closed immediately. */
   private volatile int server;
   private volatile boolean silent;
+  private volatile CompletableFuture<Void> thawed = CompletableFuture.completedFuture(null);
   /** HTTP/2 error codes. A reset with each replaces one of the server's next DATA frames. */
   final Queue<Integer> resets = new ConcurrentLinkedQueue<>();
   private volatile boolean readsFrames;
@@ -56,6 +58,16 @@ final class Proxy implements AutoCloseable {
     silent = true;
   }
 
+  /** Holds back the traffic of open connections, and refuses new ones from now on. */
+  void freeze() {
+    server = 0;
+    thawed = new CompletableFuture<>();
+  }
+
+  void thaw() {
+    thawed.complete(null);
+  }
+
   @Override
   public void close() throws IOException {
     listener.close();
@@ -82,6 +94,7 @@ final class Proxy implements AutoCloseable {
     try (from; to) {
       byte[] bytes = new byte[8192];
       for (int count; (count = from.getInputStream().read(bytes)) >= 0;) {
+        thawed.join();
         if (!silent) {
           to.getOutputStream().write(bytes, 0, count);
         }

@@ -134,6 +134,6 @@ class SettlingTest {
   }
 
   private static String reason(String message) {
-    return Nack.forFailure(new Permanent(message)).reason();
+    return Nack.toDeadLetters(message).reason();
   }
 }

@@ -54,6 +54,51 @@ class SignalsTest {
         """, "TERM"));
   }
 
+  @Test
+  void aWorkerOffTheMainThreadLeavesTheSignalToTheJvmAndStillFinishesItsMessage() throws Exception {
+    assertEquals(143, exitOf("""
+        import bbq.client.*;
+        import java.util.concurrent.CountDownLatch;
+
+        class Hosted {
+          public static void main(String[] args) {
+            var client = Client.connect();
+            var exiting = new CountDownLatch(1);
+            Runtime.getRuntime().addShutdownHook(new Thread(() -> {
+              exiting.countDown();
+              client.close();
+            }));
+            new Thread(() -> client.work("mails", job -> {
+              System.out.println(job.text());
+              exiting.await();
+              Thread.sleep(200);
+            })).start();
+          }
+        }
+        """, "TERM"));
+  }
+
+  @Test
+  void aHandlerThatCallsSystemExitIsNackedWithAReason() throws Exception {
+    try (Server server = Server.scripted()) {
+      Process process = start("""
+          class Quitter {
+            public static void main(String[] args) {
+              bbq.client.Client.connect().work("mails", job -> { System.exit(3); });
+            }
+          }
+          """, server);
+      try {
+        Server.takeNext(server.streams).deliver("r1");
+        String reason = Server.takeNext(server.nacks).getReason();
+        assertTrue(reason.contains("called System.exit") && reason.contains("Quitter"), reason);
+        assertEquals(3, process.waitFor());
+      } finally {
+        process.destroyForcibly();
+      }
+    }
+  }
+
   /** Runs a program, delivers one message, sends a signal, and returns the exit code. */
   private int exitOf(String source, String signal) throws Exception {
     try (Server server = Server.scripted()) {
@@ -78,7 +123,8 @@ class SignalsTest {
         directory.resolve("client.toml"), "url = \"http://127.0.0.1:" + server.port() + "\"\n");
     String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
     String classes = System.getProperty("surefire.test.class.path", System.getProperty("java.class.path"));
-    ProcessBuilder builder = new ProcessBuilder(java, "-cp", classes, file.toString());
+    ProcessBuilder builder =
+        new ProcessBuilder(java, "-XX:TieredStopAtLevel=1", "-cp", classes, file.toString());
     builder.environment().put(Profile.VARIABLE, profile.toString());
     return builder.redirectError(ProcessBuilder.Redirect.INHERIT).redirectInput(new File("/dev/null"))
         .start();

@@ -65,7 +65,7 @@ class SubscriptionTest {
       }
       NackRequest nack = Server.takeNext(server.nacks);
       assertEquals(List.of("r1"), nack.getReceiptsList());
-      assertEquals("java.lang.IllegalStateException: poison", nack.getReason());
+      assertEquals("java.lang.IllegalStateException: poison", nack.getReason().split("\n")[0]);
     }
   }
 }

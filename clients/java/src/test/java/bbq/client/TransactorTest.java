@@ -50,7 +50,7 @@ class TransactorTest {
     server = Server.open();
     server.unansweredTransactions = new LinkedBlockingQueue<>();
     connection = new Connection(Profile.of("http://127.0.0.1:" + server.port(), null, null));
-    transactor = new Transactor(connection, Duration.ofHours(1));
+    transactor = new Transactor(connection, Deadline.Timeout.absolute(Duration.ofHours(1)));
     add("first");
     first = called("first");
   }
@@ -138,7 +138,7 @@ class TransactorTest {
 
   private Handling add(String receipt) {
     Delivery job = new Delivery(
-        Server.delivery(receipt, Server.LEASE), null, new Settler(null, Set.of(), "q", null), null);
+        Server.delivery(receipt, Server.LEASE), new Settler(null, null, Set.of(), "q", null), null);
     job.batchTransactionsWith(transactor, Duration.ofHours(1));
     CompletableFuture<Published> result = new CompletableFuture<>();
     Thread thread =

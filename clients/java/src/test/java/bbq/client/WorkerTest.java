@@ -121,13 +121,13 @@ class WorkerTest {
   }
 
   @Test
-  void aFailureIsLoggedInOneLineAndIsTheReasonOfTheNextAttempt() throws Exception {
+  void aFailureIsLoggedAndIsTheReasonOfTheNextAttempt() throws Exception {
     work(OPTIONS, job -> {
       throw new IOException("no such\ncustomer");
     });
     Server.takeNext(server.streams).deliver("r1");
     NackRequest nack = Server.takeNext(server.nacks);
-    assertEquals("java.io.IOException: no such\ncustomer", nack.getReason());
+    assertEquals("java.io.IOException: no such customer", nack.getReason());
     assertFalse(nack.getDeadLetter() || nack.hasDelay() || nack.getUnstarted());
     assertEquals("attempt 1 at message 1 of q failed: java.io.IOException: no such customer",
         Server.takeNext(warnings));
@@ -143,10 +143,27 @@ class WorkerTest {
     Server.takeNext(server.streams).deliver("r1", "r2");
     NackRequest permanent = Server.takeNext(server.nacks);
     assertTrue(permanent.getDeadLetter());
-    assertEquals("no such customer", permanent.getReason());
+    assertEquals("bbq.client.Permanent: no such customer", permanent.getReason());
     NackRequest later = Server.takeNext(server.nacks);
     assertFalse(later.getDeadLetter());
     assertEquals(Duration.ofMinutes(5), Times.duration(later.getDelay()));
+    stop();
+  }
+
+  @Test
+  void anInterruptBetweenTwoHandlersDoesNotEndTheWorker() throws Exception {
+    BlockingQueue<Thread> threads = new LinkedBlockingQueue<>();
+    work(OPTIONS.concurrency(1), job -> threads.add(Thread.currentThread()));
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("r1");
+    assertEquals(Set.of("r1"), acked(1));
+    Thread idle = Server.takeNext(threads);
+    idle.interrupt();
+    while (idle.isInterrupted()) {
+      Thread.yield();
+    }
+    stream.deliver("r2");
+    assertEquals(Set.of("r2"), acked(1));
     stop();
   }
 
@@ -208,7 +225,7 @@ class WorkerTest {
     work(OPTIONS, job -> job.ackAndPublish("results", "done"));
     Server.takeNext(server.streams).deliver("r1");
     String reason = Server.takeNext(server.nacks).getReason();
-    assertEquals("bbq.client.CallException: QUEUE_FULL; nothing was stored", reason);
+    assertEquals("bbq.client.CallException: QUEUE_FULL; nothing was stored", reason.split("\n")[0]);
     stop();
   }
 

@@ -79,6 +79,11 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       case "outage" -> outage();
       case "node-lost" -> nodeLost();
       case "idle" -> idle();
+      case "endings" -> new Handlers(client, queue).endings();
+      case "failure-report" -> new Handlers(client, queue).failureReport();
+      case "helpers" -> new Handlers(client, queue).helpers();
+      case "testing" -> new Handlers(client, queue).testing();
+      case "exit" -> new Handlers(client, queue).exit();
       case "work" -> work();
       default -> throw new AssertionError("there is no scenario " + scenario);
     }

@@ -1,0 +1,156 @@
+package bbq.client;
+
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
+
+/**
+ * Runs a handler to its real end, and settles its message accordingly. Workers and the testing package share
+ * this code.
+ *
+ * <p>Invariant: a message is acked only if the work has finished. Every other ending is a nack with a reason.
+ */
+final class Endings {
+  private static final Logger LOGGER = System.getLogger("bbq.client");
+  /** Results that stand for work which has not been started, or whose outcome cannot be known. */
+  private static final Set<String> UNFINISHED = Set.of(
+      "java.lang.Runnable", "java.util.concurrent.Callable", "java.util.stream.BaseStream",
+      "java.util.concurrent.Flow$Publisher", "org.reactivestreams.Publisher");
+  private static final ClassValue<Boolean> IS_UNFINISHED = new ClassValue<>() {
+    @Override
+    protected Boolean computeValue(Class<?> type) {
+      return UNFINISHED.contains(type.getName())
+          || Arrays.stream(type.getInterfaces()).anyMatch(this::get)
+          || (type.getSuperclass() != null && get(type.getSuperclass()));
+    }
+  };
+
+  private Endings() {}
+
+  /** Returns the handler inside its middleware, the first of which is outermost. */
+  static Handler wrap(Handler handler, List<Middleware> middleware) {
+    Handler wrapped = failingIfInterrupted(handler);
+    for (int i = middleware.size() - 1; i >= 0; i--) {
+      Middleware outer = middleware.get(i);
+      Handler next = wrapped;
+      wrapped = failingIfInterrupted(job -> outer.around(job, next));
+    }
+    return wrapped;
+  }
+
+  /** By Java's convention, code that gives up on an interrupt sets the flag again and returns. */
+  private static Handler failingIfInterrupted(Handler handler) {
+    return job -> {
+      handler.handle(job);
+      if (Thread.interrupted() && !job.isSettled()) {
+        throw new InterruptedException(
+            "the handler returned with its thread's interrupt flag set, so its work may be unfinished");
+      }
+    };
+  }
+
+  /** Runs a handler and returns what it has thrown, or null. */
+  static Throwable run(Handler handler, Delivery delivery) {
+    try {
+      handler.handle(delivery);
+      return null;
+    } catch (Throwable thrown) {
+      return thrown;
+    }
+  }
+
+  /** Waits for the work that a handler's result stands for, and throws its failure. */
+  static void await(Object result) throws Exception {
+    Object rest = result;
+    while (rest instanceof Future<?> || rest instanceof CompletionStage<?>) {
+      rest = get(rest instanceof CompletionStage<?> stage ? futureOf(stage) : (Future<?>) rest, rest);
+    }
+    if (rest instanceof Throwable failure) {
+      rethrow(failure);
+    }
+    if (rest != null && IS_UNFINISHED.get(rest.getClass())) {
+      throw new IllegalStateException("the handler returned a " + rest.getClass().getName()
+          + ", which the worker cannot wait for; finish that work first, or return a Future of it");
+    }
+  }
+
+  /** A stage need not support {@code toCompletableFuture}, nor {@code get} if it is a minimal one. */
+  private static Future<?> futureOf(CompletionStage<?> stage) {
+    CompletableFuture<Object> future = new CompletableFuture<>();
+    stage.whenComplete((value, failure) -> {
+      if (failure == null) {
+        future.complete(value);
+      } else {
+        future.completeExceptionally(failure);
+      }
+    });
+    return future;
+  }
+
+  private static Object get(Future<?> future, Object original) throws Exception {
+    try {
+      return future.get();
+    } catch (ExecutionException failed) {
+      rethrow(failed.getCause() == null ? failed : failed.getCause());
+      throw failed;
+    } catch (InterruptedException interrupted) {
+      cancel(original);
+      throw interrupted;
+    }
+  }
+
+  private static void cancel(Object work) {
+    try {
+      Future<?> future =
+          work instanceof Future<?> plain ? plain : ((CompletionStage<?>) work).toCompletableFuture();
+      future.cancel(true);
+    } catch (UnsupportedOperationException uncancellable) {
+      // The work goes on, like a handler that ignores its interrupt.
+    }
+  }
+
+  private static void rethrow(Throwable failure) throws Exception {
+    if (failure instanceof Error error) {
+      throw error;
+    }
+    throw failure instanceof Exception exception ? exception : new ExecutionException(failure);
+  }
+
+  /** Settles a message whose handler has ended; {@code failure} is null on success. */
+  static void settle(Delivery delivery, Throwable failure) {
+    if (delivery.isLost()) {
+      // The server has taken the message back, or will when the lease expires or the session ends.
+      log(delivery, "ended after it was cancelled, so its outcome is ignored", failure);
+      delivery.release();
+      return;
+    }
+    Nack nack = failure == null ? null : Nack.forFailure(failure);
+    // An at-most-once message cannot be snoozed, and is lost.
+    if (nack != null && (!nack.snooze() || delivery.receipt().isEmpty())) {
+      log(delivery, nack.deadLetter() ? "failed permanently" : "failed", failure);
+    }
+    // If the handler has settled the message itself, this returns the outcome of that settlement.
+    (nack == null ? delivery.ackAsync() : delivery.nackAsync(nack)).whenComplete((done, error) -> {
+      if (error != null && error != failure) {
+        log(delivery, "was handled, but not settled, and may be redelivered: " + error, null);
+      }
+    });
+  }
+
+  /** Logs a warning about a delivery, with the stack trace of {@code error} unless that is null. */
+  static void log(Delivery delivery, String what, Throwable error) {
+    String message = "attempt " + delivery.attempt() + " at message " + delivery.sequence() + " of "
+        + delivery.queue() + " " + what;
+    if (error == null) {
+      LOGGER.log(Level.WARNING, message);
+    } else {
+      LOGGER.log(Level.WARNING, message + ": " + Failures.headline(error), Failures.printable(error));
+    }
+  }
+}

@@ -1,0 +1,106 @@
+package bbq.client;
+
+import java.io.PrintWriter;
+import java.io.Writer;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import java.util.function.Supplier;
+import java.util.stream.Collectors;
+
+/**
+ * Reads what a handler has thrown. Any method of a {@link Throwable} may be overridden to throw or to return
+ * a cycle, and nothing here fails because of that.
+ */
+final class Failures {
+  /** The limit of a message that frames or causes follow. */
+  private static final int MESSAGE_BYTES_MAX = 512;
+  /** The most room that the frames must leave for the causes. */
+  private static final int CAUSES_BYTES_RESERVED = 256;
+  private static final int CAUSES_MAX = 100;
+  private static final String HANDLER_CALLER = Endings.class.getName() + ".run";
+
+  private Failures() {}
+
+  /** Returns the failure followed by its causes. */
+  static List<Throwable> chain(Throwable failure) {
+    List<Throwable> chain = new ArrayList<>();
+    for (Throwable next = failure; next != null && chain.size() <= CAUSES_MAX;) {
+      Throwable link = next;
+      if (chain.stream().anyMatch(known -> known == link)) {
+        break;
+      }
+      chain.add(link);
+      next = orElse(link::getCause, null);
+    }
+    return chain;
+  }
+
+  /** Returns a nack's reason: {@code Type: message}, the application's frames innermost first, the causes. */
+  static String report(Throwable failure) {
+    List<String> frames = frames(failure);
+    String causes = chain(failure).stream().skip(1)
+        .map(cause -> "\nCaused by: " + headline(cause, CAUSES_BYTES_RESERVED)
+            + frames(cause).stream().findFirst().orElse(""))
+        .collect(Collectors.joining());
+    boolean isAlone = frames.isEmpty() && causes.isEmpty();
+    StringBuilder report =
+        new StringBuilder(headline(failure, isAlone ? Nack.REASON_BYTES_MAX : MESSAGE_BYTES_MAX));
+    int room = Nack.REASON_BYTES_MAX - Math.min(Nack.bytes(causes), CAUSES_BYTES_RESERVED);
+    for (int i = 0; i < frames.size() && (i == 0 || Nack.bytes(report + frames.get(i)) <= room); i++) {
+      report.append(frames.get(i));
+    }
+    return report + causes;
+  }
+
+  /** Returns {@code Type: message} in one line. */
+  static String headline(Throwable failure) {
+    return headline(failure, Nack.REASON_BYTES_MAX);
+  }
+
+  private static String headline(Throwable failure, int messageBytesMax) {
+    String message = Nack.truncate(message(failure), messageBytesMax).replaceAll("\\s*\\R\\s*", " ");
+    return failure.getClass().getName() + (message.isEmpty() ? "" : ": " + message);
+  }
+
+  /** Returns the message, or an empty string. */
+  static String message(Throwable failure) {
+    String message = orElse(failure::getMessage, "(its getMessage() throws)");
+    return message == null ? "" : message;
+  }
+
+  /** Returns the failure or, if printing it throws, a stand-in with its text and stack trace. */
+  static Throwable printable(Throwable failure) {
+    try {
+      failure.printStackTrace(new PrintWriter(Writer.nullWriter()));
+      return failure;
+    } catch (Throwable unprintable) {
+      Throwable standIn = new Throwable(headline(failure));
+      standIn.setStackTrace(stackTrace(failure));
+      return standIn;
+    }
+  }
+
+  /** Returns one line for each frame, except for the client's own and those that led to the handler. */
+  private static List<String> frames(Throwable failure) {
+    return Arrays.stream(stackTrace(failure))
+        .takeWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(HANDLER_CALLER))
+        .filter(frame -> !frame.getClassName().startsWith("bbq.client."))
+        .map(frame -> "\n\tat " + new StackTraceElement(
+            frame.getClassName(), frame.getMethodName(), frame.getFileName(), frame.getLineNumber()))
+        .toList();
+  }
+
+  private static StackTraceElement[] stackTrace(Throwable failure) {
+    return orElse(
+        () -> List.of(failure.getStackTrace()).toArray(StackTraceElement[]::new), new StackTraceElement[0]);
+  }
+
+  private static <T> T orElse(Supplier<T> overridable, T fallback) {
+    try {
+      return overridable.get();
+    } catch (Throwable broken) {
+      return fallback;
+    }
+  }
+}

@@ -1,0 +1,68 @@
+package bbq.client;
+
+import bbq.v1.PublishRequest;
+import bbq.v1.PublishResponse;
+import bbq.v1.PublishResult;
+import bbq.v1.ReceiptFailure;
+import bbq.v1.TransactRequest;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * Gives {@link bbq.client.testing} access to this package. It is not API, and may change in any release.
+ *
+ * @hidden
+ */
+public final class Internal {
+  /** Gets the calls of a delivery that has no server. */
+  public interface Recorder {
+    /** Records an ack if {@code how} is empty, else a nack. Returns false if the message is settled. */
+    boolean settle(Optional<Nack> how);
+
+    /** Records a message; of {@code target}, only the queue, topic and routing key are of interest. */
+    void publish(PublishRequest target, Message message);
+  }
+
+  private Internal() {}
+
+  /** Builds a delivery of {@code message} whose calls go to {@code recorder}. */
+  public static Delivery delivery(
+      String queue, bbq.v1.Delivery.Builder wire, Message message, Recorder recorder) {
+    return new Delivery(wire.setMessage(message.wire()).build(), new Recording(queue, recorder), null);
+  }
+
+  /** Runs a handler and settles its message as a worker does. Returns what it has thrown, or null. */
+  public static Throwable run(Delivery delivery, Handler handler, WorkOptions options) {
+    Throwable failure = Endings.run(Endings.wrap(handler, options.middleware()), delivery);
+    Thread.interrupted();
+    Endings.settle(delivery, failure);
+    return failure;
+  }
+
+  private record Recording(String queue, Recorder recorder) implements Origin {
+    @Override
+    public CompletableFuture<Void> settle(String receipt, Optional<Nack> how, Tracing.Span span) {
+      recorder.settle(how);
+      return CompletableFuture.completedFuture(null);
+    }
+
+    @Override
+    public PublishResponse transact(TransactRequest request) {
+      if (!recorder.settle(Optional.empty())) {
+        throw new CallException(Status.Code.ABORTED, "the message is already settled; nothing was stored");
+      }
+      PublishRequest publish = request.getPublishes(0);
+      recorder.publish(publish, Message.of(publish.getMessages(0)));
+      return PublishResponse.newBuilder()
+          .addResults(PublishResult.newBuilder().setSequence(publish.hasTopic() ? 0 : 1)).build();
+    }
+
+    @Override
+    public List<ReceiptFailure> extend(String receipt, Duration lease) {
+      return List.of();
+    }
+  }
+}

@@ -1,0 +1,49 @@
+package bbq.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import com.fasterxml.jackson.core.type.TypeReference;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import org.junit.jupiter.api.Test;
+
+/** Tests JSON bodies. */
+class JsonTest {
+  record Order(int id, Instant at, Optional<String> note) {}
+
+  @Test
+  void aGenericValueWithATimeSurvivesTheRoundTrip() {
+    List<Order> orders = List.of(new Order(1, Instant.EPOCH, Optional.of("🔥")));
+    Message message = Message.ofJson(orders);
+    assertEquals(orders, message.json(new TypeReference<List<Order>>() {}));
+    assertEquals("1970-01-01T00:00:00Z", ((Map<?, ?>) message.json(List.class).get(0)).get("at"));
+  }
+
+  @Test
+  void whatJsonCannotRepresentIsRejected() {
+    List<Object> cycle = new ArrayList<>();
+    cycle.add(cycle);
+    for (Object value : List.of(Double.NaN, Map.of("a", Float.POSITIVE_INFINITY), new double[] {Double.NaN},
+        new float[] {Float.NaN}, cycle, new Object())) {
+      assertThrows(IllegalArgumentException.class, () -> Message.ofJson(value));
+    }
+  }
+
+  @Test
+  void aBodyThatDoesNotDecodeIsAPermanentFailureButAnUnknownFieldIsNot() {
+    for (String body :
+        List.of("", "null", "{", "[]", "{\"id\":1} x", "{\"id\":1.5}", "{\"id\":null}", "{}")) {
+      assertThrows(Permanent.class, () -> Message.of(body).json(Order.class), body);
+    }
+    assertEquals(1, Message.of("{\"id\":1,\"new\":2}").json(Order.class).id());
+  }
+
+  @Test
+  void anUnusableTypeIsNotBlamedOnTheMessage() {
+    assertThrows(IllegalArgumentException.class, () -> Message.of("{}").json(Runnable.class));
+  }
+}
