@@ -27,6 +27,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from bbq_client import AsyncClient, Client, Closed, Delivery, Profile, Publisher, proto
 from harness import LONG_LEASE, TIMEOUT, expect_equal
@@ -122,10 +123,30 @@ def expect_closed(call: Callable[[], object]) -> None:
 
 def forks(profile: Profile, name: str) -> None:
     with Client.connect(profile) as client:
+        fork_while_locked(client)
         fork_while_busy(client, name)
         pools(client, new_queue(client, f"{name}-pools"))
         fork_in_handler(client, new_queue(client, f"{name}-handler"))
         asyncio.run(fork_under_asyncio(profile, new_queue(client, f"{name}-asyncio")))
+
+
+def fork_while_locked(client: Client) -> None:
+    """The client's thread holds a lock, as it may in OpenSSL, until a fork has begun."""
+    lock, held, forked = threading.Lock(), threading.Event(), threading.Event()
+
+    def hold() -> None:
+        with lock:
+            held.set()
+            while not client._thread.process._late and not forked.wait(0.001):
+                pass
+
+    client._thread.call_soon(hold)
+    held.wait()
+    with mock.patch("bbq_client._process.PAUSE_TIMEOUT", TIMEOUT):
+        if (pid := os.fork()) == 0:
+            os._exit(lock.locked())
+    forked.set()
+    expect_equal("whether the child inherited a held lock", exit_code(pid), 0)
 
 
 def fork_while_busy(client: Client, name: str) -> None:

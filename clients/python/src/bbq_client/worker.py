@@ -119,15 +119,17 @@ class Worker:
             self._slots.add(slot)
 
     def _replace(self, slot: asyncio.Task[None]) -> None:
-        self._slots.discard(slot)
         self._replaced.add(slot)
-        self._add_slot()
+        self._renew(slot)
 
-    def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
-        self._replaced.discard(slot)
+    def _renew(self, slot: asyncio.Task[None]) -> None:
         if slot in self._slots:
             self._slots.discard(slot)
             self._add_slot()
+
+    def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
+        self._replaced.discard(slot)
+        self._renew(slot)
         if not slot.cancelled() and isinstance(error := slot.exception(), Exception):
             _log.warning("%s: cannot handle a message", self._queue, error=error)
 
@@ -148,3 +150,5 @@ class Worker:
             self._running.discard(delivery)
             if delivery.is_lost or not delivery.is_settled:
                 self._subscription._leases.release(delivery)
+        # One loop iteration sooner than the done callback.
+        self._renew(slot)
