@@ -116,7 +116,7 @@ impl Client {
         let unsent = Unsent::default();
         let sender = BatchSender {
             report: unsent
-                .report_on_drop(format!("messages for queue {queue} are unconfirmed and may not be stored")),
+                .report_on_drop(format!("unconfirmed messages for queue {queue}, which may be lost")),
             client: self.clone(),
             queue: Arc::clone(&queue),
             options,
@@ -272,7 +272,7 @@ impl BatchSender {
                     let seen = part.into_iter().map(|entry| entry.complete(Err(error.clone())));
                     let unseen = seen.filter(|is_seen| !is_seen).count();
                     if unseen > 0 {
-                        unsent::warn(&format!("{unseen} messages for queue {} failed: {error}", self.queue));
+                        unsent::warn(&format!("failed messages for queue {}: {unseen}; {error}", self.queue));
                     }
                 }
             }

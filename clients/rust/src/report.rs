@@ -5,6 +5,7 @@
 //! innermost first, because the server keeps only its first 1 KiB. The log gets everything.
 
 use std::error::Error as StdError;
+use std::path::Path;
 
 use crate::failure::{Action, causes};
 use crate::{Panic, Permanent, RetryAfter};
@@ -112,32 +113,52 @@ fn type_name<'a>(error: &(dyn StdError + 'static), debug: &'a str) -> Option<&'a
     (is_derived && name.starts_with(char::is_uppercase)).then_some(name)
 }
 
-/// The application's frames in a printed `Backtrace`, each as `FUNCTION (FILE:LINE:COLUMN)`.
+/// The application's frames in a printed `Backtrace`, innermost first.
 fn application_frames(backtrace: &str) -> Vec<String> {
-    let mut frames: Vec<(&str, Option<&str>)> = Vec::new();
+    let mut frames: Vec<Frame<'_>> = Vec::new();
     for line in backtrace.lines().map(str::trim) {
         if let (Some(place), Some(frame)) = (line.strip_prefix("at "), frames.last_mut()) {
-            frame.1 = Some(place);
+            frame.place = Some(place);
         } else if let Some((_number, function)) = line.split_once(": ") {
-            frames.push((function, None));
+            frames.push(Frame { function, place: None });
         }
     }
-    let is_runtime = |(function, place): &(&str, Option<&str>)| {
-        let function = function.trim_start_matches('<');
-        RUNTIME_FRAMES.iter().any(|prefix| function.starts_with(prefix))
-            || place.is_some_and(|place| place.starts_with("/rustc/"))
-    };
     frames
         .into_iter()
-        .skip_while(is_runtime)
+        .skip_while(Frame::is_runtime)
         // Below this frame are only the worker and the executor.
-        .take_while(|(function, _)| !function.starts_with("bbq_client::panic::"))
-        .filter(|frame| !is_runtime(frame))
-        .map(|(function, place)| {
-            let function = function.trim_end_matches("::{{closure}}");
-            place.map_or_else(|| function.to_owned(), |place| format!("{function} ({place})"))
-        })
+        .take_while(|frame| !frame.function.starts_with("bbq_client::panic::"))
+        .filter(|frame| !frame.is_runtime())
+        .map(|frame| frame.describe())
         .collect()
+}
+
+struct Frame<'a> {
+    function: &'a str,
+    /// `FILE:LINE:COLUMN`, if the program has debug information.
+    place: Option<&'a str>,
+}
+
+impl Frame<'_> {
+    /// An inlined function may have no module path, so its file counts too.
+    fn is_runtime(&self) -> bool {
+        let function = self.function.trim_start_matches('<');
+        let is_ours = |place: &str| {
+            let ours = Path::new(file!()).parent().unwrap_or(Path::new(file!()));
+            std::path::absolute(place).is_ok_and(|place| place.parent().is_some_and(|it| it.ends_with(ours)))
+        };
+        RUNTIME_FRAMES.iter().any(|prefix| function.starts_with(prefix))
+            || self.place.is_some_and(|place| place.starts_with("/rustc/") || is_ours(place))
+    }
+
+    /// `FUNCTION (FILE:LINE:COLUMN)`, without closures and type arguments, which could fill the nack.
+    fn describe(&self) -> String {
+        let is_qualified = self.function.starts_with('<');
+        let name =
+            self.function.split_once('<').filter(|_| !is_qualified).map_or(self.function, |(name, _)| name);
+        let name = name.split_once("::{").map_or(name, |(name, _)| name).trim_end_matches(':');
+        self.place.map_or_else(|| name.to_owned(), |place| format!("{name} ({place})"))
+    }
 }
 
 #[cfg(test)]
@@ -169,16 +190,18 @@ mod tests {
         let backtrace = "   0: bbq_client::panic::install_hook::{{closure}}
              at ./src/panic.rs:1:1
    1: core::panicking::panic_fmt
-   2: shop::price
-             at ./src/shop.rs:7:5
+   2: shop::price::<shop::Euro>
+             at /shop/src/shop.rs:7:5
    3: <F as core::future::IntoFuture>::into_future
              at /rustc/1/library/core/src/future.rs:2:2
    4: shop::order::{{closure}}
-   5: bbq_client::panic::catch
-   6: shop::main";
+   5: {async_block#0}<shop::Error>
+             at ./src/handler.rs:50:25
+   6: bbq_client::panic::catch
+   7: shop::main";
         let (messages, location) = (vec!["x".repeat(600)], Some("src/shop.rs:7:5".to_owned()));
         let report = Report { messages, location, backtrace: backtrace.to_owned() };
-        let trace = "\n  at src/shop.rs:7:5\n  at shop::price (./src/shop.rs:7:5)\n  at shop::order";
+        let trace = "\n  at src/shop.rs:7:5\n  at shop::price (/shop/src/shop.rs:7:5)\n  at shop::order";
         assert_eq!(report.reason(), "x".repeat(512) + trace);
         assert!(report.full().starts_with(&"x".repeat(600)) && report.full().ends_with(backtrace));
     }

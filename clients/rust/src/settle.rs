@@ -187,7 +187,7 @@ impl SettlerRegistry {
         let ((commands, inbox), unsent) = (mpsc::unbounded_channel(), Unsent::default());
         tasks.insert(key, Task { commands: commands.downgrade(), unsent: unsent.clone() });
         let report = unsent.report_on_drop(format!(
-            "acks and nacks for queue {queue} are unconfirmed, so their messages may be redelivered"
+            "unconfirmed acks and nacks for queue {queue}, whose messages may be redelivered"
         ));
         // The task ends once every handle is dropped and all settlements have completed.
         tokio::spawn(run_batching_task(rpc.clone(), queue.to_owned(), inbox, report));

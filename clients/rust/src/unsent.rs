@@ -26,7 +26,7 @@ impl Unsent {
         self.0.fetch_sub(count, Ordering::Relaxed);
     }
 
-    /// `description` follows the count in the report.
+    /// `description` precedes the count in the report.
     pub(crate) fn report_on_drop(&self, description: String) -> ReportOnDrop {
         ReportOnDrop { unsent: self.clone(), description }
     }
@@ -42,7 +42,7 @@ impl Drop for ReportOnDrop {
     fn drop(&mut self) {
         let count = self.unsent.0.load(Ordering::Relaxed);
         if count > 0 {
-            print(&format!("{count} {}; await `Client::close` before the runtime ends", self.description));
+            print(&format!("{}: {count}; await `Client::close` before the runtime ends", self.description));
         }
     }
 }

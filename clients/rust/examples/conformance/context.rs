@@ -81,7 +81,8 @@ impl Context {
         let queue = format!("{}.dead", self.queue);
         let polling = async {
             loop {
-                match self.client.peek(&queue, MessageState::Unspecified, PageRequest::default()).await {
+                let page = PageRequest { size: 1000, ..Default::default() };
+                match self.client.peek(&queue, MessageState::Unspecified, page).await {
                     Ok(page) if page.items.len() >= count => return page.items,
                     Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }

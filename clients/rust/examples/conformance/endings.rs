@@ -190,7 +190,11 @@ pub async fn failure_report(context: &Context) -> Outcome {
         expect_eq("the first line", failure.error.lines().next(), Some(summary))?;
         let place = |part| failure.error.find(part).ok_or_else(|| format!("no {part} in {failure:?}"));
         expect(place("look_up_price")? < place("fail_twice")?, "the innermost frame is not first", &failure)?;
-        expect(place("endings.rs").is_ok() && place("bbq_client").is_err(), "wrong frames", &failure)?;
+        expect(
+            place("endings.rs").is_ok() && place("bbq_client").or(place("src/handler.rs")).is_err(),
+            "wrong frames",
+            &failure,
+        )?;
         let entry =
             log.split("the handler failed").find(|entry| entry.contains(&format!("retried: {summary}")));
         expect(entry.is_some_and(|entry| entry.contains("look_up_price")), "the log has no stack", &log)?;
@@ -210,8 +214,8 @@ pub async fn publish_without_closing(context: &Context) -> ExitCode {
 pub async fn exit(context: &Context) -> Outcome {
     context.create(QueueSettings::default()).await?;
     let (_, printed) = context.child("exit-child", &[]).await?;
-    let report = format!(" messages for queue {} ", context.queue);
-    let count = |line: &str| line.split_once(&report)?.0.rsplit(' ').next()?.parse::<u64>().ok();
+    let report = format!("for queue {}, which may be lost: ", context.queue);
+    let count = |line: &str| line.split_once(&report)?.1.split(';').next()?.parse::<u64>().ok();
     let reported: u64 = printed.lines().filter_map(count).sum();
     let stored = context.client.get_queue(&context.queue).await?.stats.ok_or("no counts")?.ready;
     expect(stored + reported >= 1000, &format!("only {stored} are stored"), &printed)

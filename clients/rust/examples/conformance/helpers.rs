@@ -71,7 +71,7 @@ async fn topics(context: &Context) -> Outcome {
     client.create_topic(topic).await?;
     client.create_binding(topic, binding.clone()).await?;
     client.create_topic(topic).await?;
-    let listed = client.list_topics(PageRequest::default()).await?.items;
+    let listed = client.list_topics(PageRequest { size: 1000, ..Default::default() }).await?.items;
     let bindings = listed.into_iter().find(|listed| listed.name == *topic).map(|listed| listed.bindings);
     expect_eq("the bindings", bindings, Some(vec![binding.clone()]))?;
 
