@@ -19,7 +19,7 @@ func TestAClientCertificateNeedsItsKey(t *testing.T) {
 	}
 }
 
-func TestARefusedClientCertificateEndsOnlyANewSubscription(t *testing.T) {
+func TestARefusedClientCertificateIsWaitedForOnlyIfItIsAFile(t *testing.T) {
 	logs, server, directory := logged(t), newServer(), t.TempDir()
 	tcp, udp := pair(t)
 	_ = tcp.Close()
@@ -50,12 +50,14 @@ func TestARefusedClientCertificateEndsOnlyANewSubscription(t *testing.T) {
 
 	use(selfSigned())
 	_ = (<-connections).CloseWithError(0, "")
-	_, err := client.Subscribe(t.Context(), "other").Next(t.Context())
+	literal := *profile
+	literal.ClientCertificate, literal.ClientKey = selfSigned()
+	_, err := literal.Connect(t.Context())
 	if err == nil || !strings.Contains(err.Error(), "`client_certificate`") ||
 		strings.Contains(err.Error(), "`ca`") {
 		t.Error(err)
 	}
-	until(t, "it warns", func() bool { return logs.lines("`client_certificate`") > 0 })
+	until(t, "it warns", func() bool { return logs.lines("until their file is renewed") > 0 })
 	use(certificate, key)
 	until(t, "it is open again", func() bool { return len(server.subscriptions()) == 2 })
 }

@@ -29,9 +29,9 @@ var closePublishers = 10 * time.Second
 
 // Client is a client of one server or cluster. It is safe for concurrent use.
 //
-// A call whose context has no deadline times out after [Deadline]. Until then, transient failures are retried
-// where that is safe. It is safe for publishes, because the server deduplicates them. A call that still fails
-// returns an *[Error].
+// A call whose context has no deadline times out after [Deadline] without progress. Until then, transient
+// failures are retried where that is safe. It is safe for publishes, because the server deduplicates them.
+// A call that still fails returns an *[Error].
 type Client struct {
 	// Queues, Admin and Cluster are the generated clients, for calls that have no method here. They use the
 	// same token, deadline, retries and error type.
@@ -73,7 +73,7 @@ func (p *Profile) Connect(ctx context.Context) (*Client, error) {
 		return nil, err
 	}
 	if err := connection.wait(ctx); err != nil {
-		_ = connection.close()
+		connection.close()
 		return nil, err
 	}
 	return newClient(connection), nil
@@ -84,11 +84,12 @@ func newClient(connection *connection) *Client {
 		settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
 	client.ctx, client.cancel = context.WithCancelCause(context.Background())
 	client.producer = newProducer(client.ctx.Done())
-	interceptor := interceptor{ctx: client.ctx, credentials: connection.credentials}
+	interceptor := interceptor{ctx: client.ctx, credentials: connection.credentials,
+		retire: connection.retire}
 	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor),
 		connect.WithAcceptCompression("gzip", nil, nil)}
 	transport := &http.Client{Transport: connection}
-	address := connection.nodes[0].address
+	address := connection.nodes[0].String()
 	client.Queues = bbqv1connect.NewQueueServiceClient(transport, address, options...)
 	client.Admin = bbqv1connect.NewAdminServiceClient(transport, address, options...)
 	client.Cluster = bbqv1connect.NewClusterServiceClient(transport, address, options...)
@@ -99,11 +100,13 @@ func newClient(connection *connection) *Client {
 // and closes all subscriptions like [Subscription.Close], also in a panic. Finally it cancels all calls and
 // closes the connection. Later calls fail with an error that wraps [ErrClosed].
 //
-// Close returns the first error of a [Publisher]'s message that was still unconfirmed.
+// Close returns the first error of a [Publisher]'s message that was still unconfirmed, and logs how many
+// there were.
 func (c *Client) Close() error {
-	panicValue := recover()
-	if panicValue != nil {
-		defer panic(panicValue)
+	var panicked *PanicError
+	if value := recover(); value != nil {
+		defer panic(value)
+		panicked = newPanicError(value)
 	}
 	c.mutex.Lock()
 	if !c.closed {
@@ -118,15 +121,19 @@ func (c *Client) Close() error {
 		published = append(published, publisher.batcher.flushed())
 	}
 	waitAll(closePublishers, published...)
-	c.closeSubscriptions(panicValue)
+	c.closeSubscriptions(panicked)
 	c.cancel(errClientClosed)
 	var failed error
 	for _, publisher := range publishers {
 		// The context is cancelled, so any unconfirmed messages fail now.
 		<-publisher.batcher.flushed()
 		failed = cmp.Or(failed, publisher.takeFailed())
+		publisher.logUnconfirmed(publisher.abandoned.Swap(0), errClientClosed)
 	}
-	return cmp.Or(failed, c.connection.close())
+	// Settlements fail now too, and must be logged before the program ends.
+	waitAll(closeTimeout, c.settlements()...)
+	c.connection.close()
+	return failed
 }
 
 // stopPublishers makes all publishers reject further messages, and returns them.
@@ -147,21 +154,27 @@ func (c *Client) stopPublishers() []*Publisher {
 }
 
 // closeSubscriptions closes all subscriptions in parallel, and waits for pending settlements.
-func (c *Client) closeSubscriptions(panicValue any) {
+func (c *Client) closeSubscriptions(panicked *PanicError) {
 	var closing sync.WaitGroup
 	for each := range c.subscriptions.Range {
 		subscription, _ := each.(*Subscription)
-		if panicValue != nil {
-			subscription.nackTaken(panicValue)
+		if panicked != nil {
+			subscription.nackTaken(panicked)
 		}
 		closing.Go(subscription.Close)
 	}
-	c.mutex.Lock()
-	for _, settler := range c.settlers {
-		closing.Go(func() { waitAll(closeTimeout, settler.flushed()) })
-	}
-	c.mutex.Unlock()
+	waitAll(closeTimeout, c.settlements()...)
 	closing.Wait()
+}
+
+// settlements returns channels that are closed when the pending acks and nacks have an outcome.
+func (c *Client) settlements() (flushed []<-chan struct{}) {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	for _, settler := range c.settlers {
+		flushed = append(flushed, settler.flushed())
+	}
+	return flushed
 }
 
 // waitAll waits up to bound for all channels to be closed, and reports whether they were.
@@ -190,7 +203,7 @@ func (c *Client) Receive(
 	ctx, span := startReceive(ctx, queue)
 	response, err := c.Queues.Receive(ctx, &bbqv1.ReceiveRequest{
 		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(opts.lease),
-		ConsumerName: opts.name,
+		ConsumerName: opts.consumerName(),
 	})
 	if err != nil {
 		span.end(err)

@@ -1,55 +1,89 @@
 package bbq
 
+// The choice of the link that calls use, and its replacement.
+//
+// Invariants:
+//   - A search runs only while there is no usable link and somebody waits for one.
+//   - A silent link is closed only after a new one has answered, because the server gives a session just 3 s
+//     once it sees its connection close.
+
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
-
-	"connectrpc.com/connect"
 )
 
-// leaderHeader is the response header that names the leader. It is empty if the node cannot reach one.
-const leaderHeader = "Bbq-Leader"
+const (
+	// A search starts an attempt at least every attemptInterval, and after searchUrgency at least every
+	// attemptIntervalLate.
+	attemptInterval     = 500 * time.Millisecond
+	attemptIntervalLate = 2 * time.Second
+	searchUrgency       = 30 * time.Second
+	// failureGrace is how long the rest of an attempt may take before its first failure is reported.
+	failureGrace = time.Second
+	// The delay before a link over HTTP/2 tries HTTP/3 doubles from upgradeDelayMin to upgradeDelayMax. It is
+	// reset once HTTP/3 has worked for upgradeDelayMax.
+	upgradeDelayMin = 5 * time.Second
+	upgradeDelayMax = time.Minute
+
+	// leaderHeader is the response header that names the leader. It is empty if the node cannot reach one.
+	leaderHeader = "Bbq-Leader"
+	// nodesHeader is the response header that lists all nodes of a cluster, as comma-separated host:port.
+	nodesHeader = "Bbq-Nodes"
+	// discoveredMax is the most addresses accepted from that header.
+	discoveredMax = 16
+)
 
 // connection is the http.RoundTripper that sends requests to the server, or to the current node of a cluster.
-//
-// At most one connection attempt runs at a time. All callers wait for it, and it continues if they cancel.
-// Only a connected link is chosen, and only for as long as it stays connected.
 type connection struct {
-	profile     *Profile
-	credentials *credentials
-	ctx         context.Context
-	cancel      context.CancelFunc
+	dialer
+	profile Profile
+	ctx     context.Context
+	cancel  context.CancelFunc
 
 	mutex sync.Mutex
 	// nodes has the profile's nodes (the first `configured`), followed by discovered ones. Copy-on-write.
-	nodes      []*node
+	nodes      []*url.URL
 	configured int
 	advertised string
-	// replaced are removed nodes that may still have calls in flight.
-	replaced []*node
-	// first is the index of the node to try first: the one after the node that was last in use.
-	first   int
-	chosen  *link
-	attempt *attempt
+	// lastUsed is the node of the latest link. A search begins with the one after it.
+	lastUsed string
+	// links has all open links, including retired ones.
+	links   map[*link]struct{}
+	current *link
+	// isSuspect is set while the current link is silent. heard is its counter from when that began.
+	isSuspect    bool
+	heard        uint64
+	search       *search
+	upgradeDelay time.Duration
 }
 
-// attempt is a connection attempt. Its results are valid once done is closed.
-type attempt struct {
-	done   chan struct{}
-	chosen *link
-	err    error
+// search is a series of overlapping attempts to connect. The connection's mutex guards it.
+type search struct {
+	cancel context.CancelFunc
+	// waiters counts the callers that wait. isWanted is set if there was one since the latest attempt began.
+	waiters  int
+	isWanted bool
+	next     *verdict
+}
+
+// verdict is the next failure of a search, or nil if the search ends first. It is valid once done is closed.
+type verdict struct {
+	done    chan struct{}
+	failure *Error
 }
 
 func newConnection(profile *Profile) (*connection, error) {
-	addresses, err := profile.addresses()
+	nodes, err := profile.addresses()
 	if err != nil {
 		return nil, err
 	}
@@ -57,13 +91,10 @@ func newConnection(profile *Profile) (*connection, error) {
 	if err != nil {
 		return nil, err
 	}
-	idleTimeout := idleTimeoutStandalone
-	if len(addresses) > 1 {
-		idleTimeout = idleTimeoutCluster
-	}
-	c := &connection{profile: profile, credentials: credentials, configured: len(addresses)}
-	for _, address := range addresses {
-		c.nodes = append(c.nodes, newNode(address, profile.Transport, credentials, idleTimeout))
+	c := &connection{
+		dialer:  dialer{credentials, profile.Transport, headStart, net.DefaultResolver.LookupNetIP},
+		profile: *profile, nodes: nodes, configured: len(nodes), links: map[*link]struct{}{},
+		upgradeDelay: upgradeDelayMin,
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c, nil
@@ -71,63 +102,58 @@ func newConnection(profile *Profile) (*connection, error) {
 
 // RoundTrip implements http.RoundTripper.
 func (c *connection) RoundTrip(request *http.Request) (*http.Response, error) {
-	link, err := c.connect(request.Context())
-	if err != nil {
-		return nil, err
-	}
-	if sent, ok := request.Context().Value(sentKey{}).(*atomic.Bool); ok &&
-		!sent.CompareAndSwap(false, true) {
-		return nil, dialError{context.Canceled}
-	}
-	isCluster, ctx := c.isCluster(), request.Context()
-	if isCluster {
-		ctx = context.WithValue(ctx, noDialKey{}, true)
-	}
-	request = request.WithContext(ctx)
-	// The generated clients always address the first node.
-	to := *request.URL
-	to.Scheme, to.Host = link.to.Scheme, link.to.Host
-	request.URL, request.Host = &to, ""
-	response, err := link.RoundTrip(request)
-	if err != nil {
-		if _, lost := errors.AsType[dialError](err); isCluster && lost {
-			c.failOver(link)
+	attempt := attemptOf(request.Context())
+	for claimed := false; ; claimed = true {
+		link, err := c.connect(request.Context())
+		if err != nil {
+			return nil, err
 		}
-		return nil, err
+		if !claimed && !attempt.claim() {
+			return nil, dialError{context.Canceled}
+		}
+		attempt.link.Store(link)
+		response, err := link.send(attempt.meterRequest(request))
+		if errors.Is(err, errUnusable) {
+			c.retire(link)
+			continue
+		}
+		if err == nil {
+			c.applyHeaders(link, response.Header)
+			attempt.meterResponse(response)
+		}
+		return response, err
 	}
-	c.applyHeaders(link, response.Header)
-	return response, nil
 }
 
-// failOver makes the next call connect to the next node, unless another call has already failed over from
-// link.
-func (c *connection) failOver(link *link) {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if c.chosen == link {
-		c.chosen = nil
-	}
-}
-
-// connect returns the current link, or waits for a new one.
+// connect returns the current link, or waits for a new one or for the next failure to connect.
 func (c *connection) connect(ctx context.Context) (*link, error) {
 	c.mutex.Lock()
-	if c.chosen != nil && c.chosen.alive() {
-		defer c.mutex.Unlock()
-		return c.chosen, nil
-	}
-	current := c.attempt
-	if current == nil {
-		current = &attempt{done: make(chan struct{})}
-		c.attempt = current
-		go c.run(current, slices.Concat(c.nodes[c.first:], c.nodes[:c.first]))
-	}
-	c.mutex.Unlock()
-	select {
-	case <-current.done:
-		return current.chosen, current.err
-	case <-ctx.Done():
-		return nil, dialError{ctx.Err()}
+	defer c.mutex.Unlock()
+	for {
+		if c.ctx.Err() != nil {
+			return nil, errClientClosed
+		}
+		if c.current != nil && c.current.isClosed() {
+			c.setCurrent(nil)
+		}
+		if c.current != nil && !c.isSuspect {
+			return c.current, nil
+		}
+		search := c.startSearch()
+		next := search.next
+		search.waiters++
+		c.mutex.Unlock()
+		select {
+		case <-next.done:
+		case <-ctx.Done():
+		}
+		c.mutex.Lock()
+		search.waiters--
+		if search.isWanted = true; ctx.Err() != nil {
+			return nil, dialError{ctx.Err()}
+		} else if next.failure != nil {
+			return nil, next.failure
+		}
 	}
 }
 
@@ -135,108 +161,219 @@ func (c *connection) connect(ctx context.Context) (*link, error) {
 func (c *connection) wait(ctx context.Context) error {
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	end, _ := ctx.Deadline()
-	retries := newBackoff()
-	var before *Error
-	for {
+	for before := (*Error)(nil); ; {
 		_, err := c.connect(ctx)
 		if err == nil {
 			return nil
 		}
-		failure := toError(ctx, err)
-		if failure.Code == connect.CodeDeadlineExceeded && before != nil {
-			// The previous error is more informative than the timeout.
-			return before
-		}
-		delay, ok := retries.before(end, failure)
-		if !ok || !failure.isTransient() {
+		failure := toError(ctx, err).orUnreachable(before)
+		if ctx.Err() != nil || !(failure.isTransient() || c.credentials.awaitsRenewal(failure)) {
 			return failure
 		}
 		if before == nil {
 			slog.Warn("bbq: cannot connect yet, retrying", "error", failure)
 		}
 		before = failure
-		if sleep(ctx, delay) != nil {
-			return toError(ctx, ctx.Err())
+	}
+}
+
+// startSearch returns the running search, or starts one. The caller holds the mutex.
+func (c *connection) startSearch() *search {
+	if c.search == nil {
+		ctx, cancel := context.WithCancel(c.ctx)
+		c.search = &search{cancel: cancel, next: &verdict{done: make(chan struct{})}}
+		go c.runSearch(ctx, c.search)
+	}
+	return c.search
+}
+
+// endSearch cancels the attempts and wakes the waiters. The caller holds the mutex.
+func (c *connection) endSearch() {
+	if c.search != nil {
+		c.search.cancel()
+		close(c.search.next.done)
+		c.search = nil
+	}
+}
+
+func (c *connection) runSearch(ctx context.Context, search *search) {
+	for began := time.Now(); ; {
+		go c.attempt(ctx, search)
+		interval := attemptInterval
+		if time.Since(began) > searchUrgency {
+			interval = attemptIntervalLate
+		}
+		if sleep(ctx, interval-rand.N(interval/4)) != nil {
+			return
+		}
+		c.mutex.Lock()
+		if c.search == search && search.waiters == 0 && !search.isWanted && !c.isSuspect {
+			c.endSearch()
+		}
+		search.isWanted = false
+		c.mutex.Unlock()
+		if ctx.Err() != nil {
+			return
 		}
 	}
 }
 
-func (c *connection) run(attempt *attempt, nodes []*node) {
-	used, chosen, err := c.race(nodes)
+// attempt races all nodes once. It reports its most telling failure when all have failed, or earlier if the
+// rest is slow, because UDP never reports a closed port.
+func (c *connection) attempt(ctx context.Context, search *search) {
+	c.mutex.Lock()
+	first := slices.IndexFunc(c.nodes, func(node *url.URL) bool { return node.Host == c.lastUsed }) + 1
+	nodes := slices.Concat(c.nodes[first:], c.nodes[:first])
+	c.mutex.Unlock()
+	var best, reported *Error
+	var grace *time.Timer
+	report := func() {
+		c.mutex.Lock()
+		defer c.mutex.Unlock()
+		if c.search == search && best != reported {
+			search.next.failure, reported = best, best
+			close(search.next.done)
+			search.next = &verdict{done: make(chan struct{})}
+		}
+	}
+	link := c.dialAny(ctx, nodes, len(nodes) > 1, func(failure *Error) {
+		c.mutex.Lock()
+		defer c.mutex.Unlock()
+		if grace == nil {
+			best, grace = failure, time.AfterFunc(failureGrace, report)
+		} else if failure.insight > best.insight {
+			best = failure
+		}
+	})
+	if link == nil {
+		report()
+		return
+	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	attempt.chosen, attempt.err = chosen, err
-	c.chosen, c.attempt = chosen, nil
-	if err == nil {
-		c.first = (slices.Index(c.nodes, used) + 1) % len(c.nodes)
+	if c.search == search && c.isSuspect && c.current.heard() != c.heard && !c.current.isClosed() {
+		c.isSuspect = false
+		c.endSearch()
 	}
-	close(attempt.done)
+	if c.search != search {
+		go link.close()
+		return
+	}
+	if c.current != nil {
+		// Its calls fail, and are retried on the new link.
+		go c.current.close()
+	}
+	c.setCurrent(link)
 }
 
-// race tries the nodes in order, giving each a head start over the next. It returns the first node that
-// connects with its link, or the first error.
-func (c *connection) race(nodes []*node) (*node, *link, error) {
-	ctx, cancel := context.WithCancel(c.ctx)
-	defer cancel()
-	type result struct {
-		node *node
-		link *link
-		err  error
-	}
-	results := make(chan result, len(nodes))
-	waiting := nodes
-	var failed error
-	for ended := 0; ended < len(nodes); {
-		var next <-chan time.Time
-		if len(waiting) > 0 {
-			node := waiting[0]
-			waiting = waiting[1:]
-			go func() {
-				link, err := node.race(ctx)
-				results <- result{node, link, err}
-			}()
-		}
-		if len(waiting) > 0 {
-			next = time.After(headStart)
-		}
-		select {
-		case result := <-results:
-			if result.err == nil {
-				cancel()
-				for _, node := range nodes {
-					node.closeIdle(result.link)
-				}
-				return result.node, result.link, nil
-			}
-			ended++
-			failed = cmp.Or(failed, result.err)
-		case <-next:
-		case <-c.ctx.Done():
-			return nil, nil, errClientClosed
+// setCurrent replaces the current link by a new one, or by nil. The caller holds the mutex.
+func (c *connection) setCurrent(link *link) {
+	if old := c.current; old != nil {
+		old.retire()
+		if old.protocol == overHTTP3 && time.Since(old.openedAt) >= upgradeDelayMax {
+			c.upgradeDelay = upgradeDelayMin
 		}
 	}
-	return nil, nil, failed
+	if c.current, c.isSuspect = link, false; link == nil {
+		return
+	}
+	c.endSearch()
+	c.lastUsed, c.links[link] = link.to.Host, struct{}{}
+	go c.watch(link)
+	if link.protocol != c.protocols(link.to)[0] {
+		go c.upgrade(link)
+	}
+	c.quicken()
 }
 
-func (c *connection) close() error {
-	c.cancel()
+// retire makes new calls use another link, in a cluster to the next node. Running calls go on.
+func (c *connection) retire(link *link) {
 	c.mutex.Lock()
-	nodes := slices.Concat(c.nodes, c.replaced)
-	c.mutex.Unlock()
-	var failed error
-	for _, node := range nodes {
-		failed = cmp.Or(failed, node.close())
+	defer c.mutex.Unlock()
+	if c.current == link {
+		c.setCurrent(nil)
 	}
-	return failed
 }
 
-const (
-	// nodesHeader is the response header that lists all nodes of a cluster, as comma-separated host:port.
-	nodesHeader = "Bbq-Nodes"
-	// discoveredMax is the most addresses accepted from that header.
-	discoveredMax = 16
-)
+func (c *connection) watch(link *link) {
+	link.watch(func(isSilent bool) {
+		c.mutex.Lock()
+		defer c.mutex.Unlock()
+		switch isCurrent := c.current == link; {
+		case c.ctx.Err() != nil:
+		case isSilent && (!link.hasCalls() || (!isCurrent && c.current != nil)):
+			go link.close()
+		case isSilent && !isCurrent:
+			c.startSearch().isWanted = true
+		case isSilent && !c.isSuspect:
+			c.isSuspect, c.heard = true, link.heard()
+			c.startSearch()
+		case !isSilent && isCurrent && c.isSuspect:
+			c.isSuspect = false
+			c.endSearch()
+		}
+	})
+	c.retire(link)
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	delete(c.links, link)
+}
+
+// upgrade tries HTTP/3 for as long as a link over HTTP/2 is the current one.
+func (c *connection) upgrade(old *link) {
+	for {
+		c.mutex.Lock()
+		delay := c.upgradeDelay
+		c.mutex.Unlock()
+		waitAll(delay, old.done())
+		c.mutex.Lock()
+		isCurrent, isCluster := c.current == old && !old.isClosed(), len(c.nodes) > 1
+		if isCurrent {
+			c.upgradeDelay = min(2*delay, upgradeDelayMax)
+		}
+		c.mutex.Unlock()
+		if !isCurrent {
+			return
+		}
+		c.supersede(old, route{old.to, overHTTP3, isCluster})
+	}
+}
+
+// quicken replaces a link that was opened before the other nodes were known, because a connection's ping
+// interval cannot be changed. The caller holds the mutex.
+func (c *connection) quicken() {
+	if old := c.current; old != nil && !old.isCluster && len(c.nodes) > 1 {
+		go c.supersede(old, route{old.to, old.protocol, true})
+	}
+}
+
+// supersede tries to replace a working link by a better one. Its calls finish, and its subscriptions move.
+func (c *connection) supersede(old *link, route route) {
+	link := c.dial(c.ctx, route, func(*Error) {})
+	if link == nil {
+		return
+	}
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if c.current != old {
+		go link.close()
+		return
+	}
+	c.setCurrent(link)
+	close(old.superseded)
+}
+
+func (c *connection) close() {
+	c.mutex.Lock()
+	c.cancel()
+	c.endSearch()
+	c.current, c.isSuspect = nil, false
+	links := slices.Collect(maps.Keys(c.links))
+	c.mutex.Unlock()
+	for _, link := range links {
+		link.close()
+	}
+}
 
 // applyHeaders applies the cluster headers of a response.
 func (c *connection) applyHeaders(link *link, header http.Header) {
@@ -244,49 +381,27 @@ func (c *connection) applyHeaders(link *link, header http.Header) {
 		c.discover(advertised)
 	}
 	if leader := header.Values(leaderHeader); len(leader) > 0 && leader[0] == "" {
-		c.failOver(link)
+		c.retire(link)
 	}
-}
-
-func (c *connection) isCluster() bool {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	return len(c.nodes) > 1
 }
 
 // discover replaces the previously discovered nodes with those in the nodes header.
 func (c *connection) discover(advertised string) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if advertised == c.advertised || c.nodes[0].to.Scheme != "https" {
+	if advertised == c.advertised || c.nodes[0].Scheme != "https" {
 		return
 	}
 	c.advertised = advertised
-	known := map[string]*node{}
-	for _, node := range c.nodes {
-		known[node.to.Host] = node
-	}
 	nodes := slices.Clone(c.nodes[:c.configured])
 	list := strings.Split(advertised, ",")
 	for _, host := range list[:min(len(list), discoveredMax)] {
 		address, err := c.profile.address("https://" + strings.TrimSpace(host))
-		if err != nil ||
-			slices.ContainsFunc(nodes, func(node *node) bool { return node.to.Host == address.Host }) {
-			continue
+		if err == nil &&
+			!slices.ContainsFunc(nodes, func(node *url.URL) bool { return node.Host == address.Host }) {
+			nodes = append(nodes, address)
 		}
-		if known[address.Host] == nil {
-			known[address.Host] = newNode(address, c.profile.Transport, c.credentials, idleTimeoutCluster)
-		}
-		nodes = append(nodes, known[address.Host])
 	}
-	if len(c.nodes) == 1 && len(nodes) > 1 && nodes[0].idleTimeout != idleTimeoutCluster {
-		// Failover is now possible, so reconnect with the shorter idle timeout.
-		nodes[0] = newNode(nodes[0].to, c.profile.Transport, c.credentials, idleTimeoutCluster)
-		c.chosen = nil
-	}
-	c.first = max(slices.Index(nodes, c.nodes[c.first]), 0)
-	c.replaced = slices.DeleteFunc(append(c.replaced, c.nodes...), func(node *node) bool {
-		return slices.Contains(nodes, node) || (!node.http3.alive() && !node.http2.alive())
-	})
 	c.nodes = nodes
+	c.quicken()
 }

@@ -127,8 +127,6 @@ func TestARefusedStreamIsRetried(t *testing.T) {
 		}
 	}()
 	connection := dualStack(t, &Profile{URL: "http://" + listener.Addr().String()})
-	connection.chosen = connection.nodes[0].http2
-	connection.chosen.alive = func() bool { return true }
 	client := newClient(connection)
 	t.Cleanup(func() { _ = client.Close() })
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
@@ -141,7 +139,7 @@ func TestARefusedStreamIsRetried(t *testing.T) {
 	}
 }
 
-// refuse resets every request on a connection.
+// refuse answers the first request on a connection, which is the probe, and resets all others.
 func refuse(conn net.Conn, with func() http2.ErrCode) {
 	defer func() { _ = conn.Close() }()
 	if _, err := io.CopyN(io.Discard, conn, int64(len(http2.ClientPreface))); err != nil {
@@ -157,7 +155,11 @@ func refuse(conn net.Conn, with func() http2.ErrCode) {
 		if frame, ok := frame.(*http2.SettingsFrame); ok && !frame.IsAck() {
 			_ = framer.WriteSettingsAck()
 		}
-		if frame.Header().Flags.Has(http2.FlagDataEndStream) && frame.Header().StreamID != 0 {
+		if frame.Header().StreamID == 1 {
+			// 0x88 is ":status: 200" in HPACK's static table.
+			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0x88},
+				EndStream: true, EndHeaders: true})
+		} else if frame.Header().Flags.Has(http2.FlagDataEndStream) && frame.Header().StreamID != 0 {
 			_ = framer.WriteRSTStream(frame.Header().StreamID, with())
 		}
 	}
@@ -180,26 +182,27 @@ func dualStack(t *testing.T, profile *Profile) *connection {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = connection.close() })
+	t.Cleanup(connection.close)
 	return connection
 }
 
 // overUDP reports whether the connection is HTTP/3; HTTP/2 is tried after the head start.
 func (c *connection) overUDP(t *testing.T, headStart time.Duration) bool {
 	t.Helper()
-	c.nodes[0].headStart = headStart
+	c.headStart = headStart
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
 	defer cancel()
 	link, err := c.connect(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return link == c.nodes[0].http3
+	return link.protocol == overHTTP3
 }
 
 func TestHTTP2IsKeptNoLongerThanItsConnection(t *testing.T) {
 	profile, serveHTTP3 := newServer().serveTLS(t)
 	connection := dualStack(t, profile)
+	connection.upgradeDelay = time.Hour
 	if connection.overUDP(t, 0) {
 		t.Fatal("connected over HTTP/3, which the server does not offer")
 	}
@@ -207,8 +210,7 @@ func TestHTTP2IsKeptNoLongerThanItsConnection(t *testing.T) {
 	if connection.overUDP(t, bound) {
 		t.Fatal("the HTTP/2 connection was replaced while alive")
 	}
-	connection.nodes[0].http2.closeIdle()
-	until(t, "the connection is gone", func() bool { return !connection.nodes[0].http2.alive() })
+	must(connection.connect(t.Context())).close()
 	if !connection.overUDP(t, bound) {
 		t.Fatal("HTTP/2 is kept for ever")
 	}
@@ -221,8 +223,9 @@ func TestHTTP2TakesOverWhenHTTP3IsLost(t *testing.T) {
 	if !connection.overUDP(t, bound) {
 		t.Fatal("HTTP/3 was not preferred")
 	}
+	link := must(connection.connect(t.Context()))
 	stop()
-	until(t, "the connection is gone", func() bool { return !connection.nodes[0].http3.alive() })
+	until(t, "the connection is gone", link.isClosed)
 	if connection.overUDP(t, 0) {
 		t.Fatal("connected over HTTP/3, which the server no longer offers")
 	}
@@ -231,7 +234,7 @@ func TestHTTP2TakesOverWhenHTTP3IsLost(t *testing.T) {
 func TestFailedAttemptsChooseNoLink(t *testing.T) {
 	// A closed port outside the ephemeral range, so that no other test gets it.
 	connection := dualStack(t, &Profile{URL: "https://127.0.0.1:1"})
-	if link, err := connection.connect(t.Context()); err == nil || connection.chosen != nil {
+	if link, err := connection.connect(t.Context()); err == nil || connection.current != nil {
 		t.Fatal(link, err)
 	}
 	canceled, cancel := context.WithCancel(t.Context())
@@ -239,7 +242,7 @@ func TestFailedAttemptsChooseNoLink(t *testing.T) {
 	if _, err := connection.connect(canceled); err == nil {
 		t.Fatal("connect succeeded with a cancelled context")
 	}
-	if connection.chosen != nil {
+	if connection.current != nil {
 		t.Fatal("a failed attempt chose a link")
 	}
 }
@@ -247,12 +250,12 @@ func TestFailedAttemptsChooseNoLink(t *testing.T) {
 func TestACancelledCallerDoesNotEndTheSharedAttempt(t *testing.T) {
 	profile, _ := newServer().serveTLS(t)
 	connection := dualStack(t, profile)
-	connection.nodes[0].headStart = 0
+	connection.headStart = 0
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, left := connection.connect(canceled)
 	link, err := connection.connect(t.Context())
-	if left == nil || err != nil || link != connection.nodes[0].http2 {
+	if left == nil || err != nil || link.protocol != overHTTP2 {
 		t.Fatal(left, err)
 	}
 }

@@ -1,6 +1,7 @@
 package bbq
 
 import (
+	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/tls"
@@ -15,7 +16,10 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect"
 	"github.com/quic-go/quic-go/http3"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 func must[T any](value T, err error) T {
@@ -114,14 +118,76 @@ func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
 			go func() { _ = overUDP.Serve(udp) }()
 			t.Cleanup(func() { _, _, _ = overTCP.Close(), overUDP.Close(), udp.Close() })
 			client := connected(t, profile)
-			link := client.connection.nodes[0].links[0]
 			for _, change := range []func(){renew, renewHalf} {
 				change()
-				until(t, "the connection is gone", func() bool { link.closeIdle(); return !link.alive() })
+				client.connection.retire(must(client.connection.connect(t.Context())))
 				if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || sent.Load() != "" {
 					t.Fatal(sent.Load(), err)
 				}
 			}
 		})
 	}
+}
+
+func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing.T) {
+	t.Chdir(t.TempDir())
+	must(0, os.Mkdir("bbq-data", 0o700))
+	writeFile("bbq-data", "client.toml", "url = 'https://default'\ntoken = 'admin'")
+	writeFile(".", "named.toml", "url = 'https://named'\ntoken = 'own'")
+	writeFile(".", "broken.toml", "token = secret")
+	for settings, expected := range map[string]string{
+		"BBQ_URL= ":                                "https://default admin",
+		"BBQ_TOKEN= t ":                            "https://default t",
+		"BBQ_URL=https://a,https://b":              "https://a,https://b ",
+		"BBQ_PROFILE=named.toml;BBQ_URL=https://a": "https://a own",
+		"BBQ_PROFILE=broken.toml":                  "BBQ_PROFILE: broken.toml: line 1",
+		"BBQ_URL=a":                                "BBQ_URL: ",
+		"BBQ_CA_FILE=missing":                      "BBQ_CA_FILE: ",
+		"BBQ_TOKEN=secret two":                     "BBQ_TOKEN: ",
+		"BBQ_TOKEN=secret;BBQ_TOKEN_FILE=f":        "both BBQ_TOKEN and BBQ_TOKEN_FILE",
+	} {
+		for _, name := range []string{profileVariable, urlVariable, caVariable, tokenVariable,
+			tokenFileVariable} {
+			t.Setenv(name, "")
+		}
+		for setting := range strings.SplitSeq(settings, ";") {
+			name, value, _ := strings.Cut(setting, "=")
+			t.Setenv(name, value)
+		}
+		if profile, err := FindProfile(); err == nil && profile.URL+" "+profile.Token != expected {
+			t.Error(settings, profile)
+		} else if err != nil &&
+			(!strings.HasPrefix(err.Error(), expected) || strings.Contains(err.Error(), "secret")) {
+			t.Error(settings, err)
+		}
+	}
+}
+
+func TestOnlyATokenFileThatWasOnceAcceptedIsWaitedFor(t *testing.T) {
+	var valid atomic.Value
+	logs, server, directory := logged(t), newServer(), t.TempDir()
+	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
+		call, _ := connect.CallInfoForHandlerContext(ctx)
+		if call.RequestHeader().Get("Authorization") != valid.Load() {
+			return rejection(connect.CodeUnauthenticated, "BAD_TOKEN")
+		}
+		return nil
+	}
+	client := connected(t,
+		&Profile{URL: listening(t, server.handler()), TokenFile: writeFile(directory, "token", "old")})
+	publish := func() error {
+		_, err := client.Publish(t.Context(), "q", Message{})
+		return err
+	}
+	if err := publish(); CodeOf(err) != connect.CodeUnauthenticated || len(server.calls) != 1 {
+		t.Fatal(err)
+	}
+	valid.Store("Bearer old")
+	must(0, publish())
+	valid.Store("Bearer new")
+	ended := make(chan error, 1)
+	go func() { ended <- publish() }()
+	until(t, "it warns", func() bool { return logs.lines("until their file is renewed") > 0 })
+	writeFile(directory, "token", "new")
+	must(0, <-ended)
 }

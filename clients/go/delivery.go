@@ -118,14 +118,24 @@ func (d *Delivery) DeadLetter(ctx context.Context, reason string) error {
 // AckAndPublish atomically acks the message and publishes others to a queue of the same namespace. If it
 // fails, the delivery can still be acked or nacked.
 func (d *Delivery) AckAndPublish(ctx context.Context, queue string, messages ...Message) error {
-	return d.transact(ctx, toQueue(queue, toProtos(messages)))
+	protos, err := toProtos(messages...)
+	if err == nil {
+		_, err = d.transact(ctx, toQueue(queue, protos))
+	}
+	return err
 }
 
-// AckAndPublishToTopic is [Delivery.AckAndPublish] for a topic.
+// AckAndPublishToTopic is [Delivery.AckAndPublish] for a topic. It returns for each message the queues that
+// received it.
 func (d *Delivery) AckAndPublishToTopic(
 	ctx context.Context, topic, routingKey string, messages ...Message,
-) error {
-	return d.transact(ctx, toTopic(topic, routingKey, messages))
+) ([][]Routed, error) {
+	protos, err := toProtos(messages...)
+	if err != nil {
+		return nil, err
+	}
+	response, err := d.transact(ctx, toTopic(topic, routingKey, protos))
+	return toRouted(response.GetResults()), err
 }
 
 // Extend makes the lease end this long from now: 1 s to 12 h, or 0 for the queue's lease duration. It is for
@@ -202,12 +212,14 @@ func (d *Delivery) logUnsettled(ctx context.Context, err error) {
 	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
 }
 
-func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) error {
+func (d *Delivery) transact(
+	ctx context.Context, publish *bbqv1.PublishRequest,
+) (*bbqv1.PublishResponse, error) {
 	current := &settleResult{done: make(chan struct{})}
 	d.mutex.Lock()
 	if d.settled != nil {
 		d.mutex.Unlock()
-		return errSettled
+		return nil, errSettled
 	}
 	d.settled = current
 	d.mutex.Unlock()
@@ -215,7 +227,7 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 	if d.Receipt != "" {
 		request.Acks = []*bbqv1.AckRequest{{Queue: d.Queue, Receipts: []string{d.Receipt}}}
 	}
-	err := d.callTransact(ctx, request)
+	response, err := d.callTransact(ctx, request)
 	if errors.Is(err, ErrLeaseLost) {
 		d.markLost(err)
 	}
@@ -230,11 +242,13 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 	}
 	current.err = err
 	close(current.done)
-	return err
+	return response, err
 }
 
 // callTransact makes the Transact call, with one span for the publish and one for the ack.
-func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequest) (err error) {
+func (d *Delivery) callTransact(
+	ctx context.Context, request *bbqv1.TransactRequest,
+) (_ *bbqv1.PublishResponse, err error) {
 	publish := request.GetPublishes()[0]
 	destination := cmp.Or(publish.GetQueue(), publish.GetTopic())
 	callCtx, sending := startSend(ctx, destination, publish.GetMessages(), true)
@@ -246,8 +260,8 @@ func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequ
 	if d.transactor != nil && time.Now().Before(d.batchUntil) && isBatchable(request) {
 		return d.transactor.transact(callCtx, request)
 	}
-	_, err = d.client.Queues.Transact(callCtx, request)
-	return err
+	response, err := d.client.Queues.Transact(callCtx, request)
+	return publishAt(response, 0), err
 }
 
 // onLoss registers the function that cancels the handler when the lease is lost.

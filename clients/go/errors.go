@@ -24,7 +24,7 @@ var (
 )
 
 // Permanent is a handler's error that no retry can fix. The message is dead-lettered immediately, with this
-// string as the reason. It may be wrapped.
+// string in the reason. It may be wrapped.
 type Permanent string
 
 // Error returns the reason.
@@ -61,7 +61,9 @@ type Error struct {
 	unprocessed, stores bool
 	// permanent means that a retry would fail in the same way, whatever the code.
 	permanent bool
-	cause     error
+	// insight is set only for a failure to connect.
+	insight insight
+	cause   error
 }
 
 var (
@@ -98,6 +100,14 @@ func (e *Error) Unprocessed() bool { return e.unprocessed }
 func (e *Error) isTransient() bool {
 	return !e.permanent &&
 		(e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
+}
+
+// orUnreachable replaces a timeout by the failure to connect that came before it, which says more.
+func (e *Error) orUnreachable(before *Error) *Error {
+	if e.Code == connect.CodeDeadlineExceeded && e.unprocessed && before != nil && before.insight > 0 {
+		return before
+	}
+	return e
 }
 
 // endsSubscription reports whether reopening a stream that failed with this error would fail again.
@@ -175,8 +185,9 @@ func toError(ctx context.Context, err error) *Error {
 		return e
 	}
 	reset, wasReset := errors.AsType[*http3.Error](err)
-	// net/http has no error type for REFUSED_STREAM, and reports it only after its own retries.
-	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;")
+	// net/http has no error type for REFUSED_STREAM, nor for a stream that a GOAWAY excludes.
+	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;") ||
+		strings.Contains(err.Error(), "graceful shutdown GOAWAY")
 	e.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
 	e.permanent = isCertificateError(err)
 	if isClientCertificateError(err) {
@@ -188,7 +199,7 @@ func toError(ctx context.Context, err error) *Error {
 		e.Code, e.unprocessed, e.permanent = connect.CodeInvalidArgument, true, true
 	case e.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
 		e.Code = connect.CodeInternal
-	case errors.Is(ctx.Err(), context.Canceled):
+	case errors.Is(ctx.Err(), context.Canceled) && !errors.Is(context.Cause(ctx), errBudgetSpent):
 		e.Code, e.cause, e.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
 	case ctx.Err() != nil, e.Code == connect.CodeDeadlineExceeded && !unsent:
 		e.Code, e.cause, e.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded,

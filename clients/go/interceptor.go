@@ -7,7 +7,6 @@ import (
 	"math"
 	"math/rand/v2"
 	"net/http"
-	"sync/atomic"
 	"time"
 
 	"connectrpc.com/connect"
@@ -17,9 +16,6 @@ import (
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
-
-// Deadline is the timeout of a call whose context has no deadline, retries included.
-const Deadline = 30 * time.Second
 
 const (
 	forever = time.Duration(math.MaxInt64)
@@ -35,16 +31,10 @@ const (
 // and retries where they are safe.
 type interceptor struct {
 	credentials *credentials
+	// retire makes new calls use another link.
+	retire func(*link)
 	// ctx is the client's context. Cancelling it cancels all calls.
 	ctx context.Context
-}
-
-// withDeadline applies limit as a timeout, unless ctx already has a deadline.
-func withDeadline(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
-	if _, ok := ctx.Deadline(); ok {
-		return ctx, func() {}
-	}
-	return context.WithTimeout(ctx, limit)
 }
 
 // callContext derives a context that is also cancelled when the client closes.
@@ -86,10 +76,6 @@ func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 	}
 }
 
-// sentKey is the context key of an attempt's *atomic.Bool. The transport sets it before sending, and the
-// caller after a failure. If the caller is first, the request was not sent and never will be.
-type sentKey struct{}
-
 // batchedKey marks the context of a call that batches several callers' transactions. Its rejections are not
 // retried, because a queue may never have space for the whole batch.
 type batchedKey struct{}
@@ -98,21 +84,24 @@ type batchedKey struct{}
 func (c interceptor) retry(
 	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
 ) (connect.AnyResponse, *Error) {
-	end, _ := ctx.Deadline()
 	window, retries := deduplicationWindow(request), newBackoff()
 	// The start time of the first failed attempt that may have taken effect.
 	var firstUnknownAt time.Time
 	var before *Error
 	for {
-		started, sent := time.Now(), new(atomic.Bool)
+		started := time.Now()
+		attemptCtx, attempt := withAttempt(ctx)
 		c.authorize(request.Header())
-		response, err := next(context.WithValue(ctx, sentKey{}, sent), request)
+		response, err := next(attemptCtx, request)
 		if err == nil {
+			c.credentials.observe(nil)
 			return response, nil
 		}
 		failure := toError(ctx, err)
+		c.observe(failure, attempt)
 		// Setting the flag also stops the transport from sending this attempt later.
-		failure.unprocessed = sent.CompareAndSwap(false, true) || failure.unprocessed
+		failure.unprocessed = attempt.claim() || failure.unprocessed
+		failure = failure.orUnreachable(before)
 		if !failure.unprocessed && firstUnknownAt.IsZero() {
 			firstUnknownAt = started
 		}
@@ -120,11 +109,12 @@ func (c interceptor) retry(
 		if before != nil && failure.Code == connect.CodeDeadlineExceeded {
 			failure.Message += "; the previous attempt failed: " + before.Message
 		}
-		if isRejection(failure.Code) && ctx.Value(batchedKey{}) != nil {
+		awaitsRenewal := c.credentials.awaitsRenewal(failure)
+		if isRejection(failure.Code) && !awaitsRenewal && ctx.Value(batchedKey{}) != nil {
 			return nil, failure
 		}
-		delay, ok := retries.before(end, failure)
-		if !ok || !failure.isTransient() ||
+		delay, ok := retries.before(deadlineOf(ctx), failure)
+		if !ok || ctx.Err() != nil || !(failure.isTransient() || awaitsRenewal) ||
 			(!failure.unprocessed && time.Since(firstUnknownAt)+delay > window) {
 			return nil, failure
 		}
@@ -134,6 +124,15 @@ func (c interceptor) retry(
 			return nil, ended
 		}
 		before = failure
+	}
+}
+
+// observe learns from a failure whether the credentials are accepted.
+func (c interceptor) observe(failure *Error, attempt *attempt) {
+	c.credentials.observe(failure)
+	if failure.Code == connect.CodeUnauthenticated && c.credentials.hasCertificateFile() {
+		// Only a new connection can present a renewed certificate.
+		c.retire(attempt.link.Load())
 	}
 }
 
@@ -170,7 +169,8 @@ func (c interceptor) WrapStreamingClient(next connect.StreamingClientFunc) conne
 		ctx, done := c.callContext(ctx)
 		conn := next(ctx, spec)
 		c.authorize(conn.RequestHeader())
-		return &stream{StreamingClientConn: conn, ctx: ctx, done: done}
+		return &stream{StreamingClientConn: conn, interceptor: c, ctx: ctx, attempt: attemptOf(ctx),
+			done: done}
 	}
 }
 
@@ -181,8 +181,10 @@ func (c interceptor) WrapStreamingHandler(next connect.StreamingHandlerFunc) con
 // stream converts a server stream's failures to [Error] and filters out its heartbeats.
 type stream struct {
 	connect.StreamingClientConn
-	ctx  context.Context
-	done func()
+	interceptor interceptor
+	ctx         context.Context
+	attempt     *attempt
+	done        func()
 	// started is set once a message has been received.
 	started bool
 }
@@ -192,12 +194,18 @@ func (s *stream) CloseResponse() error {
 	return s.StreamingClientConn.CloseResponse()
 }
 
+func (s *stream) receiveOne(message any) error {
+	defer s.attempt.endMessage()
+	return s.StreamingClientConn.Receive(message)
+}
+
 func (s *stream) Receive(message any) error {
-	err := s.StreamingClientConn.Receive(message)
+	err := s.receiveOne(message)
 	for err == nil && isHeartbeat(message) {
-		err = s.StreamingClientConn.Receive(message)
+		err = s.receiveOne(message)
 	}
 	if err == nil {
+		s.interceptor.credentials.observe(nil)
 		s.started = true
 		return nil
 	}
@@ -206,6 +214,7 @@ func (s *stream) Receive(message any) error {
 	}
 	failure := toError(s.ctx, err)
 	failure.unprocessed = failure.unprocessed && !s.started
+	s.interceptor.observe(failure, s.attempt)
 	s.done()
 	return failure
 }
@@ -229,6 +238,10 @@ type backoff struct{ bound time.Duration }
 func newBackoff() *backoff { return &backoff{bound: 100 * time.Millisecond} }
 
 func (b *backoff) after(failed *Error) time.Duration {
+	if failed.insight > 0 {
+		// The retry waits for the connection, which paces its own attempts.
+		return 0
+	}
 	jittered := rand.N(b.bound)
 	b.bound = min(2*b.bound, 2*time.Second)
 	return failed.RetryAfter + jittered

@@ -1,8 +1,12 @@
 package bbq
 
 import (
+	"encoding/json"
+	"fmt"
+	"reflect"
 	"time"
 
+	"connectrpc.com/connect"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -27,6 +31,29 @@ type Message struct {
 	// DeduplicationID is at most 256 bytes. Within the queue's [DeduplicationWindow], messages with the same
 	// ID are stored once.
 	DeduplicationID string
+
+	// invalid is why [JSON] could not encode the body, or nil.
+	invalid error
+}
+
+// JSON returns a message whose body is the value encoded by [encoding/json], with the attribute content-type
+// set to application/json. If the value has no JSON form (NaN, a channel, a cycle), publishing the message
+// fails with InvalidArgument.
+func JSON(value any) Message {
+	body, err := json.Marshal(value)
+	return Message{Body: body, Attributes: map[string]string{"content-type": "application/json"},
+		invalid: err}
+}
+
+// DecodeJSON decodes a delivery's body with [encoding/json], whatever its content-type. The error wraps the
+// decoder's and a [Permanent], so a handler that returns it dead-letters the message.
+func DecodeJSON[T any](job *Delivery) (T, error) {
+	var value T
+	if err := json.Unmarshal(job.Body, &value); err != nil {
+		what := Permanent(fmt.Sprintf("cannot decode the body as JSON of %v", reflect.TypeFor[T]()))
+		return *new(T), fmt.Errorf("%w: %w", what, err)
+	}
+	return value, nil
 }
 
 func (m Message) wire() *bbqv1.Message {
@@ -41,12 +68,17 @@ func (m Message) wire() *bbqv1.Message {
 	}
 }
 
-func toProtos(messages []Message) []*bbqv1.Message {
+func toProtos(messages ...Message) ([]*bbqv1.Message, error) {
 	protos := make([]*bbqv1.Message, len(messages))
 	for i, message := range messages {
+		if message.invalid != nil {
+			return nil, &Error{Code: connect.CodeInvalidArgument, unprocessed: true, stores: true,
+				permanent: true, cause: message.invalid,
+				Message: "cannot encode a message as JSON: " + message.invalid.Error()}
+		}
 		protos[i] = message.wire()
 	}
-	return protos
+	return protos, nil
 }
 
 // duration converts to protobuf, mapping 0 to an unset field.

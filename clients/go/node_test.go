@@ -44,7 +44,8 @@ func TestTheNextNodeIsTried(t *testing.T) {
 	for _, first := range []string{nowhere, "http://" + silent.Addr().String()} {
 		server := newServer()
 		client := connected(t, &Profile{URL: first + "," + listening(t, server.handler())})
-		if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || !client.connection.uses(1) {
+		_, err := client.Publish(t.Context(), "q", Message{})
+		if err != nil || !client.connection.uses(1) {
 			t.Fatal(first, err)
 		}
 	}
@@ -54,7 +55,7 @@ func TestTheNextNodeIsTried(t *testing.T) {
 func (c *connection) uses(index int) bool {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	return c.chosen == c.nodes[index].http2
+	return c.current != nil && c.current.to == c.nodes[index]
 }
 
 func TestALostNodeFailsOverToTheNext(t *testing.T) {
@@ -68,7 +69,7 @@ func TestALostNodeFailsOverToTheNext(t *testing.T) {
 		if err != nil || !connection.uses(index) {
 			t.Fatal(index, err)
 		}
-		connection.failOver(link)
+		connection.retire(link)
 	}
 }
 
@@ -123,7 +124,7 @@ func TestDiscoveredNodesFollowConfiguredOnesAndReplaceEarlierDiscoveries(t *test
 		connection.discover(advertised.list)
 		var hosts []string
 		for _, node := range connection.nodes {
-			hosts = append(hosts, node.to.Host)
+			hosts = append(hosts, node.Host)
 		}
 		same(t, "addresses", hosts, append([]string{"a:6789", "b:7"}, advertised.learned...))
 	}

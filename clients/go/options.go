@@ -1,6 +1,11 @@
 package bbq
 
 import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
 	"time"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -41,7 +46,7 @@ type MaxInFlightBytes uint64
 // s by default, and an option of each consumer.
 type LeaseDuration time.Duration
 
-// ConsumerName is the name shown by `bbq leases`; at most 128 bytes.
+// ConsumerName is the name shown by `bbq leases`; at most 128 bytes. The default is PROGRAM@HOST:PID.
 type ConsumerName string
 
 type consumerOptions struct {
@@ -49,6 +54,7 @@ type consumerOptions struct {
 	inFlightBytes         uint64
 	lease, grace          time.Duration
 	name                  string
+	middleware            []Middleware
 }
 
 func (g GraceTime) apply(opts *consumerOptions) { opts.grace = time.Duration(g) }
@@ -73,13 +79,33 @@ func (ConsumerName) forSubscribe()     {}
 func (LeaseDuration) forReceive() {}
 func (ConsumerName) forReceive()  {}
 
+// consumerNameBytesMax is the server's limit on a [ConsumerName].
+const consumerNameBytesMax = 128
+
+var defaultConsumerName = sync.OnceValue(func() string {
+	program := "go"
+	if len(os.Args) > 0 {
+		program = filepath.Base(os.Args[0])
+	}
+	// The name is only for people, so it can do without the host.
+	host, _ := os.Hostname()
+	return formatConsumerName(program, host, os.Getpid())
+})
+
+func formatConsumerName(program, host string, pid int) string {
+	place := fmt.Sprintf("@%s:%d", truncate(host, consumerNameBytesMax/2), pid)
+	return truncate(program, consumerNameBytesMax-len(place)) + place
+}
+
+func (o consumerOptions) consumerName() string { return cmp.Or(o.name, defaultConsumerName()) }
+
 func (o consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
 	return &bbqv1.SubscribeRequest{
 		Queue:            queue,
 		MaxInFlight:      o.inFlight,
 		MaxInFlightBytes: o.inFlightBytes,
 		LeaseDuration:    duration(o.lease),
-		ConsumerName:     o.name,
+		ConsumerName:     o.consumerName(),
 		Concurrency:      o.concurrency,
 		Session:          randomID(),
 	}

@@ -9,9 +9,8 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
-	"sync"
-	"time"
 
 	"github.com/BurntSushi/toml"
 )
@@ -49,7 +48,7 @@ const (
 
 var (
 	errTwoTokens       = errors.New("the profile has both `token` and `token_file`; remove one")
-	errTokenCharacters = errors.New("the token has invalid characters; it must be printable ASCII without spaces")
+	errTokenCharacters = errors.New("a token must be printable ASCII without spaces")
 )
 
 // LoadProfile reads a profile from a TOML file; paths in it are relative to the file. The environment does
@@ -59,7 +58,8 @@ func LoadProfile(path string) (*Profile, error) {
 	meta, err := toml.DecodeFile(path, profile)
 	if syntax, ok := errors.AsType[toml.ParseError](err); ok {
 		// The parser's message may quote the token.
-		return nil, fmt.Errorf("%s: line %d is not valid TOML; write key = \"value\"", path, syntax.Position.Line)
+		return nil, fmt.Errorf("%s: line %d is not valid TOML; write key = \"value\"",
+			path, syntax.Position.Line)
 	}
 	if err != nil {
 		return nil, fmt.Errorf(
@@ -86,9 +86,9 @@ func LoadProfile(path string) (*Profile, error) {
 }
 
 // FindProfile returns the profile of the environment. It starts from the file that BBQ_PROFILE names, else
-// from nothing if BBQ_URL is set, else from ./bbq-data/client.toml; so that file's token never goes to another
-// server. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or BBQ_TOKEN_FILE replace their fields. Values are trimmed,
-// and an empty one counts as unset.
+// from nothing if BBQ_URL is set, else from ./bbq-data/client.toml; so that file's token never goes to
+// another server. Then BBQ_URL, BBQ_CA_FILE, and BBQ_TOKEN or BBQ_TOKEN_FILE replace their fields. Values are
+// trimmed, and an empty one counts as unset.
 func FindProfile() (*Profile, error) {
 	profile, err := baseProfile()
 	if err != nil {
@@ -198,6 +198,9 @@ func (p *Profile) address(one string) (*url.URL, error) {
 	if port == "" {
 		port = defaultPort
 	}
+	if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 {
+		return nil, fmt.Errorf("the port of %s must be 1 to 65535", one)
+	}
 	return &url.URL{Scheme: parsed.Scheme, Host: net.JoinHostPort(parsed.Hostname(), port)}, nil
 }
 
@@ -257,78 +260,4 @@ func (p *Profile) pem(key, value string) ([]byte, error) {
 		return nil, fmt.Errorf("cannot read `%s` of the profile: %w", key, err)
 	}
 	return text, nil
-}
-
-// How long a token from a file is used before the file is read again.
-const tokenAgeMax = time.Second
-
-// credentials holds a profile's token and certificates, and rereads their files while the client runs.
-//
-// An unusable file is an error in newCredentials. After that, the last good content stays in use.
-type credentials struct {
-	profile Profile
-
-	mutex  sync.Mutex
-	token  string
-	readAt time.Time
-	config *tls.Config
-}
-
-func newCredentials(profile *Profile) (*credentials, error) {
-	if profile.Token != "" && profile.TokenFile != "" {
-		return nil, errTwoTokens
-	}
-	config, err := profile.tls()
-	if err != nil {
-		return nil, err
-	}
-	token := profile.Token
-	if profile.TokenFile != "" {
-		if token, err = readToken(profile.TokenFile); err != nil {
-			return nil, err
-		}
-	}
-	return &credentials{profile: *profile, token: token, readAt: time.Now(), config: config}, nil
-}
-
-// tokenAt returns the token for a call that starts now, or "" if there is none.
-func (c *credentials) tokenAt(now time.Time) string {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if c.profile.TokenFile != "" && now.Sub(c.readAt) > tokenAgeMax {
-		c.readAt = now
-		if token, err := readToken(c.profile.TokenFile); err == nil {
-			c.token = token
-		}
-	}
-	return c.token
-}
-
-// tls rereads the certificates and returns the configuration for a new connection.
-func (c *credentials) tls(host, protocol string) *tls.Config {
-	config, err := c.profile.tls()
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if err == nil {
-		c.config = config
-	}
-	config = c.config.Clone()
-	config.ServerName, config.NextProtos = host, []string{protocol}
-	return config
-}
-
-func readToken(path string) (string, error) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return "", fmt.Errorf("cannot read the token file: %w", err)
-	}
-	token := strings.TrimSpace(string(text))
-	if !isToken(token) {
-		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
-	}
-	return token, nil
-}
-
-func isToken(text string) bool {
-	return text != "" && !strings.ContainsFunc(text, func(r rune) bool { return r < '!' || r > '~' })
 }

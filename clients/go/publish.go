@@ -19,15 +19,12 @@ type Published struct {
 	Duplicate bool
 }
 
-// Routed names a queue that received a topic's message, and the message's sequence number there.
-type Routed struct {
-	Queue    string
-	Sequence uint64
-}
-
 // Publish publishes one message and returns once it is confirmed.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
-	protos := toProtos([]Message{message})
+	protos, err := toProtos(message)
+	if err != nil {
+		return Published{}, err
+	}
 	ctx, span := startSend(ctx, queue, protos, false)
 	published, err := c.publishToQueue(ctx, queue, protos)
 	if err != nil {
@@ -41,7 +38,10 @@ func (c *Client) Publish(ctx context.Context, queue string, message Message) (Pu
 
 // PublishAll publishes up to 10,000 messages atomically and in order, and returns one result for each.
 func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Message) ([]Published, error) {
-	protos := toProtos(messages)
+	protos, err := toProtos(messages...)
+	if err != nil {
+		return nil, err
+	}
 	ctx, span := startSend(ctx, queue, protos, true)
 	published, err := c.publishToQueue(ctx, queue, protos)
 	span.end(err)
@@ -62,33 +62,8 @@ func (c *Client) publishToQueue(
 	return published, nil
 }
 
-// PublishToTopic publishes messages to a topic atomically, and returns for each the queues that received it.
-func (c *Client) PublishToTopic(
-	ctx context.Context, topic, routingKey string, messages ...Message,
-) ([][]Routed, error) {
-	request := toTopic(topic, routingKey, messages)
-	ctx, span := startSend(ctx, topic, request.GetMessages(), true)
-	results, err := c.publish(ctx, request)
-	span.end(err)
-	if err != nil {
-		return nil, err
-	}
-	routed := make([][]Routed, len(results))
-	for i, result := range results {
-		for _, one := range result.GetRouted() {
-			routed[i] = append(routed[i], Routed{one.GetQueue(), one.GetSequence()})
-		}
-	}
-	return routed, nil
-}
-
 func toQueue(queue string, messages []*bbqv1.Message) *bbqv1.PublishRequest {
 	return &bbqv1.PublishRequest{Target: &bbqv1.PublishRequest_Queue{Queue: queue}, Messages: messages}
-}
-
-func toTopic(topic, routingKey string, messages []Message) *bbqv1.PublishRequest {
-	target := &bbqv1.PublishRequest_Topic{Topic: topic}
-	return &bbqv1.PublishRequest{Target: target, RoutingKey: routingKey, Messages: toProtos(messages)}
 }
 
 func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]*bbqv1.PublishResult, error) {

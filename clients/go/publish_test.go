@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -125,8 +124,7 @@ func TestAnUnknownOutcomeStaysUnknownAfterARejectedRetry(t *testing.T) {
 
 func TestAPublishIsRetriedOnlyWithinTheDeduplicationWindow(t *testing.T) {
 	lost := func(ctx context.Context, _ connect.AnyRequest) (connect.AnyResponse, error) {
-		taken, _ := ctx.Value(sentKey{}).(*atomic.Bool)
-		taken.Store(true)
+		attemptOf(ctx).claim()
 		return nil, connect.NewError(connect.CodeUnavailable, errors.New("the connection was lost"))
 	}
 	synctest.Test(t, func(t *testing.T) {

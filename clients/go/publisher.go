@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"weak"
 
 	"connectrpc.com/connect"
@@ -41,7 +43,10 @@ func (m MaxUnconfirmed) limit(limits *limits)  { limits.unconfirmed = max(int(m)
 
 // Publisher batches messages for one queue. With one call in flight, they are stored in the order of Publish.
 // If the server rejects a batch because of one message, the batch is bisected so that only that message
-// fails. It is safe for concurrent use.
+// fails. Failures are also logged with [log/slog]. It is safe for concurrent use.
+//
+// Go runs nothing at exit, so a program must wait for [Publisher.Close] or [Client.Close] before it ends.
+// Otherwise its unconfirmed messages are lost.
 type Publisher struct {
 	client  *Client
 	queue   string
@@ -52,6 +57,8 @@ type Publisher struct {
 	mutex  sync.Mutex
 	closed bool
 	failed error
+	// abandoned counts the messages that were unconfirmed when the client closed.
+	abandoned atomic.Int64
 }
 
 // Confirmation is the pending result of one message. The message is published whether or not the caller waits
@@ -99,6 +106,10 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 // Body and Attributes are copied, so the caller may reuse them as soon as Publish returns.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
 	message.Body, message.Attributes = bytes.Clone(message.Body), maps.Clone(message.Attributes)
+	protos, err := toProtos(message)
+	if err != nil {
+		return nil, err
+	}
 	select {
 	case p.window <- struct{}{}:
 	case <-p.closing:
@@ -113,9 +124,8 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 		return nil, errPublisherClosed
 	}
 	confirmation := &Confirmation{done: make(chan struct{})}
-	wire := message.wire()
-	_, span := startSend(ctx, p.queue, []*bbqv1.Message{wire}, false)
-	p.batcher.put(wire, func(outcome outcome[Published]) {
+	_, span := startSend(ctx, p.queue, protos, false)
+	p.batcher.put(protos[0], func(outcome outcome[Published]) {
 		if outcome.err == nil {
 			span.setMessageID(outcome.result.Sequence)
 		}
@@ -202,7 +212,20 @@ func (p *Publisher) call(messages []*bbqv1.Message) []outcome[Published] {
 	for i := range outcomes {
 		outcomes[i].err = err
 	}
+	if errors.Is(err, ErrClosed) {
+		p.abandoned.Add(int64(len(messages)))
+	} else {
+		p.logUnconfirmed(int64(len(messages)), err)
+	}
 	return outcomes
+}
+
+// logUnconfirmed reports a loss that the program may not look for, as with `defer client.Close()`.
+func (p *Publisher) logUnconfirmed(count int64, err error) {
+	if count > 0 {
+		slog.Error("bbq: messages were not confirmed, and may not be stored",
+			"queue", p.queue, "count", count, "error", err)
+	}
 }
 
 func isCausedByMessage(err error) bool {

@@ -211,15 +211,18 @@ func TestClosingTheClientWaitsNoLongerThanItsTimeout(t *testing.T) {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	client := server.serve(t)
-	confirmation := taken(t, client.Publisher("q"), Message{})
+	logs, client := logged(t), server.serve(t)
+	publisher := client.Publisher("q", MaxCallMessages(1))
+	confirmation := taken(t, publisher, Message{})
+	taken(t, publisher, Message{})
 	soon(t, "the end", func() {
 		if err := client.Close(); !errors.Is(err, ErrClosed) {
 			t.Error(err)
 		}
 	})
-	if _, err := confirmation.Wait(t.Context()); !errors.Is(err, ErrClosed) {
-		t.Fatal(err)
+	if _, err := confirmation.Wait(t.Context()); !errors.Is(err, ErrClosed) ||
+		logs.lines("queue=q count=2") != 1 {
+		t.Fatal(err, logs.text.String())
 	}
 }
 

@@ -36,7 +36,7 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	}
 	run(strings.ReplaceAll(install[0], "/path/to/this/checkout/clients/go", here))
 	programs := blocks(string(page), "go")
-	if len(programs) != 2 {
+	if len(programs) != 3 {
 		t.Fatalf("%d programs", len(programs))
 	}
 	for i, program := range programs {

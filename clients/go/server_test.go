@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
+	"github.com/quic-go/quic-go"
 	"github.com/quic-go/quic-go/http3"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -63,6 +64,8 @@ type server struct {
 	// traces records the trace of each call, by method name.
 	traces   map[string]string
 	refusing error
+	// acceptsUDP filters the datagrams to the server. It may be nil.
+	acceptsUDP func(size int, from net.Addr) bool
 }
 
 func newServer() *server {
@@ -194,7 +197,8 @@ func (s *server) Nack(ctx context.Context, request *bbqv1.NackRequest) (*bbqv1.N
 		how = "unstarted"
 	}
 	if request.GetReason() != "" {
-		how += fmt.Sprintf(" %q", request.GetReason())
+		firstLine, _, _ := strings.Cut(request.GetReason(), "\n")
+		how += fmt.Sprintf(" %q", firstLine)
 	}
 	return &bbqv1.NackResponse{}, s.settle(ctx, how, request.GetReceipts())
 }
@@ -351,6 +355,9 @@ func pair(t *testing.T) (net.Listener, net.PacketConn) {
 func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
 	t.Helper()
 	tcp, udp := pair(t)
+	if s.acceptsUDP != nil {
+		udp = filteredConn{udp, s.acceptsUDP}
+	}
 	over := httptest.NewUnstartedServer(s.handler())
 	_ = over.Listener.Close()
 	over.Listener = tcp
@@ -360,7 +367,8 @@ func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: over.Certificate().Raw})
 	serveHTTP3 := func() func() {
 		config := http3.ConfigureTLSConfig(&tls.Config{Certificates: over.TLS.Certificates})
-		over := &http3.Server{Handler: s.handler(), TLSConfig: config}
+		over := &http3.Server{Handler: s.handler(), TLSConfig: config,
+			QUICConfig: &quic.Config{MaxIdleTimeout: time.Hour}}
 		go func() { _ = over.Serve(udp) }()
 		return func() {
 			_ = over.Close()
@@ -369,6 +377,9 @@ func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
 	}
 	return &Profile{URL: over.URL, CA: string(ca)}, serveHTTP3
 }
+
+// openClients counts the clients from connected, each of which has goroutines while it is open.
+var openClients int
 
 // connected returns a client that is closed, and checked for leaked goroutines, when the test ends.
 func connected(t *testing.T, profile *Profile) *Client {
@@ -379,9 +390,12 @@ func connected(t *testing.T, profile *Profile) *Client {
 	if err != nil {
 		t.Fatal(err)
 	}
+	openClients++
 	t.Cleanup(func() {
 		_ = client.Close()
-		until(t, "all goroutines of the client have ended", func() bool { return goroutines() == "" })
+		if openClients--; openClients == 0 {
+			until(t, "all goroutines of the client have ended", func() bool { return goroutines() == "" })
+		}
 	})
 	return client
 }

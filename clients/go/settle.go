@@ -79,13 +79,15 @@ func nackDisposition(options []NackOption) disposition {
 	return disposition
 }
 
-// truncateReason makes text valid UTF-8 of at most reasonBytesMax bytes.
-func truncateReason(text string) string {
+func truncateReason(text string) string { return truncate(text, reasonBytesMax) }
+
+// truncate makes text valid UTF-8 of at most bytesMax bytes.
+func truncate(text string, bytesMax int) string {
 	text = strings.ToValidUTF8(text, "\uFFFD")
-	if len(text) <= reasonBytesMax {
+	if len(text) <= bytesMax {
 		return text
 	}
-	return strings.ToValidUTF8(text[:reasonBytesMax], "")
+	return strings.ToValidUTF8(text[:bytesMax], "")
 }
 
 // Ack acks messages by receipt. It returns the receipts that failed; all others succeeded.

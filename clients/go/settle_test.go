@@ -157,7 +157,7 @@ func TestAckAndPublishIsOneTransaction(t *testing.T) {
 	if ids[0] == "" || ids[0] != ids[1] {
 		t.Fatalf("retried with different ids: %v", ids)
 	}
-	err := b.AckAndPublishToTopic(t.Context(), "topic", "key", Message{Body: []byte("y")})
+	_, err := b.AckAndPublishToTopic(t.Context(), "topic", "key", Message{Body: []byte("y")})
 	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() ||
 		!strings.HasSuffix(err.Error(), "; nothing was stored") {
 		t.Fatal(err)

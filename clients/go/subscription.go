@@ -3,7 +3,6 @@ package bbq
 import (
 	"context"
 	"errors"
-	"fmt"
 	"iter"
 	"log/slog"
 	"slices"
@@ -54,6 +53,8 @@ type Subscription struct {
 
 	mutex sync.Mutex
 	ready []*Delivery
+	// generation counts the streams. Only the latest one may add leases.
+	generation int
 	// readable is signalled when a delivery may be available, and writable when ready may have space again.
 	readable, writable chan struct{}
 }
@@ -166,14 +167,14 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 func (s *Subscription) Close() {
 	if value := recover(); value != nil {
 		defer panic(value)
-		s.nackTaken(value)
+		s.nackTaken(newPanicError(value))
 	}
 	s.cancel()
 	<-s.ended
 }
 
-func (s *Subscription) nackTaken(panicValue any) {
-	failed := disposition{reason: truncateReason(fmt.Sprint("panic: ", panicValue))}
+func (s *Subscription) nackTaken(panicked *PanicError) {
+	failed := disposition{reason: newReport(panicked).reason()}
 	for _, delivery := range s.leases.releaseBuffered() {
 		delivery.startSettlement(s.ctx, failed, nil)
 	}
@@ -228,7 +229,7 @@ func (s *Subscription) leave(ctx context.Context) {
 	request := proto.CloneOf(s.request)
 	request.Closing = true
 	for range 2 {
-		if ended, _ := s.open(ctx, request); errors.Is(<-ended, errStreamEnded) {
+		if errors.Is(<-s.open(ctx, request, 0).ended, errStreamEnded) {
 			return
 		}
 	}
@@ -237,7 +238,7 @@ func (s *Subscription) leave(ctx context.Context) {
 // streamLoop keeps a stream open until the subscription stops and needs none, or returns a permanent error.
 // On a drain it opens a stream with Closing set, which keeps the listed leases and gets no new messages.
 func (s *Subscription) streamLoop(ctx context.Context) *Error {
-	pause, brokeAt, warned := newBackoff(), time.Time{}, ""
+	pause, brokeAt, hasWarned, awaitsRenewal := newBackoff(), time.Time{}, false, false
 	for s.ctx.Err() == nil {
 		request, stop := proto.CloneOf(s.request), s.stopping.Done()
 		if s.stopping.Err() != nil {
@@ -246,28 +247,31 @@ func (s *Subscription) streamLoop(ctx context.Context) *Error {
 			}
 			request.Closing, stop = true, s.ctx.Done()
 		}
+		generation, sent := s.nextGeneration(), time.Now()
 		request.Receipts = s.leases.receipts()
-		ended, opened := s.open(ctx, request)
-		s.unreachable.Store(!opened)
-		var failure *Error
-		select {
-		case err := <-ended:
-			failure = toError(ctx, err)
-		case <-stop:
+		stream := s.open(ctx, request, generation)
+		s.unreachable.Store(!stream.isOpen)
+		// Over HTTP/3, another rejection of the credentials would look open at first.
+		if stream.isOpen && !awaitsRenewal {
+			s.leases.resumed(request.GetReceipts(), sent)
+		}
+		err := stream.wait(stop)
+		if err == nil {
 			continue
 		}
-		if opened {
-			pause, brokeAt, warned = newBackoff(), time.Now(), ""
-		}
-		// An expired client certificate may be about to be replaced on disk, so keep retrying.
-		awaitsRenewal := !brokeAt.IsZero() && isClientCertificateError(failure.cause)
+		failure := toError(ctx, err)
 		if s.ctx.Err() != nil || errors.Is(failure, ErrClosed) {
 			return nil
-		} else if failure.endsSubscription() && !awaitsRenewal {
-			return failure
 		}
-		if !opened && (warned == "" || (awaitsRenewal && warned != failure.Message)) {
-			warned = failure.Message
+		awaitsRenewal = s.client.connection.credentials.awaitsRenewal(failure)
+		switch {
+		case awaitsRenewal:
+		case failure.endsSubscription():
+			return failure
+		case stream.isOpen:
+			pause, brokeAt, hasWarned = newBackoff(), time.Now(), false
+		case !hasWarned:
+			hasWarned = true
 			slog.Warn("bbq: subscription interrupted, reconnecting",
 				"queue", s.request.GetQueue(), "error", failure)
 		}
@@ -281,34 +285,87 @@ func (s *Subscription) streamLoop(ctx context.Context) *Error {
 	return nil
 }
 
-// open starts a stream and reports whether the server accepted it. ended receives the error that ends it.
+// nextGeneration makes the earlier streams drop their leased deliveries. The next stream does not list those,
+// so the server requeues them in order and without counting an attempt.
+func (s *Subscription) nextGeneration() int {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	s.generation++
+	return s.generation
+}
+
+// subscribeCall is one stream of a subscription.
+type subscribeCall struct {
+	attempt *attempt
+	// isOpen is set if the server has accepted the stream.
+	isOpen bool
+	// ended receives the error that ends it.
+	ended chan error
+}
+
+// wait returns the error that ends the stream, or nil if it should be replaced while it is still open.
+func (c subscribeCall) wait(stop <-chan struct{}) error {
+	var superseded <-chan struct{}
+	if c.isOpen {
+		superseded = c.attempt.link.Load().superseded
+	}
+	var poll <-chan time.Time
+	for messages := uint64(0); ; {
+		select {
+		case err := <-c.ended:
+			return err
+		case <-stop:
+			return nil
+		case <-superseded:
+			superseded, messages = nil, c.attempt.messages.Load()
+		case <-poll:
+		}
+		// Moving in the middle of a large delivery would transfer it twice.
+		if !c.attempt.isReceiving.Load() || c.attempt.messages.Load() > messages {
+			return nil
+		}
+		poll = time.After(watchInterval)
+	}
+}
+
+// open starts a stream, and waits for the server to accept or reject it.
 func (s *Subscription) open(
-	ctx context.Context, request *bbqv1.SubscribeRequest,
-) (ended chan error, opened bool) {
-	ended, sent := make(chan error, 1), time.Now()
+	ctx context.Context, request *bbqv1.SubscribeRequest, generation int,
+) subscribeCall {
+	ctx, attempt := withAttempt(ctx)
+	call := subscribeCall{attempt: attempt, ended: make(chan error, 1)}
 	stream, err := s.client.Queues.Subscribe(ctx, request)
 	if err != nil {
-		ended <- err
-		return ended, false
+		call.ended <- err
+		return call
 	}
 	// The server sends the headers once the stream has taken over the leases. A refusal is a trailers-only
 	// response, whose status is among the headers.
 	header := stream.ResponseHeader()
-	opened = len(header) > 0 && header.Get("Grpc-Status") == ""
-	if opened {
-		s.leases.resumed(request.GetReceipts(), sent)
+	if call.isOpen = len(header) > 0 && header.Get("Grpc-Status") == ""; !call.isOpen {
+		call.ended <- s.read(ctx, stream, generation)
+		return call
 	}
-	s.tasks.Go(func() { ended <- s.read(ctx, stream) })
-	return ended, opened
+	credentials := s.client.connection.credentials
+	credentials.openStreams.Add(1)
+	s.tasks.Go(func() {
+		err := s.read(ctx, stream, generation)
+		if CodeOf(err) != connect.CodeUnauthenticated {
+			credentials.observe(nil)
+		}
+		credentials.openStreams.Add(-1)
+		call.ended <- err
+	})
+	return call
 }
 
 // read buffers deliveries until the stream ends, and returns the reason.
 func (s *Subscription) read(
-	ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse],
+	ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse], generation int,
 ) error {
 	defer func() { _ = stream.Close() }()
 	for stream.Receive() {
-		s.buffer(stream.Msg())
+		s.buffer(stream.Msg(), generation)
 		for s.waiting() > s.readyMax && ctx.Err() == nil {
 			select {
 			case <-s.writable:
@@ -322,13 +379,13 @@ func (s *Subscription) read(
 	return errStreamEnded
 }
 
-func (s *Subscription) buffer(response *bbqv1.SubscribeResponse) {
+func (s *Subscription) buffer(response *bbqv1.SubscribeResponse, generation int) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	for _, wire := range response.GetDeliveries() {
 		delivery := s.client.delivery(s.request.GetQueue(), wire, s.leases)
 		if delivery.Receipt != "" {
-			if s.stopping.Err() != nil {
+			if s.stopping.Err() != nil || generation != s.generation {
 				continue
 			}
 			s.leases.hold(delivery, wire)

@@ -164,7 +164,7 @@ func TestReceiveSendsItsOptions(t *testing.T) {
 		if _, err := client.Receive(t.Context(), "q", 3, time.Second, options...); err != nil {
 			t.Fatal(err)
 		}
-		lease, name := time.Duration(0), ""
+		lease, name := time.Duration(0), defaultConsumerName()
 		if options != nil {
 			lease, name = time.Minute, "me"
 		}

@@ -54,6 +54,9 @@ func (s span) end(err error) {
 }
 
 func errorType(err error) string {
+	if report, ok := err.(*report); ok {
+		return report.spanType
+	}
 	if own, ok := errors.AsType[*Error](err); ok {
 		if own.Reason != "" {
 			return own.Reason

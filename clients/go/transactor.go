@@ -41,6 +41,8 @@ type transaction struct {
 	claimed atomic.Bool
 	// alone is set if the batch had no other transaction, so a rejection is about this one.
 	alone bool
+	// response is valid once the batch has succeeded.
+	response *bbqv1.PublishResponse
 }
 
 func newTransactor(client *Client) *transactor {
@@ -53,25 +55,36 @@ func isBatchable(request *bbqv1.TransactRequest) bool {
 	return len(request.GetAcks()) > 0 && proto.Size(request) <= batchedBytesMax
 }
 
-func (t *transactor) transact(ctx context.Context, request *bbqv1.TransactRequest) error {
+// publishAt returns the response to one publish of a transaction, or nil.
+func publishAt(response *bbqv1.TransactResponse, index int) *bbqv1.PublishResponse {
+	if index >= len(response.GetPublishes()) {
+		return nil
+	}
+	return response.GetPublishes()[index]
+}
+
+// transact sends a transaction that has one publish.
+func (t *transactor) transact(
+	ctx context.Context, request *bbqv1.TransactRequest,
+) (*bbqv1.PublishResponse, error) {
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
 	// Clone, because a handler that stops waiting may reuse its body while the call is in flight.
 	one := &transaction{ctx: ctx, request: proto.CloneOf(request)}
 	batchErr := t.submit(ctx, one)
 	if batchErr == nil {
-		return nil
+		return one.response, nil
 	}
 	if ctx.Err() != nil || !isRejection(batchErr.Code) || (one.alone && !batchErr.isTransient()) {
-		return batchErr
+		return nil, batchErr
 	}
-	_, err := t.client.Queues.Transact(ctx, request)
+	response, err := t.client.Queues.Transact(ctx, request)
 	if err == nil {
-		return nil
+		return publishAt(response, 0), nil
 	}
 	own := toError(ctx, err)
 	own.unprocessed = own.unprocessed && batchErr.unprocessed
-	return own
+	return nil, own
 }
 
 func (t *transactor) submit(ctx context.Context, own *transaction) *Error {
@@ -123,7 +136,15 @@ func (t *transactor) callAll(batch []*transaction) []outcome[struct{}] {
 // the first transaction.
 func (t *transactor) call(all []*transaction) error {
 	ctx := trace.ContextWithSpanContext(context.Background(), trace.SpanContextFromContext(all[0].ctx))
-	ctx, cancel := context.WithDeadline(context.WithValue(ctx, batchedKey{}, true), lastDeadline(all))
+	var last time.Time
+	var budgets []*budget
+	for _, one := range all {
+		if end := deadlineOf(one.ctx); end.After(last) {
+			last = end
+		}
+		budgets = append(budgets, budgetOf(one.ctx))
+	}
+	ctx, cancel := withDeadline(context.WithValue(ctx, batchedKey{}, true), time.Until(last), budgets...)
 	defer cancel()
 	var abandoned atomic.Int64
 	acks := &bbqv1.AckRequest{Queue: all[0].request.GetAcks()[0].GetQueue()}
@@ -139,15 +160,9 @@ func (t *transactor) call(all []*transaction) error {
 		})
 		defer stop()
 	}
-	_, err := t.client.Queues.Transact(ctx, request)
-	return err
-}
-
-func lastDeadline(all []*transaction) (last time.Time) {
-	for _, one := range all {
-		if end, _ := one.ctx.Deadline(); end.After(last) {
-			last = end
-		}
+	response, err := t.client.Queues.Transact(ctx, request)
+	for i, one := range all {
+		one.response = publishAt(response, i)
 	}
-	return last
+	return err
 }

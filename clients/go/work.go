@@ -3,9 +3,7 @@ package bbq
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
-	"runtime/debug"
 	"sync"
 	"time"
 
@@ -22,21 +20,13 @@ const (
 // errGraceOver is the cause of a handler's context when the grace period ends.
 var errGraceOver = errors.New("the worker is stopping and its grace period has ended")
 
-var (
-	errNilHandler = errors.New("the handler is nil")
-	errGoexit     = errors.New("the handler called runtime.Goexit")
-)
-
-// Handler processes one message. The work must be finished when it returns, because a nil error acks the
-// message. Its context is cancelled if the lease is lost or the grace period ends; then nil does not ack.
-type Handler func(ctx context.Context, job *Delivery) error
-
 // Work runs the handler for each message of a queue, several at a time, until ctx ends.
 //
 // If the handler returns nil, the message is acked. After an error, a panic or [runtime.Goexit] it is retried
 // after the queue's backoff. [RetryAfter] sets another delay, [Snooze] postpones it without using an attempt,
-// and [Permanent] dead-letters it. Failures are logged with [log/slog]. If the handler settles the delivery
-// itself, Work does nothing more.
+// and [Permanent] dead-letters it. Failures are logged with [log/slog], and the nack's reason has the error,
+// the frames of a panic, and the wrapped errors. If the handler settles the delivery itself, Work does
+// nothing more. [Middleware] runs around the handler.
 //
 // If the lease is lost, the handler's context is cancelled. A cancelled handler's result settles nothing,
 // even if it is nil: the message is redelivered, unless the handler has settled it itself. It no longer
@@ -49,13 +39,13 @@ type Handler func(ctx context.Context, job *Delivery) error
 // Work survives lost connections and server restarts. It returns an error if the handler is nil, the queue
 // does not exist, or the token may not consume from it.
 func (c *Client) Work(ctx context.Context, queue string, handler Handler, options ...WorkOption) error {
-	if handler == nil {
-		// It would panic on, and so use up, every attempt of every message.
-		return errNilHandler
-	}
 	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
 	for _, option := range options {
 		option.apply(&opts)
+	}
+	handler, err := wrap(handler, opts.middleware)
+	if err != nil {
+		return err
 	}
 	if opts.inFlight == 0 {
 		opts.inFlight = opts.concurrency + opts.concurrency/4
@@ -133,27 +123,26 @@ func (w *worker) process(job *Delivery, freeSlot func()) {
 		cancel(cause)
 		freeSlot()
 	})
-	err := errGoexit
-	defer func() {
-		if value := recover(); value != nil {
-			err = panicError{value, string(debug.Stack())}
-		}
-		span.end(err)
-		w.settle(ctx, job, err)
-	}()
-	err = w.handler(ctx, job)
+	if err := w.handler(ctx, job); err != nil {
+		failure := newReport(err)
+		span.end(failure)
+		w.settle(ctx, job, failure)
+	} else {
+		span.end(nil)
+		w.settle(ctx, job, nil)
+	}
 }
 
 // settle reports a handler's result to the server, and waits for the response.
-func (w *worker) settle(ctx context.Context, job *Delivery, err error) {
+func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
 	disposition := disposition{ack: true}
 	if ctx.Err() != nil {
 		// The server has taken the message back, or will when the lease expires or the session ends.
-		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, err)
+		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, failure)
 		job.leases.release(job.Receipt)
 		return
-	} else if err != nil {
-		disposition = handleFailure(ctx, job, err)
+	} else if failure != nil {
+		disposition = handleFailure(ctx, job, failure)
 	}
 	if job.Receipt == "" || job.Settled() {
 		return
@@ -166,41 +155,32 @@ func (w *worker) settle(ctx context.Context, job *Delivery, err error) {
 }
 
 // handleFailure logs a handler's error and chooses the nack for it.
-func handleFailure(ctx context.Context, job *Delivery, err error) disposition {
-	// Unlike err.Error, Sprint survives a nil pointer in the interface.
-	nack := disposition{reason: truncateReason(fmt.Sprint(err))}
-	_, nack.deadLetter = errors.AsType[Permanent](err)
-	snooze, isSnooze := errors.AsType[Snooze](err)
+func handleFailure(ctx context.Context, job *Delivery, err *report) disposition {
+	nack := disposition{reason: err.reason(), deadLetter: err.isPermanent}
 	switch {
 	case nack.deadLetter:
 		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
 	case job.Receipt == "":
 		log(ctx, slog.LevelError, "bbq: a handler failed, and its at-most-once message is lost", job, err)
-	case isSnooze:
-		return nackDisposition([]NackOption{snooze})
+	case err.snooze != nil:
+		return nackDisposition([]NackOption{*err.snooze})
 	case job.LastAttempt:
 		log(ctx, slog.LevelError, "bbq: a handler failed at the last attempt", job, err)
 	default:
-		if later, ok := errors.AsType[RetryAfter](err); ok {
-			Delay(later).nack(&nack)
+		if err.retryAfter != nil {
+			Delay(*err.retryAfter).nack(&nack)
 		}
 		log(ctx, slog.LevelWarn, "bbq: a handler failed, and its message will be retried", job, err)
 	}
 	return nack
 }
 
-// panicError is the value and stack of a handler's panic.
-type panicError struct {
-	value any
-	stack string
-}
-
-func (p panicError) Error() string { return fmt.Sprintf("panic: %v", p.value) }
-
 func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
-	attrs := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt, "error", err}
-	if panicError, ok := errors.AsType[panicError](err); ok {
-		attrs = append(attrs, "stack", panicError.stack)
+	attrs := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt}
+	if report, ok := err.(*report); !ok {
+		attrs = append(attrs, "error", err)
+	} else if report != nil {
+		attrs = append(attrs, report.logAttrs()...)
 	}
 	slog.Log(ctx, level, what, attrs...)
 }

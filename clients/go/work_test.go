@@ -93,13 +93,13 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 	}{
 		"nil": {func(context.Context, *Delivery) error { return nil }, "ack a", 0},
 		"an error": {func(context.Context, *Delivery) error { return errors.New("it broke") },
-			`nack "it broke" a`, 1},
+			`nack "*errors.errorString: it broke" a`, 1},
 		"a permanent error": {func(context.Context, *Delivery) error {
 			return fmt.Errorf("reading it: %w", Permanent("no JSON"))
-		}, `dead-letter "reading it: no JSON" a`, 1},
+		}, `dead-letter "*fmt.wrapError: reading it: no JSON" a`, 1},
 		"a later attempt": {func(context.Context, *Delivery) error {
 			return RetryAfter(time.Minute)
-		}, `nack for 1m0s "retry after 1m0s" a`, 1},
+		}, `nack for 1m0s "bbq.RetryAfter: retry after 1m0s" a`, 1},
 		"a snooze": {func(context.Context, *Delivery) error {
 			return fmt.Errorf("rate limit: %w", Snooze(time.Minute))
 		}, "snooze for 1m0s a", 0},
@@ -114,7 +114,7 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 		}, "ack a", 1},
 		"the lost lease of another message": {func(context.Context, *Delivery) error {
 			return ErrLeaseLost
-		}, fmt.Sprintf("nack %q a", ErrLeaseLost), 1},
+		}, fmt.Sprintf(`nack "*errors.errorString: %v" a`, ErrLeaseLost), 1},
 		"a transaction": {func(ctx context.Context, job *Delivery) error {
 			return job.AckAndPublish(ctx, "next", Message{Body: []byte("x")})
 		}, "ack and publish x to next a", 0},
@@ -142,7 +142,7 @@ func TestGoexitFailsTheMessageAndTheWorkerGoesOn(t *testing.T) {
 		return nil
 	}, Concurrency(1))
 	server.deliver("a", "b")
-	server.hasOnly(t, `nack "the handler called runtime.Goexit" a`, "ack b")
+	server.hasOnly(t, `nack "runtime.Goexit: the handler ended its goroutine" a`, "ack b")
 	working.end(t)
 }
 

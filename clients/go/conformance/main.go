@@ -31,9 +31,14 @@ var scenarios = map[string]func(*fixture){
 	"binary-bodies":   binaryBodies,
 	"unicode":         unicode,
 	"auto":            auto,
+	"endings":         endings,
+	"failure-report":  failureReport,
+	"helpers":         helpers,
+	"testing":         testKit,
+	"exit":            exit,
 }
 
-var workers = map[string]func(*fixture) error{"work": work, "scripted": scripted}
+var workers = map[string]func(*fixture) error{"work": work, "scripted": scripted, "exit-child": exitChild}
 
 func main() {
 	fixture := fixture{ctx: context.Background()}
@@ -47,7 +52,7 @@ func main() {
 		say(map[string]string{"result": "failed", "why": oneLine(err)})
 		os.Exit(1)
 	}
-	// A worker runs until it is signalled, and reports no result.
+	// These processes are steered from outside, and report no result.
 	if workers[*scenario] == nil {
 		say(map[string]string{"result": "passed"})
 	}

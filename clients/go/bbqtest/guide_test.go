@@ -1,0 +1,66 @@
+package bbqtest_test
+
+// The examples of docs/testing.md, exactly as they are printed there.
+
+import (
+	"context"
+	"os"
+	"strings"
+	"testing"
+
+	bbq "bbq.internal/client"
+	"bbq.internal/client/bbqtest"
+)
+
+type Order struct{ ID int }
+
+func ship(ctx context.Context, job *bbq.Delivery) error {
+	order, err := bbq.DecodeJSON[Order](job)
+	if err != nil {
+		return err
+	}
+	return job.AckAndPublish(ctx, "shipped", bbq.JSON(order))
+}
+
+func TestAnOrderIsShipped(t *testing.T) {
+	job := bbqtest.NewDelivery(bbq.JSON(Order{ID: 7}))
+	job.Attempt = 3
+	outcome := job.Run(t.Context(), ship)
+	if outcome.Settlement != bbqtest.Acked || outcome.Published[0].Queue != "shipped" {
+		t.Fatal(outcome)
+	}
+}
+
+func TestAnOrderIsStored(t *testing.T) {
+	ctx, client := t.Context(), bbqtest.NewServer(t).Client
+	if err := client.EnsureQueue(ctx, "orders"); err != nil {
+		t.Fatal(err)
+	}
+	published, err := client.Publish(ctx, "orders", bbq.JSON(Order{ID: 7}))
+	if err != nil || published.Sequence != 1 {
+		t.Fatal(published, err)
+	}
+}
+
+func TestTheGuidePrintsTheseExamples(t *testing.T) {
+	guide, err := os.ReadFile("../../../docs/testing.md")
+	own, ownErr := os.ReadFile("guide_test.go")
+	blocks := strings.Split(string(guide), "```go\n")[1:]
+	if err != nil || ownErr != nil || len(blocks) != 2 {
+		t.Fatal(err, ownErr, len(blocks))
+	}
+	for _, block := range blocks {
+		if code, _, _ := strings.Cut(block, "```"); !strings.Contains(string(own), code) {
+			t.Error(code)
+		}
+	}
+}
+
+func TestAMissingServerNamesTheRemedy(t *testing.T) {
+	t.Setenv("BBQ_BINARY", "")
+	t.Setenv("PATH", t.TempDir())
+	_, err := bbqtest.StartServer(t.Context())
+	if err == nil || !strings.Contains(err.Error(), "BBQ_BINARY") {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,136 @@
+package bbq
+
+// The token and the certificates of a running client, whose files may be renewed late.
+
+import (
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"connectrpc.com/connect"
+)
+
+// renewalWarningInterval is the least time between two warnings about rejected credentials.
+const renewalWarningInterval = 10 * time.Second
+
+// How long a token from a file is used before the file is read again.
+const tokenAgeMax = time.Second
+
+// credentials holds a profile's token and certificates, and rereads their files while the client runs.
+//
+// An unusable file is an error in newCredentials. After that, the last good content stays in use.
+type credentials struct {
+	profile Profile
+	// wasAccepted is set once the server has accepted the credentials. An open stream shows that too, but
+	// only for as long as it is open: over HTTP/3, the server sends headers before a rejection.
+	wasAccepted atomic.Bool
+	openStreams atomic.Int64
+
+	mutex    sync.Mutex
+	token    string
+	readAt   time.Time
+	warnedAt time.Time
+	config   *tls.Config
+}
+
+func newCredentials(profile *Profile) (*credentials, error) {
+	if profile.Token != "" && profile.TokenFile != "" {
+		return nil, errTwoTokens
+	}
+	config, err := profile.tls()
+	if err != nil {
+		return nil, err
+	}
+	token := profile.Token
+	if profile.TokenFile != "" {
+		if token, err = readToken(profile.TokenFile); err != nil {
+			return nil, err
+		}
+	}
+	return &credentials{profile: *profile, token: token, readAt: time.Now(), config: config}, nil
+}
+
+// tokenAt returns the token for a call that starts now, or "" if there is none.
+func (c *credentials) tokenAt(now time.Time) string {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if c.profile.TokenFile != "" && now.Sub(c.readAt) > tokenAgeMax {
+		c.readAt = now
+		if token, err := readToken(c.profile.TokenFile); err == nil {
+			c.token = token
+		}
+	}
+	return c.token
+}
+
+// tls rereads the certificates and returns the configuration for a new connection.
+func (c *credentials) tls(host, protocol string) *tls.Config {
+	config, err := c.profile.tls()
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if err == nil {
+		c.config = config
+	}
+	config = c.config.Clone()
+	config.ServerName, config.NextProtos = host, []string{protocol}
+	return config
+}
+
+// observe notes how a call has ended; failure is nil after a success.
+func (c *credentials) observe(failure *Error) {
+	// A token that is revoked during a call has the same reason as one that was never valid.
+	if failure == nil || (failure.Reason != "" && failure.Code != connect.CodeUnauthenticated) ||
+		strings.Contains(failure.Message, "during this call") {
+		c.wasAccepted.Store(true)
+	}
+}
+
+// hasCertificateFile reports whether a new connection may present another certificate.
+func (c *credentials) hasCertificateFile() bool {
+	return c.profile.ClientCertificate != "" && !inline(c.profile.ClientCertificate)
+}
+
+// awaitsRenewal reports whether a failure is about credentials whose file may yet be renewed, and warns if
+// so. A token that was never accepted is more likely wrong than late.
+func (c *credentials) awaitsRenewal(failure *Error) bool {
+	isRenewable := c.hasCertificateFile() && isClientCertificateError(failure.cause)
+	if failure.Code == connect.CodeUnauthenticated {
+		isRenewable = (c.profile.TokenFile != "" || (c.profile.Token == "" && c.hasCertificateFile())) &&
+			(c.wasAccepted.Load() || c.openStreams.Load() > 0)
+	}
+	if !isRenewable {
+		return false
+	}
+	c.mutex.Lock()
+	isDue := time.Since(c.warnedAt) >= renewalWarningInterval
+	if c.readAt = (time.Time{}); isDue {
+		c.warnedAt = time.Now()
+	}
+	c.mutex.Unlock()
+	if isDue {
+		slog.Warn("bbq: the server rejects the credentials; retrying until their file is renewed",
+			"error", failure)
+	}
+	return true
+}
+
+func readToken(path string) (string, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return "", fmt.Errorf("cannot read the token file: %w", err)
+	}
+	token := strings.TrimSpace(string(text))
+	if !isToken(token) {
+		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
+	}
+	return token, nil
+}
+
+func isToken(text string) bool {
+	return text != "" && !strings.ContainsFunc(text, func(r rune) bool { return r < '!' || r > '~' })
+}
