@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
 import selectors
 import socket
 from collections.abc import Callable, Coroutine
@@ -143,6 +144,7 @@ def simulated(test: Callable[[Network], Coroutine[Any, Any, None]]) -> Callable[
         with (
             mock.patch.multiple(_dial, Http2=fake(Http2), Http3=fake(Http3)),
             mock.patch.object(_dial, "_getaddrinfo", network.getaddrinfo),
+            mock.patch.object(random, "uniform", random.Random(1).uniform),
             asyncio.Runner(loop_factory=VirtualLoop) as runner,
         ):
             errors: list[object] = []

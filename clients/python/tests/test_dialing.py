@@ -6,7 +6,7 @@ import asyncio
 from itertools import pairwise
 
 import pytest
-from bbq_client import AsyncClient, CertificateError, ConnectFailed, Profile
+from bbq_client import AsyncClient, CertificateError, ConnectFailed, Profile, proto
 from bbq_client._channel import Channel
 from bbq_client._connection import CONNECT_TIMEOUT
 from bbq_client._dial import HEAD_START
@@ -63,6 +63,16 @@ async def test_a_cancelled_caller_does_not_cancel_the_shared_round(network: Netw
     await asyncio.sleep(network.round_trip / 2)
     impatient.cancel()
     assert [await patient] == network.attempts
+
+
+@simulated
+async def test_calls_that_waited_for_a_connection_are_sent_in_order(network: Network) -> None:
+    client, receipts = AsyncClient(Profile(f"https://{ONE}")), [str(number) for number in range(50)]
+    calls = asyncio.gather(*(client.ack("q", [receipt]) for receipt in receipts), return_exceptions=True)
+    await asyncio.sleep(1)
+    sent = [proto.AckRequest.FromString(body).receipts[0] for _, body in network.attempts[0].requests]
+    assert sent == receipts
+    await calls
 
 
 @simulated

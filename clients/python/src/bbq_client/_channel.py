@@ -50,7 +50,8 @@ class Channel:
         self._current: Connection | None = None
         # Also those that are draining or abandoned.
         self._connections: set[Connection] = set()
-        self._waiters: set[asyncio.Future[Connection]] = set()
+        # An ordered set, so that calls are sent in the order in which they were made.
+        self._waiters: dict[asyncio.Future[Connection], None] = {}
         self._rounds: set[asyncio.Task[Connection]] = set()
         self._round_timer: asyncio.TimerHandle | None = None
         self._next_round_at = 0.0
@@ -74,12 +75,12 @@ class Channel:
         if self.closed:
             raise Closed("the client is closed", unprocessed=True)
         waiter: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-        self._waiters.add(waiter)
+        self._waiters[waiter] = None
         try:
             self._keep_dialing()
             return await waiter
         finally:
-            self._waiters.discard(waiter)
+            self._waiters.pop(waiter, None)
 
     def fail_over(self, connection: Connection) -> None:
         """Reports a node or proxy that cannot serve calls. The next call goes to another, if there is one."""
@@ -163,7 +164,7 @@ class Channel:
         if (now := loop.time()) >= self._next_round_at:
             self._outage_since = self._outage_since or now
             interval = ROUND_INTERVAL if now < self._outage_since + LONG_OUTAGE else LATE_ROUND_INTERVAL
-            self._next_round_at = now + interval * random.uniform(0.7, 0.95)
+            self._next_round_at = now + interval * random.uniform(0.7, 0.85)
             addresses = self._addresses()
             first = addresses.index(self._last_used) + 1 if self._last_used in addresses else 0
             nodes = self._nodes[first:] + self._nodes[:first]
@@ -211,8 +212,9 @@ class Channel:
         self._wake(self._current or new)
 
     def _wake(self, outcome: Connection | BaseException) -> None:
-        while self._waiters:
-            if (waiter := self._waiters.pop()).done():
+        waiters, self._waiters = self._waiters, {}
+        for waiter in waiters:
+            if waiter.done():
                 continue
             if isinstance(outcome, BaseException):
                 waiter.set_exception(outcome)
