@@ -47,16 +47,17 @@ func (s span) setMessageID(sequence uint64) {
 
 func (s span) end(err error) {
 	if err != nil && s.IsRecording() {
-		s.SetAttributes(attribute.String("error.type", errorType(err)))
-		s.SetStatus(codes.Error, err.Error())
+		s.setError(errorType(err), err.Error())
 	}
 	s.End()
 }
 
+func (s span) setError(errorType, message string) {
+	s.SetAttributes(attribute.String("error.type", errorType))
+	s.SetStatus(codes.Error, message)
+}
+
 func errorType(err error) string {
-	if report, ok := err.(*report); ok {
-		return report.spanType
-	}
 	if own, ok := errors.AsType[*Error](err); ok {
 		if own.Reason != "" {
 			return own.Reason

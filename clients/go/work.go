@@ -123,14 +123,13 @@ func (w *worker) process(job *Delivery, freeSlot func()) {
 		cancel(cause)
 		freeSlot()
 	})
+	var failure *report
 	if err := w.handler(ctx, job); err != nil {
-		failure := newReport(err)
-		span.end(failure)
-		w.settle(ctx, job, failure)
-	} else {
-		span.end(nil)
-		w.settle(ctx, job, nil)
+		failure = newReport(err)
+		span.setError(failure.spanType, failure.message)
 	}
+	span.End()
+	w.settle(ctx, job, failure)
 }
 
 // settle reports a handler's result to the server, and waits for the response.
