@@ -3,6 +3,7 @@
 import { parseArgs } from "node:util";
 
 import { Client, findProfile } from "../src/index.js";
+import { APPLICATION_SCENARIOS } from "./application.js";
 import { writeLine } from "./harness.js";
 import { SCENARIOS, WORKERS } from "./scenarios.js";
 
@@ -13,12 +14,12 @@ const { values } = parseArgs({
 try {
   if (!["h2", "auto"].includes(values.transport))
     throw new Error(`this client does not speak ${values.transport}`);
-  const scenario = WORKERS[values.scenario] ?? SCENARIOS[values.scenario];
+  const scenario = { ...WORKERS, ...SCENARIOS, ...APPLICATION_SCENARIOS }[values.scenario];
   if (scenario === undefined) throw new Error(`there is no scenario ${values.scenario}`);
   const client = Client.connectLazily({ ...findProfile(), transport: "http2" });
   const { queue, messages, subscriptions } = values;
-  await scenario({ client, queue, messages: Number(messages), subscriptions: Number(subscriptions) });
-  await client.close();
+  const task = { client, queue, messages: Number(messages), subscriptions: Number(subscriptions) };
+  await scenario(task).finally(() => client.close());
   if (!(values.scenario in WORKERS)) writeLine({ result: "passed" });
   process.stdin.destroy();
 } catch (error) {

@@ -6,6 +6,7 @@ import { create, type DescField, type JsonObject, type MessageInitShape, toJson 
 import { type CallOptions, type Client, createClient, makeAnyClient } from "@connectrpc/connect";
 
 import type { Connection } from "./connection.js";
+import { Deadline, type Timeout } from "./deadline.js";
 import { BbqError, rootMessage, invalidArgument } from "./error.js";
 import { AdminService, type WatchStatsResponse } from "./gen/bbq/v1/admin_service_pb.js";
 import {
@@ -23,11 +24,11 @@ import { isRecord } from "./validation.js";
 export type AdminClient = Client<typeof AdminService>;
 
 /** Creates the AdminService client for a connection. Its streams have no deadline. */
-export function adminClient(connection: Connection, deadlineMs: number): AdminClient {
+export function adminClient(connection: Connection, timeout: Timeout): AdminClient {
   const generated = createClient(AdminService, connection.transport);
   const calls = makeAnyClient(AdminService, (method) => {
     if (method.methodKind === "unary")
-      return (request: never) => connection.unary(method, request, { deadlineMs });
+      return (request: never) => connection.unary(method, request, { deadline: new Deadline(timeout) });
     const stream = generated[method.localName as "watchStats"];
     const responses = (request: never, options?: CallOptions) =>
       connection.runStream((signal) => stream(request, { ...options, signal }), options?.signal);

@@ -5,23 +5,25 @@
 
 import { type AdminClient, adminClient, ensureQueue, type QueueSettings } from "./admin.js";
 import { Connection } from "./connection.js";
+import { Deadline } from "./deadline.js";
 import { Delivery } from "./delivery.js";
 import type { ReceiptFailure } from "./error.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import type { Handler } from "./handlers.js";
 import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { findProfile, type Profile } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { Settler } from "./settler.js";
 import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
-import { type SubscribeOptions, Subscription } from "./subscription.js";
+import { defaultConsumerName, type SubscribeOptions, Subscription } from "./subscription.js";
 import { duration, waitUpTo } from "./time.js";
 import * as tracing from "./tracing.js";
 import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
-import { type Handler, work, type WorkOptions } from "./worker.js";
+import { work, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
 
-/** The default deadline of a call, including retries. */
+/** How long a call may go without progress by default, including retries. */
 export const DEADLINE_MS = 30_000;
 /** How long `close` waits for publishers, whose pending messages would otherwise be lost. */
 const PUBLISHER_FLUSH_TIMEOUT_MS = 10_000;
@@ -36,7 +38,7 @@ export interface ReceiveOptions {
   waitMs?: number;
   /** The lease duration: 1 s to 12 h. Default: the queue's setting. */
   leaseDurationMs?: number;
-  /** The name that `bbq leases` shows, at most 128 bytes. */
+  /** The name that `bbq leases` shows, at most 128 bytes. Default: `PROGRAM@HOST:PID`. */
   consumerName?: string;
 }
 
@@ -46,6 +48,12 @@ export interface Binding {
   pattern?: string;
   /** Attributes that a message must have, with these values. */
   attributes?: Record<string, string>;
+}
+
+/** A topic and its bindings. */
+export interface Topic {
+  name: string;
+  bindings: (Required<Binding> & { queue: string })[];
 }
 
 const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
@@ -66,8 +74,9 @@ class Shared {
 /**
  * A client of one server or cluster. Create it with `Client.connect()`.
  *
- * A call that fails with a transient error is retried with backoff and jitter until its deadline: 30 s, or
- * the value of `withDeadline`. The server deduplicates retried publishes. A failed call throws a `BbqError`.
+ * A call that fails with a transient error is retried with backoff and jitter until its deadline: 30 s
+ * without progress, or the value of `withDeadline`. The server deduplicates retried publishes. A failed call
+ * throws a `BbqError`.
  */
 export class Client implements AsyncDisposable {
   #admin: AdminClient | undefined;
@@ -88,14 +97,19 @@ export class Client implements AsyncDisposable {
   static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
     checkShape("the connect options", options, { waitMs: "a number" });
     const client = Client.connectLazily(profile);
-    await client.waitUntilConnected(options.waitMs);
+    try {
+      await client.waitUntilConnected(options.waitMs);
+    } catch (error) {
+      client.stub.connection.close();
+      throw error;
+    }
     return client;
   }
 
   /** Like `connect`, but returns immediately and connects on the first call. */
   static connectLazily(profile: Profile | string = findProfile()): Client {
     const connection = new Connection(typeof profile === "string" ? { url: profile } : profile);
-    return new Client(new QueueStub(connection, DEADLINE_MS), new Shared());
+    return new Client(new QueueStub(connection, { ms: DEADLINE_MS, limits: "stall" }), new Shared());
   }
 
   /** Connects now, unless it is connected. Waits up to `waitMs` (default 30 s), then throws UNAVAILABLE. */
@@ -103,7 +117,7 @@ export class Client implements AsyncDisposable {
     return this.stub.connection.connectWithRetries(waitMs);
   }
 
-  /** Returns a client that shares this connection and has another deadline for its calls. */
+  /** Returns a client that shares this connection and whose calls end after `deadlineMs` at the latest. */
   withDeadline(deadlineMs: number): Client {
     return new Client(this.stub.withDeadline(deadlineMs), this.shared);
   }
@@ -115,7 +129,7 @@ export class Client implements AsyncDisposable {
 
   /** All calls of AdminService, as generated. Their types are in `bbq-client/proto`. */
   get admin(): AdminClient {
-    this.#admin ??= adminClient(this.stub.connection, this.stub.deadlineMs);
+    this.#admin ??= adminClient(this.stub.connection, this.stub.timeout);
     return this.#admin;
   }
 
@@ -133,7 +147,7 @@ export class Client implements AsyncDisposable {
     };
     const publisher =
       this.#coalescers.get(key) ?? new Publisher(this.stub, active, to, { callsInFlight: Infinity });
-    return publisher.publish(message);
+    return publisher.publishAwaited(message);
   }
 
   /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */
@@ -142,6 +156,18 @@ export class Client implements AsyncDisposable {
     const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
     return span.endWith(span.run(() => this.stub.publish(to, wires)));
+  }
+
+  /** Publishes one message to a topic. The result's `routed` lists the queues that got it; maybe none. */
+  async publishToTopic(topic: string, routingKey: string, message: Publishable): Promise<Published> {
+    checkArgumentCount(arguments, 3);
+    return this.publish({ topic, routingKey }, message);
+  }
+
+  /** Publishes to a topic atomically, like `publishAll`. */
+  async publishAllToTopic(topic: string, routingKey: string, messages: Publishable[]): Promise<Published[]> {
+    checkArgumentCount(arguments, 3);
+    return this.publishAll({ topic, routingKey }, messages);
   }
 
   /** Creates a publisher that batches automatically. */
@@ -169,13 +195,14 @@ export class Client implements AsyncDisposable {
   /** Long-polls for messages, and may return none. Their leases are not extended automatically. */
   async receive(queue: string, options: ReceiveOptions = {}): Promise<Delivery[]> {
     checkShape("the receive options", options, RECEIVE_OPTIONS);
-    const { maxMessages = 1, waitMs = 0, consumerName = "", leaseDurationMs } = options;
+    const { maxMessages = 1, waitMs = 0, consumerName = defaultConsumerName(), leaseDurationMs } = options;
     const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
     const request = { queue, maxMessages, wait: duration(waitMs), consumerName, ...lease };
     const span = tracing.receive(queue);
     const receive = async () => {
-      const { connection, deadlineMs } = this.stub;
-      const response = await connection.unary(method.receive, request, { deadlineMs: deadlineMs + waitMs });
+      const { connection, timeout } = this.stub;
+      const deadline = new Deadline({ ...timeout, ms: timeout.ms + waitMs });
+      const response = await connection.unary(method.receive, request, { deadline });
       const settler = this.#settler(queue);
       const deliveries = response.deliveries.map((delivery) => new Delivery(delivery, settler));
       span.recordDeliveries(deliveries);
@@ -215,6 +242,26 @@ export class Client implements AsyncDisposable {
   /** Creates a topic unless it exists. */
   async createTopic(name: string): Promise<void> {
     await this.admin.createTopic({ name });
+  }
+
+  /** Deletes a topic and its bindings. Throws NOT_FOUND if it does not exist. */
+  async deleteTopic(name: string): Promise<void> {
+    await this.admin.deleteTopic({ name });
+  }
+
+  /** All topics that the caller may see, ordered by name. */
+  async listTopics(): Promise<Topic[]> {
+    const topics: Topic[] = [];
+    let pageToken = "";
+    do {
+      const page = await this.admin.listTopics({ pageToken });
+      for (const { name, bindings } of page.topics) {
+        const plain = bindings.map(({ queue, pattern, attributes }) => ({ queue, pattern, attributes }));
+        topics.push({ name, bindings: plain });
+      }
+      pageToken = page.nextPageToken;
+    } while (pageToken !== "");
+    return topics;
   }
 
   /** Binds a queue to a topic. Without `binding`, the queue gets all of the topic's messages. */

@@ -17,8 +17,12 @@ import {
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
 import type { Interceptor, Transport } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { parseAddresses } from "./address.js";
+import { Credentials } from "./credentials.js";
+import { Deadline, type Progress } from "./deadline.js";
 import {
   BbqError,
   closed,
@@ -27,22 +31,23 @@ import {
   invalidArgument,
   deadlineBeforeSend,
 } from "./error.js";
+import { HANDSHAKE_TIMEOUT_MS, type Http2Connection } from "./http2.js";
 import { Nodes } from "./nodes.js";
-import { type Profile, tokenSource } from "./profile.js";
-import { Backoff } from "./time.js";
+import { checkProfile, type Profile } from "./profile.js";
+import { Backoff, TIMER_MAX_MS } from "./time.js";
 import { injectHeaders } from "./tracing.js";
 import { RESPONSE_MAX, UnaryCall } from "./unary.js";
 
 /** How long a call may be retried. */
 export interface CallLimits {
-  /** The time for all attempts together. */
-  deadlineMs: number;
+  /** For all attempts together. */
+  deadline: Deadline;
   /** How long the server deduplicates retries. Without it, the method's `idempotency_level` decides. */
   retryWindowMs?: number;
 }
 
-/** The longest delay that `setTimeout` supports. */
-const TIMER_MAX_MS = 2 ** 31 - 1;
+/** `grpc-timeout` has at most eight digits. */
+const GRPC_TIMEOUT_MAX = 99_999_999;
 
 /** A client's connection to a server or cluster. It reconnects on demand. */
 export class Connection {
@@ -50,17 +55,21 @@ export class Connection {
   /** Used for streams only; see unary.ts. */
   readonly transport: Transport;
   readonly #nodes: Nodes;
+  readonly #credentials: Credentials;
   readonly #closing = new AbortController();
-  /** Ends each running `#withTimeout`. A listener on `#closing` per call would be much slower. */
+  /** Ends each running `#within`. A listener on `#closing` per call would be much slower. */
   readonly #waits = new Set<() => void>();
-  readonly #token: () => string | undefined;
 
   constructor(profile: Profile) {
+    const addresses = parseAddresses(profile.url);
+    checkProfile(profile);
     this.url = profile.url;
-    this.#nodes = new Nodes(profile);
-    this.#token = tokenSource(profile);
+    // Every call that pauses before a retry listens to it.
+    setMaxListeners(Infinity, this.#closing.signal);
+    this.#credentials = new Credentials({ ...profile });
+    this.#nodes = new Nodes(addresses, this.#credentials);
     const authorize: Interceptor = (next) => (request) => {
-      const token = this.#token();
+      const token = this.#credentials.token();
       if (token !== undefined) request.header.set("authorization", `Bearer ${token}`);
       return next(request);
     };
@@ -74,107 +83,118 @@ export class Connection {
     });
   }
 
-  /** Connects if necessary, waiting up to `timeoutMs`. Concurrent callers share one attempt. */
-  async connect(timeoutMs = TIMER_MAX_MS): Promise<void> {
-    const failed = await this.#withTimeout(this.#nodes.connect(), timeoutMs);
-    this.#checkOpen();
-    if (failed === "timeout") throw deadlineBeforeSend(`no connection to ${this.url}`);
-    if (failed !== undefined) throw failed;
+  /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
+  async connectWithRetries(waitMs: number): Promise<void> {
+    const end = performance.now() + waitMs;
+    // The last attempt may run to its end, so that its error is known.
+    const deadline = new Deadline({ ms: waitMs + 2 * HANDSHAKE_TIMEOUT_MS, limits: "stall" });
+    await this.#connect(deadline, (error) => error.transient && performance.now() < end);
   }
 
-  /** Waits for `work`, until `ms` have passed or the connection is closed. */
-  #withTimeout<T>(work: Promise<T>, ms: number): Promise<T | "timeout"> {
+  /** Returns the connection, and waits for one if necessary. Throws the latest failure when it gives up. */
+  async #connect(deadline: Deadline, goOnAfter: (error: BbqError) => boolean): Promise<Http2Connection> {
+    let failure: BbqError | undefined;
+    for (;;) {
+      this.#checkOpen();
+      const { current } = this.#nodes;
+      if (current !== undefined) return current;
+      let stopWaiting = () => {};
+      const connected = new Promise<"connected" | "failed">((resolve) => {
+        stopWaiting = this.#nodes.connect((error) => {
+          failure = error;
+          if (error !== undefined && goOnAfter(error)) return;
+          stopWaiting();
+          resolve(error === undefined ? "connected" : "failed");
+        });
+      });
+      const outcome = await this.#within(connected, deadline);
+      stopWaiting();
+      this.#checkOpen();
+      if (outcome !== "connected") throw failure ?? deadlineBeforeSend(`no connection to ${this.url}`);
+    }
+  }
+
+  /** Waits for `work`, until the deadline has passed or the connection is closed. */
+  #within<T>(work: Promise<T>, deadline: Deadline, progress?: Progress): Promise<T | "timeout"> {
     return new Promise((resolve, reject) => {
+      let timer: NodeJS.Timeout;
       const end = () => {
         clearTimeout(timer);
         this.#waits.delete(end);
         resolve("timeout");
       };
-      const timer = setTimeout(end, Math.ceil(ms));
+      const wait = (ms: number) => {
+        const onTimeout = () => {
+          const overtimeMs = ms > TIMER_MAX_MS ? deadline.leftMs : deadline.overtimeMs(progress);
+          if (overtimeMs > 0) wait(overtimeMs);
+          else end();
+        };
+        timer = setTimeout(onTimeout, Math.min(Math.ceil(ms), TIMER_MAX_MS));
+        if (deadline.mode === "background") timer.unref();
+      };
+      wait(deadline.leftMs);
       this.#waits.add(end);
       void work.then(resolve, reject).then(end);
       if (this.#closing.signal.aborted) end();
     });
   }
 
-  /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
-  async connectWithRetries(waitMs: number): Promise<void> {
-    const end = performance.now() + waitMs;
-    const backoff = new Backoff();
-    for (;;) {
-      try {
-        await this.connect();
-        return;
-      } catch (reason) {
-        const error = BbqError.from(reason);
-        const delay = backoff.delayWithin(end - performance.now(), error);
-        if (!error.transient || delay === undefined) throw error;
-        await this.#sleep(delay);
-      }
-    }
-  }
-
   /** Makes a unary call, with retries until its deadline where they are safe. */
   async unary<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
-    { deadlineMs, retryWindowMs }: CallLimits,
+    { deadline, retryWindowMs }: CallLimits,
   ): Promise<MessageShape<O>> {
-    const end = performance.now() + deadlineMs;
     const windowMs = retryWindowMs ?? (method.idempotency === Idempotency.IDEMPOTENCY_UNKNOWN ? 0 : Infinity);
     const backoff = new Backoff();
     // The start of the first failed attempt that may have been processed.
     let uncertainSince: number | undefined;
+    const isInWindow = (at: number) => uncertainSince === undefined || at - uncertainSince < windowMs;
     for (;;) {
-      const started = performance.now();
+      let started = performance.now();
       try {
-        this.#checkOpen();
-        await this.connect(Math.max(end - performance.now(), 0));
-        const left = Math.max(Math.ceil(end - performance.now()), 1);
-        return await this.#attempt(method, request, left);
+        const connection = await this.#connect(deadline, (error) => error.transient);
+        started = performance.now();
+        if (!isInWindow(started)) throw deadlineBeforeSend(`no connection to ${this.url}`);
+        return await this.#attempt(new UnaryCall(this.#nodes, connection, method), request, deadline);
       } catch (reason) {
         const error = this.#convertError(reason, method.input, request);
         if (!error.unprocessed) uncertainSince ??= started;
-        const delay = backoff.delayWithin(end - performance.now(), error);
-        if (
-          !error.transient ||
-          delay === undefined ||
-          (uncertainSince !== undefined && performance.now() + delay - uncertainSince >= windowMs)
-        ) {
+        const delay = backoff.delayWithin(deadline.leftMs, error);
+        if (!error.transient || delay === undefined || !isInWindow(performance.now() + delay)) {
           if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
           throw error.withOutcome(
             retryWindowMs === undefined ? "changed" : "stored",
             uncertainSince !== undefined,
           );
         }
-        await this.#sleep(delay);
+        const options = { signal: this.#closing.signal, ref: deadline.mode === "foreground" };
+        await sleep(delay, undefined, options).catch(() => {});
       }
     }
   }
 
   async #attempt<I extends DescMessage, O extends DescMessage>(
-    method: DescMethodUnary<I, O>,
+    call: UnaryCall<I, O>,
     request: MessageInitShape<I>,
-    timeoutMs: number,
+    deadline: Deadline,
   ): Promise<MessageShape<O>> {
-    const headers: Record<string, string> = { "grpc-timeout": `${timeoutMs}m` };
-    const token = this.#token();
+    const headers: Record<string, string> = {};
+    const leftMs = Math.max(Math.ceil(deadline.leftMs), 1);
+    if (deadline.isAbsolute && leftMs <= GRPC_TIMEOUT_MAX) headers["grpc-timeout"] = `${leftMs}m`;
+    const token = this.#credentials.token();
     if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
     injectHeaders(headers);
-    const call = new UnaryCall(this.#nodes, method);
     try {
-      const response = await this.#withTimeout(call.send(request, headers), timeoutMs);
+      const response = await this.#within(call.send(request, headers), deadline, call);
       if (response === "timeout") throw deadlineExceeded();
+      this.#credentials.accepted();
       return response;
     } catch (error) {
       call.cancel();
+      deadline.credit(call);
       throw error;
     }
-  }
-
-  /** Sleeps before a retry. Returns early when the connection is closed. */
-  async #sleep(delayMs: number): Promise<void> {
-    await sleep(delayMs, undefined, { signal: this.#closing.signal }).catch(() => {});
   }
 
   /** Opens a server stream within `deadlineMs`. The stream then runs until `signal` aborts. */
@@ -185,12 +205,12 @@ export class Connection {
     deadlineMs: number,
   ): Promise<AsyncIterable<MessageShape<O>>> {
     const timeout = new AbortController();
-    const timer = setTimeout(() => timeout.abort(deadlineExceeded()), deadlineMs);
+    const timer = setTimeout(() => timeout.abort(deadlineExceeded()), Math.min(deadlineMs, TIMER_MAX_MS));
     const combined = AbortSignal.any([signal, this.#closing.signal, timeout.signal]);
     try {
-      this.#checkOpen();
-      await this.connect(deadlineMs);
+      await this.#connect(new Deadline({ ms: deadlineMs, limits: "total" }), () => false);
       const response = await this.transport.stream(method, combined, undefined, undefined, only(request));
+      this.#credentials.accepted();
       return this.#convertErrors(response.message);
     } catch (reason) {
       const error = this.#convertError(reason, method.input, request);
@@ -212,8 +232,7 @@ export class Connection {
     start: (signal: AbortSignal) => AsyncIterable<T>,
     signal?: AbortSignal,
   ): AsyncIterable<T> {
-    this.#checkOpen();
-    await this.connect();
+    await this.connectWithRetries(0);
     const combined =
       signal === undefined ? this.#closing.signal : AbortSignal.any([signal, this.#closing.signal]);
     yield* this.#convertErrors(start(combined));
@@ -229,7 +248,9 @@ export class Connection {
 
   /** Converts a failure for the caller. With the request, it also detects one that cannot be encoded. */
   #convertError<I extends DescMessage>(reason: unknown, input?: I, request?: MessageInitShape<I>): BbqError {
-    const error = BbqError.from(reason);
+    const error = this.#credentials.review(BbqError.from(reason));
+    if (error.code === "UNAUTHENTICATED" && error.awaitsCredential && this.#credentials.isBoundToConnection)
+      this.#nodes.current?.retire();
     if (this.#closing.signal.aborted)
       return error.unprocessed ? closed("client", reason) : closedDuringCall(reason);
     // Connect reports an encoding error like a broken connection, so encode again to tell them apart.

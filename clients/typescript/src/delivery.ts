@@ -3,25 +3,22 @@
 // Invariant: a delivery is settled once. Later acks and nacks report the outcome of the first.
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
-import { inspect } from "node:util";
 
 import { type BbqError, ReceiptError } from "./error.js";
+import { stackTrace } from "./failure.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
+import { parseJson } from "./json.js";
 import { clampLease, type Leases } from "./leases.js";
-import { type Publishable, type Target, wireMessages } from "./message.js";
+import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import type { Settler } from "./settler.js";
-import { checkNack, type Nack } from "./stub.js";
+import { checkNack, type Nack, type QueueStub } from "./stub.js";
 import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
+import { Watched } from "./watched.js";
 
-/** The promise of an ack or nack. It knows whether anybody will see its failure. */
-class Settlement extends Promise<void> {
-  isAwaited = false;
-
-  override then<A, B>(resolved?: ((value: void) => A) | null, rejected?: ((error: any) => B) | null): any {
-    this.isAwaited = true;
-    return super.then(resolved, rejected);
-  }
+/** Where a delivery's settlement goes: to the server, or to a test's record. */
+export interface Settlements extends Pick<Settler, "queue" | "settle" | "track"> {
+  readonly stub: Pick<QueueStub, "extend" | "transact">;
 }
 
 /**
@@ -48,7 +45,7 @@ export class Delivery {
   readonly publishedAt: Date | undefined;
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
-  #settlement: Promise<void> | undefined;
+  #settlement: Watched<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
   /** @internal Whether a subscription has yielded it. */
@@ -59,7 +56,7 @@ export class Delivery {
   /** @internal */
   constructor(
     wire: WireDelivery,
-    private readonly settler: Settler,
+    private readonly settler: Settlements,
     private readonly leases?: Leases<Delivery>,
   ) {
     this.body = wire.message?.body ?? new Uint8Array();
@@ -83,6 +80,14 @@ export class Delivery {
   /** The body as UTF-8. */
   text(): string {
     return new TextDecoder().decode(this.body);
+  }
+
+  /**
+   * The body as JSON. `T` is not checked, unless you pass a `parse` that does: `job.json(Order.parse)`.
+   * Throws `Permanent` if the body is not JSON or `parse` throws, so a worker dead-letters the message.
+   */
+  json<T = unknown>(parse?: (value: unknown) => T): T {
+    return parseJson(this.body, parse);
   }
 
   /**
@@ -126,15 +131,38 @@ export class Delivery {
 
   /** Atomically acks this message and publishes others. Throws at once for an invalid message. See `ack`. */
   ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<void> {
+    checkArgumentCount(arguments, 2);
+    return this.#ackAndPublish(to, messages, () => {});
+  }
+
+  /**
+   * Like `ackAndPublish`, to a topic. Each result's `routed` lists the queues that got that message. There
+   * are no results if the delivery was already settled.
+   */
+  ackAndPublishToTopic(
+    topic: string,
+    routingKey: string,
+    messages: Publishable | Publishable[],
+  ): Promise<Published[]> {
+    checkArgumentCount(arguments, 3);
+    let results: Published[] = [];
+    const settled = this.#ackAndPublish({ topic, routingKey }, messages, (all) => (results = all));
+    return settled instanceof Watched ? settled.map(() => results) : settled.then(() => results);
+  }
+
+  #ackAndPublish(
+    to: Target,
+    messages: Publishable | Publishable[],
+    onResults: (results: Published[]) => void,
+  ): Promise<void> {
     const batch = Array.isArray(messages) ? messages : [messages];
     // A handler that does not await this call must fail too, or its job would be acked without a result.
-    checkArgumentCount(arguments, 2);
     wireMessages(to, batch);
     const publishes = [{ to, messages: batch }];
-    if (this.receipt === "") return this.settler.stub.transact({ publishes }).then(() => {});
-    const acks = [{ queue: this.queue, receipts: [this.receipt] }];
-    const commit = () => this.settler.stub.transact({ acks, publishes }).then(() => {});
-    return this.#settle("ack", () => this.settler.track(commit()));
+    const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
+    const commit = () =>
+      this.settler.stub.transact({ acks, publishes }).then(([results = []]) => void onResults(results));
+    return this.receipt === "" ? commit() : this.#settle("ack", () => this.settler.track(commit()));
   }
 
   /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
@@ -184,34 +212,23 @@ export class Delivery {
     if (this.#settlement !== undefined) return this.#settlement;
     const span = settle(operation, this);
     const outcome = span.endWith(begin(span));
-    const settlement = new Settlement((resolve, reject) => outcome.then(resolve, reject));
+    const settlement = Watched.of(outcome);
     // The lease is extended until the settlement succeeds or the receipt turns out to be stale.
     outcome.then(
       () => this.abandon(),
       (error: BbqError) => {
         if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.abandon();
         else this.#settlement = undefined;
-        if (!settlement.isAwaited) logFailure(error, this);
-        settlement.catch(() => {});
+        if (!settlement.isWatched) logFailure(error, this);
       },
     );
     return (this.#settlement = settlement);
   }
 }
 
-/** Writes one line to standard error. */
+/** Writes the failure to standard error, with its stack trace. */
 export function logFailure(error: unknown, { queue, sequence, attempt, cancelled }: Delivery): void {
-  let text = describe(error).replace(/\s+/g, " ");
+  let text = stackTrace(error);
   if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps running";
   console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${text}`);
-}
-
-/** Any thrown value as text. */
-export function describe(thrown: unknown): string {
-  try {
-    if (thrown instanceof Error || typeof thrown === "string") return String(thrown);
-    return inspect(thrown, { breakLength: Infinity });
-  } catch {
-    return "an unprintable value was thrown";
-  }
 }

@@ -65,6 +65,7 @@ export interface ErrorDetails {
   retryAfterMs?: number | undefined;
   unprocessed?: boolean | undefined;
   permanent?: boolean | undefined;
+  awaitsCredential?: boolean | undefined;
   cause?: unknown;
 }
 
@@ -80,6 +81,8 @@ export class BbqError extends Error {
   readonly unprocessed: boolean;
   /** @internal Whether a retry would fail in the same way, regardless of the code. */
   readonly permanent: boolean;
+  /** @internal Whether the server refused a credential whose file may yet be renewed. */
+  readonly awaitsCredential: boolean;
 
   constructor(code: ErrorCode, message: string, details: ErrorDetails = {}) {
     super(message, details.cause === undefined ? undefined : { cause: details.cause });
@@ -88,6 +91,7 @@ export class BbqError extends Error {
     this.retryAfterMs = details.retryAfterMs;
     this.unprocessed = details.unprocessed ?? false;
     this.permanent = details.permanent ?? false;
+    this.awaitsCredential = details.awaitsCredential ?? false;
   }
 
   /** Whether the same call may succeed later. */
@@ -97,6 +101,7 @@ export class BbqError extends Error {
 
   /** @internal Whether the client should retry automatically. */
   get transient(): boolean {
+    if (this.awaitsCredential) return true;
     return !this.permanent && (this.code === "UNAVAILABLE" || this.retryAfterMs !== undefined);
   }
 
@@ -118,14 +123,14 @@ export class BbqError extends Error {
       UNPROCESSED_CODES.has(this.code);
     const unprocessed = this.unprocessed && (coversAllAttempts || !uncertain);
     const effect = unprocessed ? `nothing was ${done}` : `it is not known whether anything was ${done}`;
-    const { code, reason, retryAfterMs, permanent, cause } = this;
-    return new BbqError(code, `${this.message}; ${effect}`, {
-      reason,
-      retryAfterMs,
-      unprocessed,
-      permanent,
-      cause,
-    });
+    return this.with({ unprocessed }, `${this.message}; ${effect}`);
+  }
+
+  /** @internal A copy with other details. */
+  with(changes: ErrorDetails, message = this.message): BbqError {
+    const { reason, retryAfterMs, unprocessed, permanent, awaitsCredential, cause } = this;
+    const details = { reason, retryAfterMs, unprocessed, permanent, awaitsCredential, cause };
+    return new BbqError(this.code, message, { ...details, ...changes });
   }
 
   /** Converts any thrown value, such as an error of the generated clients. */
@@ -155,10 +160,7 @@ export class BbqError extends Error {
     const broken = error.code !== Code.Canceled && error.cause !== undefined;
     if (reset || broken || message.includes("missing status")) {
       const detail = rootMessage(error.cause ?? message);
-      return new BbqError("UNAVAILABLE", `the connection was lost: ${detail}`, {
-        permanent: isCertificateFailure(detail),
-        cause: error,
-      });
+      return new BbqError("UNAVAILABLE", `the connection was lost: ${detail}`, { cause: error });
     }
     return new BbqError(code, message, { cause: error });
   }
@@ -214,18 +216,25 @@ export function leaseLost(reason?: ReceiptFailureReason): BbqError {
   return new BbqError("ABORTED", `the lease was lost: ${detail}`, { reason, permanent: true });
 }
 
+/** What a connection attempt failed over. */
+export type ConnectFailure = "network" | "server certificate" | "client certificate";
+
+/** The `reason` of an error if the server refused the client's certificate in the TLS handshake. */
+export const CLIENT_CERTIFICATE_REFUSED = "CLIENT_CERTIFICATE_REFUSED";
+
 /** A connection attempt failed. The message includes a remedy where one is known. */
-export function connectError(url: string, cause: unknown): BbqError {
+export function connectError(url: string, cause: unknown, failure: ConnectFailure): BbqError {
   const detail = rootMessage(cause);
   let hint = "";
   if (/ECONNREFUSED|ENOENT/.test(detail)) hint = "; is the server running? start it with `bbq serve`";
   if (detail.startsWith("no response")) hint = "; is the server running there?";
-  const permanent = isCertificateFailure(detail);
-  if (permanent)
+  if (failure === "server certificate")
     hint = "; the profile's `ca` did not sign the server's certificate, or it is for another host";
+  if (failure === "client certificate") hint = "; the server needs a valid `client_certificate`";
   return new BbqError("UNAVAILABLE", `cannot reach ${url}: ${detail}${hint}`, {
+    reason: failure === "client certificate" ? CLIENT_CERTIFICATE_REFUSED : undefined,
     unprocessed: true,
-    permanent,
+    permanent: failure !== "network",
     cause,
   });
 }
@@ -257,15 +266,11 @@ export function deadlineExceeded(cause?: unknown): BbqError {
   return new BbqError("DEADLINE_EXCEEDED", "no response before the deadline", { cause });
 }
 
-/** Whether the cause is a rejected certificate, of either side. Retrying does not help then. */
-function isCertificateFailure(detail: string): boolean {
-  return /certificate|altname/i.test(detail);
-}
-
 /** The message of the root cause, on one line. */
 export function rootMessage(error: unknown): string {
   let root = error;
-  while (root instanceof Error && root.cause instanceof Error) root = root.cause;
+  for (let depth = 0; depth < 16 && root instanceof Error && root.cause instanceof Error; depth++)
+    root = root.cause;
   const message = root instanceof Error ? root.message : String(root);
   return message.replace(/\s+/g, " ").trim();
 }

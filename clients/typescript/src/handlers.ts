@@ -1,4 +1,4 @@
-// Checks of handlers and their results, so that a worker never acks work that has not finished.
+// Running a handler and its middleware to the end, so that a worker never acks work that has not finished.
 //
 // A result is searched through arrays, sets, maps and plain objects. Promises are awaited, and their values
 // are searched in turn. Work that cannot be awaited is an error. Instances of other classes are data.
@@ -9,8 +9,23 @@ import { Socket } from "node:net";
 import { isErrored, isReadable, Readable } from "node:stream";
 import { types } from "node:util";
 
+import type { Delivery } from "./delivery.js";
 import { invalidArgument } from "./error.js";
+import { isError } from "./failure.js";
 import { isThenable } from "./validation.js";
+import { Watched } from "./watched.js";
+
+/** Processes a message. It is acked on return and nacked on a throw, unless it is settled or cancelled. */
+export type Handler = (job: Delivery) => unknown;
+
+/**
+ * Wraps a handler. `next` runs the inner middleware and the handler, and settles when their work has ended.
+ * The middleware's own end decides: it can catch an error, throw another, or skip the handler.
+ */
+export type Middleware = (job: Delivery, next: () => Promise<void>) => unknown;
+
+/** A handler that resolves when all of its work has succeeded, and otherwise rejects. */
+export type Run = (job: Delivery) => Promise<void>;
 
 /** A result counts as data if this many nested values hold no work. Its top level is searched in full. */
 const NESTED_VALUES_MAX = 10_000;
@@ -21,8 +36,46 @@ interface Entry {
   inObject: boolean;
 }
 
+/** Wraps `handler`; the first middleware is the outermost. Throws INVALID_ARGUMENT if one is unusable. */
+export function withMiddleware(handler: Handler, middleware: Middleware[] = []): Run {
+  checkHandler(handler);
+  return middleware.reduceRight<Run>(wrap, (job) => runToEnd(handler, job));
+}
+
+function wrap(inner: Run, middleware: Middleware): Run {
+  if (typeof middleware !== "function" || middleware.length > 2 || types.isGeneratorFunction(middleware))
+    throw invalidArgument("a middleware must be a function like async (job, next) => { await next(); }");
+  return async (job) => {
+    const calls: { result: Watched<void>; isRunning: boolean }[] = [];
+    const next = () => {
+      const result = Watched.of(inner(job).finally(() => (call.isRunning = false)));
+      const call = { result, isRunning: true };
+      calls.push(call);
+      return result;
+    };
+    await runToEnd(() => middleware(job, next), job);
+    // A middleware that has not seen the handler's end cannot have overruled it.
+    const unseen = calls.filter(({ result, isRunning }) => isRunning || !result.isWatched);
+    await Promise.all(unseen.map(({ result }) => result));
+  };
+}
+
+async function runToEnd(handler: Handler, job: Delivery): Promise<void> {
+  // A settlement that the handler started without awaiting is part of its work.
+  const earlier = job.settlement;
+  const result = await handler(job);
+  if (isError(result)) throw result;
+  // Read the settlement first, because a delivery forgets one that fails in the meantime.
+  const { settlement } = job;
+  if (result !== undefined) {
+    await search({ value: result, inObject: false }, new Set());
+    if (settlement !== earlier) await settlement;
+  }
+  if (job.settlement !== earlier) await job.settlement;
+}
+
 /** Throws INVALID_ARGUMENT if the end of a call to `handler` would not be the end of its work. */
-export function checkHandler(handler: unknown): void {
+function checkHandler(handler: unknown): void {
   if (typeof handler !== "function")
     throw invalidArgument("the handler must be a function; pass it without calling it");
   if (handler.length > 1)
@@ -31,12 +84,10 @@ export function checkHandler(handler: unknown): void {
     throw invalidArgument("the handler is a generator function, so a call would not run it; remove the `*`");
 }
 
-/** Waits for the work in a handler's result. Throws a TypeError if some of it cannot be awaited. */
-export function finish(result: unknown): Promise<void> {
-  return search({ value: result, inObject: false }, new Set());
-}
-
-/** Searches breadth first, skipping and extending `seen`. */
+/**
+ * Waits for the work in a handler's result. Throws a TypeError if some of it cannot be awaited. Searches
+ * breadth first, skipping and extending `seen`.
+ */
 async function search(root: Entry, seen: Set<unknown>): Promise<void> {
   const entries = [root];
   const pending: Promise<void>[] = [];
@@ -47,7 +98,10 @@ async function search(root: Entry, seen: Set<unknown>): Promise<void> {
     if (!isReference(value) || seen.has(value)) continue;
     if (isThenable(value)) {
       seen.add(value);
-      pending.push(Promise.resolve(value).then((resolved) => search({ value: resolved, inObject }, seen)));
+      const searched = Promise.resolve(value).then((resolved) => search({ value: resolved, inObject }, seen));
+      // If a later value throws when it is inspected, a rejection of this one must not end the process.
+      searched.catch(() => {});
+      pending.push(searched);
       continue;
     }
     unfinished ??= unfinishedKind(value, inObject);
@@ -59,7 +113,6 @@ async function search(root: Entry, seen: Set<unknown>): Promise<void> {
       if (isReference(item)) entries.push({ value: item, inObject: inObject || isPlain });
     }
   }
-  // Await before throwing, because a promise that rejects unobserved would end the process.
   await Promise.all(pending);
   if (unfinished !== undefined)
     throw new TypeError(`the handler returned ${unfinished}, which has not run to its end; finish it first`);

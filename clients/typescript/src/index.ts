@@ -3,7 +3,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export type { QueueSettings } from "./admin.js";
-export { type Binding, Client, DEADLINE_MS, type ReceiveOptions } from "./client.js";
+export { type Binding, Client, DEADLINE_MS, type ReceiveOptions, type Topic } from "./client.js";
 export type { Delivery } from "./delivery.js";
 export {
   BbqError,
@@ -12,9 +12,12 @@ export {
   type ReceiptFailure,
   type ReceiptFailureReason,
 } from "./error.js";
+export { Permanent, RetryAfter, Snooze } from "./failure.js";
+export type { Handler, Middleware } from "./handlers.js";
+export { json } from "./json.js";
 export type { Message, Publishable, Published, Target } from "./message.js";
 export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE } from "./profile.js";
 export type { Publisher, PublisherOptions } from "./publisher.js";
 export type { Nack, Transaction } from "./stub.js";
 export type { SubscribeOptions, Subscription } from "./subscription.js";
-export { type Handler, Permanent, RetryAfter, Snooze, type WorkOptions } from "./worker.js";
+export type { WorkOptions } from "./worker.js";

@@ -1,15 +1,15 @@
 // Connection profiles: the server's address and the client's credentials.
 //
-// This module finds and parses `client.toml`, and reloads the token and certificates when they are rotated.
+// This module finds a profile, from `client.toml` and the environment, and parses it.
 //
-// Invariant: an unusable file is an error at startup. Later, the client keeps the last valid content.
+// Invariant: an error names the file or variable at fault, and never quotes a token.
 
-import { createPrivateKey, X509Certificate } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
-import { createSecureContext, type SecureContext } from "node:tls";
 import { parse } from "smol-toml";
 
+import { parseAddresses } from "./address.js";
+import { checkToken, isPem, readCertificates, readToken } from "./credentials.js";
 import { BbqError, rootMessage } from "./error.js";
 
 /** The default profile path: the file that `bbq serve` writes into its data directory. */
@@ -67,8 +67,7 @@ export function loadProfile(path: string): Profile {
     const name = KEYS[key];
     if (name === undefined) throw invalid(`unknown key \`${key}\``);
     if (typeof value !== "string") throw invalid(`\`${key}\` must be a string`);
-    const isFile =
-      name !== "url" && name !== "token" && name !== "transport" && !value.includes("-----BEGIN");
+    const isFile = name !== "url" && name !== "token" && name !== "transport" && !isPem(value);
     profile[name] = isFile ? resolve(dirname(path), value) : value;
   }
   if (profile["url"] === undefined) throw invalid("`url` is missing");
@@ -91,11 +90,12 @@ export function findProfile(path?: string): Profile {
     throw new BbqError("PROFILE", "both BBQ_TOKEN and BBQ_TOKEN_FILE are set; unset one");
   const profile = baseProfile(path, url);
   if (url !== undefined) {
+    naming("BBQ_URL", () => parseAddresses(url));
     profile.url = url;
   }
   if (ca !== undefined) {
     profile.ca = resolve(ca);
-    naming("BBQ_CA_FILE", () => readCertificates({ url: profile.url, ca: resolve(ca) }));
+    naming("BBQ_CA_FILE", () => readCertificates({ ca: resolve(ca) }));
   }
   if (token !== undefined) {
     naming("BBQ_TOKEN", () => checkToken(token));
@@ -103,6 +103,7 @@ export function findProfile(path?: string): Profile {
     profile.token = token;
   }
   if (tokenFile !== undefined) {
+    naming("BBQ_TOKEN_FILE", () => readToken(tokenFile));
     delete profile.token;
     profile.tokenFile = resolve(tokenFile);
   }
@@ -124,7 +125,7 @@ function variable(name: string): string | undefined {
   return process.env[name]?.trim() || undefined;
 }
 
-/** Adds the variable's name to the error of `use`. */
+/** Adds the name of a variable or key to the error of `use`. */
 function naming<T>(name: string, use: () => T): T {
   try {
     return use();
@@ -133,86 +134,13 @@ function naming<T>(name: string, use: () => T): T {
   }
 }
 
-function checkToken(token: string): void {
-  if (/^[!-~]+$/.test(token)) return;
-  throw new BbqError("PROFILE", "the token is empty, or has characters other than printable ASCII");
-}
-
-/** Returns inline PEM, or reads it from the path in `value`. */
-function pem(value: string): string {
-  if (value.includes("-----BEGIN")) return value;
-  try {
-    return readFileSync(value, "utf8");
-  } catch (error) {
-    throw new BbqError(
-      "PROFILE",
-      `cannot read a certificate or key of the profile: ${(error as Error).message}`,
-    );
-  }
-}
-
-/** How long a token is cached before its file is read again. */
-const TOKEN_AGE_MAX_MS = 1_000;
-
-/** Returns a function that yields the current token. */
-export function tokenSource({ token, tokenFile }: Profile): () => string | undefined {
-  if (tokenFile === undefined) return () => token;
-  if (token !== undefined) throw new BbqError("PROFILE", TWO_TOKENS);
-  return cached(() => readToken(tokenFile), TOKEN_AGE_MAX_MS);
-}
-
-/** Yields the current certificates, for a new connection. */
-export type Certificates = () => SecureContext | undefined;
-
-export function certificateSource(profile: Profile): Certificates {
-  return /https:/i.test(profile.url) ? cached(() => readCertificates(profile), 0) : () => undefined;
-}
-
-/** Caches `read` for `ageMaxMs`. The first read may throw; after that a failure keeps the last value. */
-function cached<T>(read: () => T, ageMaxMs: number): () => T {
-  let value = read();
-  let readAt = performance.now();
-  return () => {
-    if (performance.now() - readAt < ageMaxMs) return value;
-    readAt = performance.now();
-    try {
-      value = read();
-    } catch {
-      // A rotation may be half done.
-    }
-    return value;
-  };
-}
-
-function readToken(path: string): string {
-  try {
-    const token = readFileSync(path, "utf8").trim();
-    if (!/^[!-~]+$/.test(token)) throw new Error("it is empty, or has characters other than printable ASCII");
-    return token;
-  } catch (error) {
-    throw new BbqError("PROFILE", `cannot use the token file ${path}: ${rootMessage(error)}`);
-  }
-}
-
-function readCertificates(profile: Profile): SecureContext {
-  const [ca, cert, key] = [profile.ca, profile.clientCertificate, profile.clientKey].map(
-    (value) => value && pem(value),
-  );
-  try {
-    // Node.js does not validate `ca`, and falls back to its built-in CAs if the file is empty.
-    if (ca !== undefined) new X509Certificate(ca);
-    if (
-      cert !== undefined &&
-      key !== undefined &&
-      !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))
-    ) {
-      throw new Error("`client_key` is not the key of `client_certificate`");
-    }
-    return createSecureContext({ ca, cert, key });
-  } catch (error) {
-    throw new BbqError(
-      "PROFILE",
-      `a certificate or key of the profile cannot be used: ${rootMessage(error)}`,
-    );
-  }
+/** Throws PROFILE unless this client can use the profile's settings together. */
+export function checkProfile(profile: Profile): void {
+  const invalid = (problem: string) => new BbqError("PROFILE", `the profile for ${profile.url}: ${problem}`);
+  if (profile.transport === "http3")
+    throw invalid('Node.js has no HTTP/3; use transport = "auto" or "http2"');
+  if ((profile.clientCertificate === undefined) !== (profile.clientKey === undefined))
+    throw invalid("it needs both `client_certificate` and `client_key`, or neither");
+  if (profile.token !== undefined && profile.tokenFile !== undefined) throw invalid(TWO_TOKENS);
+  if (profile.token) naming("`token`", () => checkToken(profile.token ?? ""));
 }

@@ -5,8 +5,11 @@
 // - With one call in flight, messages are stored in the order of `publish`.
 // - An invalid message fails alone: a rejected batch is bisected until that message is isolated.
 // - `close` returns only after every accepted message has been confirmed or has failed.
+// - A failure that neither a promise, `flush` nor `close` has shown to the application is reported at exit.
 
+import { Deadline } from "./deadline.js";
 import { BbqError, closed } from "./error.js";
+import { flushAdvanced, flushAtExit, flushed, forgetAtExit, reportAtExit } from "./exit.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
 import {
   checkMessage,
@@ -18,8 +21,10 @@ import {
   wireMessage,
 } from "./message.js";
 import type { QueueStub } from "./stub.js";
+import { TIMER_MAX_MS } from "./time.js";
 import { send, type Span, withContextOf } from "./tracing.js";
 import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
+import { Watched } from "./watched.js";
 
 /** Options of `Client.publisher`. */
 export interface PublisherOptions {
@@ -49,8 +54,15 @@ export interface ActiveSet {
 interface Entry {
   message: WireMessage;
   bytes: number;
+  interest: Interest;
   resolve: (published: Published) => void;
   reject: (error: BbqError) => void;
+}
+
+/** Whether the application awaits a message's promise, and how the message ended. */
+interface Interest {
+  isAwaited: boolean;
+  state: "pending" | "confirmed" | "failed";
 }
 
 /** Publishes to one queue or topic in batches. Create it with `Client.publisher`. */
@@ -64,6 +76,12 @@ export class Publisher implements AsyncDisposable {
   #lastError: BbqError | undefined;
   #closed: "publisher" | "client" | undefined;
   #waiters: (() => void)[] = [];
+  /** Failed messages that the application does not know about. */
+  #unseenFailures = 0;
+  /** Pending messages whose promises are awaited. */
+  #awaited = 0;
+  /** Keeps the process running while anybody waits. The calls don't, so that the exit can be noticed. */
+  #keepAlive: NodeJS.Timeout | undefined;
 
   /** @internal The publisher is in `active` while it has unconfirmed messages. */
   constructor(
@@ -82,11 +100,27 @@ export class Publisher implements AsyncDisposable {
 
   /** Enqueues a message and resolves when it is confirmed. Applies no backpressure; for that, use `send`. */
   publish(message: Publishable): Promise<Published> {
+    const interest: Interest = { isAwaited: false, state: "pending" };
+    return Watched.of(this.#enqueue(message, interest, arguments), () => {
+      interest.isAwaited = true;
+      if (interest.state === "pending") this.#awaited += 1;
+      if (interest.state === "failed") this.#unseenFailures = Math.max(this.#unseenFailures - 1, 0);
+      this.#updateProcess();
+    });
+  }
+
+  /** @internal Like `publish`, for a caller that awaits the result. */
+  publishAwaited(message: Publishable): Promise<Published> {
+    this.#awaited += 1;
+    return this.#enqueue(message, { isAwaited: true, state: "pending" });
+  }
+
+  #enqueue(message: Publishable, interest: Interest, args?: IArguments): Promise<Published> {
     let entry: Pick<Entry, "message" | "bytes">;
     let span: Span | undefined;
     try {
       this.#checkOpen();
-      checkArgumentCount(arguments, 1);
+      if (args !== undefined) checkArgumentCount(args, 1);
       const wire = wireMessage(message);
       span = send(this.to, [wire], false);
       entry = { message: wire, bytes: encodedBytes(wire) };
@@ -94,16 +128,18 @@ export class Publisher implements AsyncDisposable {
       const error = BbqError.from(reason);
       this.#firstError ??= error;
       span?.end(error);
-      return markHandled(Promise.reject<Published>(error));
+      this.#finish(interest, "failed");
+      this.#updateProcess();
+      return Promise.reject(error);
     }
     const published = new Promise<Published>((resolve, reject) => {
-      this.#waiting.push({ ...entry, resolve, reject });
+      this.#waiting.push({ ...entry, interest, resolve, reject });
     });
     this.#unconfirmed += 1;
-    this.active.add(this);
+    this.#updateProcess();
     // Deferred, so that the publishes of one tick share the first call.
     queueMicrotask(() => this.#start());
-    return markHandled(span.endWith(published, ({ sequence }) => sequence));
+    return span.endWith(published, ({ sequence }) => sequence);
   }
 
   /**
@@ -113,7 +149,7 @@ export class Publisher implements AsyncDisposable {
   async send(message: Publishable): Promise<void> {
     this.#checkOpen();
     checkArgumentCount(arguments, 1);
-    void this.publish(checkMessage(message));
+    this.#enqueue(checkMessage(message), { isAwaited: false, state: "pending" }).catch(() => {});
     while (this.#unconfirmed >= this.#options.unconfirmedMax) await this.#nextCompletion();
   }
 
@@ -122,6 +158,8 @@ export class Publisher implements AsyncDisposable {
     while (this.#unconfirmed > 0) await this.#nextCompletion();
     const failed = this.#firstError;
     this.#firstError = undefined;
+    this.#unseenFailures = 0;
+    this.#updateProcess();
     if (failed !== undefined) throw failed;
   }
 
@@ -140,9 +178,43 @@ export class Publisher implements AsyncDisposable {
    */
   async drain(): Promise<BbqError | undefined> {
     this.#closed ??= "client";
-    const before = this.#lastError;
+    const [before, unseenBefore] = [this.#lastError, this.#unseenFailures];
     while (this.#unconfirmed > 0) await this.#nextCompletion();
+    this.#unseenFailures = Math.min(this.#unseenFailures, unseenBefore);
+    this.#updateProcess();
     return this.#lastError === before ? undefined : this.#lastError;
+  }
+
+  /** @internal */
+  describeLoss(): string {
+    const target = typeof this.to === "string" ? this.to : `the topic ${this.to.topic}`;
+    const error = this.#unseenFailures > 0 ? ` (${(this.#lastError ?? this.#firstError)?.message})` : "";
+    const count = this.#unconfirmed + this.#unseenFailures;
+    return `${count} messages for ${target} may not be stored${error}; await close() before exiting`;
+  }
+
+  #finish(interest: Interest, state: "confirmed" | "failed"): void {
+    interest.state = state;
+    if (interest.isAwaited) this.#awaited -= 1;
+    else if (state === "failed") this.#unseenFailures += 1;
+  }
+
+  /** Tells the client and the process what is left to wait for, and to report. */
+  #updateProcess(): void {
+    if (this.#unconfirmed > 0) {
+      this.active.add(this);
+      flushAtExit(this);
+    } else {
+      this.active.delete(this);
+      flushed(this);
+      if (this.#unseenFailures > 0) reportAtExit(this);
+      else forgetAtExit(this);
+    }
+    if (this.#awaited + this.#waiters.length > 0) this.#keepAlive ??= setInterval(() => {}, TIMER_MAX_MS);
+    else {
+      clearInterval(this.#keepAlive);
+      this.#keepAlive = undefined;
+    }
   }
 
   #checkOpen(): void {
@@ -174,13 +246,17 @@ export class Publisher implements AsyncDisposable {
   /**
    * Publishes a batch, bisecting it if one message may have caused a rejection. The halves share a deadline.
    */
-  async #call(batch: Entry[], started = performance.now()): Promise<void> {
+  async #call(batch: Entry[], deadline = new Deadline(this.stub.timeout, "background")): Promise<void> {
     try {
       const messages = batch.map((entry) => entry.message);
       const published = await withContextOf(messages[0]!, () =>
-        this.stub.publish(this.to, messages, started),
+        this.stub.publish(this.to, messages, deadline),
       );
-      batch.forEach((entry, index) => entry.resolve(published[index]!));
+      for (const [index, entry] of batch.entries()) {
+        this.#finish(entry.interest, "confirmed");
+        entry.resolve(published[index]!);
+      }
+      flushAdvanced();
     } catch (reason) {
       const error = BbqError.from(reason);
       // The messages of `Client.publish` are independent, so a nearly full queue should take those that fit.
@@ -188,27 +264,27 @@ export class Publisher implements AsyncDisposable {
       if ((error.mayBePerMessage || (isShared && error.reason === "QUEUE_FULL")) && batch.length > 1) {
         // A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
         const half = batch.length >> 1;
-        await this.#call(batch.slice(0, half), started);
-        return this.#call(batch.slice(half), started);
+        await this.#call(batch.slice(0, half), deadline);
+        return this.#call(batch.slice(half), deadline);
       }
       this.#firstError ??= error;
       this.#lastError = error;
-      for (const entry of batch) entry.reject(error);
+      for (const entry of batch) {
+        this.#finish(entry.interest, "failed");
+        entry.reject(error);
+      }
     }
     this.#unconfirmed -= batch.length;
-    if (this.#unconfirmed === 0) this.active.delete(this);
     const waiters = this.#waiters;
     this.#waiters = [];
+    this.#updateProcess();
     for (const resolve of waiters) resolve();
   }
 
   #nextCompletion(): Promise<void> {
-    return new Promise((resolve) => this.#waiters.push(resolve));
+    return new Promise((resolve) => {
+      this.#waiters.push(resolve);
+      this.#updateProcess();
+    });
   }
-}
-
-/** Prevents an unhandled rejection. Callers that await the promise still see the error, as does `flush`. */
-function markHandled<T>(promise: Promise<T>): Promise<T> {
-  promise.catch(() => {});
-  return promise;
 }

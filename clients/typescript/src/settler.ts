@@ -3,6 +3,7 @@
 // Invariant: `flush` returns only after every earlier settlement has completed.
 
 import { ReceiptError } from "./error.js";
+import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
 import type { Nack, QueueStub } from "./stub.js";
 import type { Span } from "./tracing.js";
 
@@ -19,7 +20,7 @@ interface Group {
   span: Span | undefined;
 }
 
-export class Settler {
+export class Settler implements Unfinished {
   readonly #pending = new Set<Promise<void>>();
   #next = new Map<string | undefined, Group>();
   #running = false;
@@ -48,10 +49,13 @@ export class Settler {
   track(settled: Promise<void>): Promise<void> {
     this.#pending.add(settled);
     this.active.add(this);
+    reportAtExit(this);
     // This also marks a rejection as handled, for callers that do not await the promise.
     const done = () => {
       this.#pending.delete(settled);
-      if (this.#pending.size === 0) this.active.delete(this);
+      if (this.#pending.size > 0) return;
+      this.active.delete(this);
+      forgetAtExit(this);
     };
     settled.then(done, done);
     return settled;
@@ -60,6 +64,11 @@ export class Settler {
   /** Waits for all pending settlements. */
   async flush(): Promise<void> {
     await Promise.allSettled(this.#pending);
+  }
+
+  describeLoss(): string {
+    const pending = `${this.#pending.size} acks or nacks for ${this.queue} are unconfirmed`;
+    return `${pending}, so their messages may be redelivered; await client.close() first`;
   }
 
   async #run(): Promise<void> {

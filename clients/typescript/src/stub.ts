@@ -6,6 +6,7 @@
 import { randomBytes } from "node:crypto";
 
 import type { Connection } from "./connection.js";
+import { Deadline, type Timeout } from "./deadline.js";
 import { BbqError, type ReceiptFailure, type ReceiptFailureReason, deadlineBeforeSend } from "./error.js";
 import {
   type Message as WireMessage,
@@ -23,7 +24,7 @@ import {
 } from "./message.js";
 import { duration } from "./time.js";
 import * as tracing from "./tracing.js";
-import { checkReceipts, checkShape, type Shape } from "./validation.js";
+import { checkReceipts, checkShape, type Shape, truncate } from "./validation.js";
 
 const { method } = QueueService;
 
@@ -36,7 +37,7 @@ const TRANSACTION_RETRY_WINDOW_MS = 55 * 60_000;
 export const RECEIPTS_MAX = 10_000;
 /** The server's limits on a nack's delay and reason. */
 const DELAY_MAX_MS = 30 * 86_400_000;
-const REASON_BYTES_MAX = 1_024;
+export const REASON_BYTES_MAX = 1_024;
 
 /** Options of a nack. */
 export interface Nack {
@@ -95,21 +96,25 @@ function checkTransaction(transaction: Transaction): void {
 export class QueueStub {
   constructor(
     readonly connection: Connection,
-    readonly deadlineMs: number,
+    readonly timeout: Timeout,
     private readonly producer = new Producer(),
   ) {}
 
   withDeadline(deadlineMs: number): QueueStub {
-    return new QueueStub(this.connection, deadlineMs, this.producer);
+    return new QueueStub(this.connection, { ms: deadlineMs, limits: "total" }, this.producer);
   }
 
-  /** Publishes atomically. The deadline counts from `started`. */
-  async publish(to: Target, messages: WireMessage[], started = performance.now()): Promise<Published[]> {
+  /** The deadline of a call that starts now. */
+  deadline(): Deadline {
+    return new Deadline(this.timeout);
+  }
+
+  /** Publishes atomically. */
+  async publish(to: Target, messages: WireMessage[], deadline = this.deadline()): Promise<Published[]> {
     if (messages.length === 0) return [];
     const { producer } = this;
     const target = wireTarget(to);
-    const end = started + this.deadlineMs;
-    const sequence = await producer.begin(end - performance.now());
+    const sequence = await producer.begin(deadline.leftMs);
     try {
       const request = {
         ...target,
@@ -118,7 +123,7 @@ export class QueueStub {
         requestSequence: BigInt(sequence),
         firstUnconfirmedSequence: BigInt(producer.firstUnconfirmed),
       };
-      const limits = { deadlineMs: end - performance.now(), retryWindowMs: PUBLISH_RETRY_WINDOW_MS };
+      const limits = { deadline, retryWindowMs: PUBLISH_RETRY_WINDOW_MS };
       const { results } = await this.connection.unary(method.publish, request, limits);
       if (results.length === messages.length) return published(results);
     } finally {
@@ -128,9 +133,8 @@ export class QueueStub {
   }
 
   ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
-    const limits = { deadlineMs: this.deadlineMs };
     return inChunks(receipts, (chunk) =>
-      this.connection.unary(method.ack, { queue, receipts: chunk }, limits),
+      this.connection.unary(method.ack, { queue, receipts: chunk }, { deadline: this.deadline() }),
     );
   }
 
@@ -138,20 +142,21 @@ export class QueueStub {
     const { deadLetter = false, reason = "", unstarted = false, snooze = false, delayMs = NaN } = nack;
     const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
     const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
-    // In streaming mode, the decoder holds back a truncated character.
-    const cut = new TextDecoder().decode(Buffer.from(reason).subarray(0, REASON_BYTES_MAX), { stream: true });
+    const cut = truncate(reason, REASON_BYTES_MAX);
     const request = { queue, deadLetter, reason: cut, unstarted, snooze, ...delay };
-    const limits = { deadlineMs: this.deadlineMs };
     return inChunks(receipts, (chunk) =>
-      this.connection.unary(method.nack, { ...request, receipts: chunk }, limits),
+      this.connection.unary(method.nack, { ...request, receipts: chunk }, { deadline: this.deadline() }),
     );
   }
 
   extend(queue: string, receipts: string[], leaseDurationMs?: number): Promise<ReceiptFailure[]> {
     const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
-    const limits = { deadlineMs: this.deadlineMs };
     return inChunks(receipts, (chunk) =>
-      this.connection.unary(method.extend, { queue, receipts: chunk, ...lease }, limits),
+      this.connection.unary(
+        method.extend,
+        { queue, receipts: chunk, ...lease },
+        { deadline: this.deadline() },
+      ),
     );
   }
 
@@ -165,7 +170,7 @@ export class QueueStub {
       publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })),
       transactionId: transactionId || randomBytes(16).toString("hex"),
     };
-    const limits = { deadlineMs: this.deadlineMs, retryWindowMs: TRANSACTION_RETRY_WINDOW_MS };
+    const limits = { deadline: this.deadline(), retryWindowMs: TRANSACTION_RETRY_WINDOW_MS };
     const call = () => this.connection.unary(method.transact, request, limits);
     const response = spans[0]?.run(call) ?? call();
     for (const span of spans) void span.endWith(response);

@@ -5,6 +5,8 @@
 // - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 
 import { randomBytes } from "node:crypto";
+import { hostname } from "node:os";
+import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Delivery } from "./delivery.js";
@@ -14,9 +16,9 @@ import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import { Leases } from "./leases.js";
 import type { Settler } from "./settler.js";
 import { failures, RECEIPTS_MAX } from "./stub.js";
-import { Backoff, duration, durationMs, waitUpTo } from "./time.js";
+import { Backoff, duration, durationMs, reconnectIntervalMs, waitUpTo } from "./time.js";
 import { recordReceive } from "./tracing.js";
-import { checkShape, type Shape } from "./validation.js";
+import { checkShape, type Shape, truncate } from "./validation.js";
 
 /** The server's default for a `maxInFlight` of 0. */
 const IN_FLIGHT_DEFAULT = 100;
@@ -27,6 +29,8 @@ const SESSION_WAIT_MS = 3_000;
 const FAST_RETRY_MS = 250;
 /** How long `close` waits for pending settlements, and then for the server to end the session. */
 const CLOSE_TIMEOUT_MS = 2_000;
+/** The server's limit on a consumer's name. */
+const NAME_BYTES_MAX = 128;
 
 /** Options of `Client.subscribe`. */
 export interface SubscribeOptions {
@@ -38,7 +42,7 @@ export interface SubscribeOptions {
   concurrency?: number;
   /** The lease duration: 1 s to 12 h. Default: the queue's setting. */
   leaseDurationMs?: number;
-  /** The name that `bbq leases` shows, at most 128 bytes. */
+  /** The name that `bbq leases` shows, at most 128 bytes. Default: `PROGRAM@HOST:PID`. */
   consumerName?: string;
   /** Whether leases are extended until their messages are settled. Default: true. */
   autoExtend?: boolean;
@@ -216,17 +220,18 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
         return void this.close();
       }
       const isAwaited = now < outage.since + SESSION_WAIT_MS;
-      if (!isAwaited && !outage.isReported) this.onOutage(error);
+      if (!isAwaited && !outage.isReported && !error.awaitsCredential) this.onOutage(error);
       outage.isReported = !isAwaited;
-      const delay = outage.backoff.delay(error, isAwaited ? FAST_RETRY_MS : Infinity);
+      const pauseMaxMs = isAwaited ? FAST_RETRY_MS : reconnectIntervalMs(now - outage.since);
+      const delay = outage.backoff.delay(error, pauseMaxMs);
       await sleep(delay, undefined, { signal: stream.signal }).catch(() => {});
     }
   }
 
   async #readStream(signal: AbortSignal): Promise<undefined> {
-    const { connection, deadlineMs } = this.#settler.stub;
+    const { connection, timeout } = this.#settler.stub;
     const [request, sentAt] = [this.#request(), performance.now()];
-    const responses = await connection.open(QueueService.method.subscribe, request, signal, deadlineMs);
+    const responses = await connection.open(QueueService.method.subscribe, request, signal, timeout.ms);
     [this.#isOpen, this.#isUnreachable] = [true, false];
     for (const receipt of request.receipts) this.#leases.renew(receipt, sentAt);
     // The server has renewed them by the queue's current setting, which may be shorter.
@@ -249,7 +254,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       receipts: [...this.#leases.held.keys()].slice(0, RECEIPTS_MAX),
       closing: this.#isClosing,
       concurrency: options.concurrency ?? 1,
-      consumerName: options.consumerName ?? "",
+      consumerName: options.consumerName ?? defaultConsumerName(),
       maxInFlight: options.maxInFlight ?? 0,
       maxInFlightBytes: byteLimit(options.maxInFlightBytes),
       ...(options.leaseDurationMs === undefined ? {} : { leaseDuration: duration(options.leaseDurationMs) }),
@@ -292,6 +297,13 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   }
 }
 
+/** `PROGRAM@HOST:PID`, where the program is the script's base name. Long parts are cut. */
+export function defaultConsumerName(): string {
+  const suffix = `@${truncate(hostname(), NAME_BYTES_MAX / 2)}:${process.pid}`;
+  const program = basename(process.argv[1] || process.execPath);
+  return truncate(program, NAME_BYTES_MAX - Buffer.byteLength(suffix)) + suffix;
+}
+
 function byteLimit(count = 0): bigint {
   if (!Number.isInteger(count)) throw invalidArgument(`maxInFlightBytes is ${count}; it must be an integer`);
   return BigInt(count);
@@ -309,6 +321,7 @@ const PERMANENT_CODES = new Set([
 
 /** Whether opening the stream again may help. */
 function shouldReopen(error: BbqError): boolean {
+  if (error.awaitsCredential) return true;
   if (error.permanent || PERMANENT_CODES.has(error.code)) return false;
   return error.code !== "RESOURCE_EXHAUSTED" || error.retryAfterMs !== undefined;
 }

@@ -32,6 +32,14 @@ export function waitUpTo(promise: Promise<unknown>, ms: number): Promise<boolean
   });
 }
 
+/** The longest delay that `setTimeout` supports. */
+export const TIMER_MAX_MS = 2 ** 31 - 1;
+
+/** The longest time between two attempts to reconnect, by how long the outage has lasted. */
+export function reconnectIntervalMs(outageMs: number): number {
+  return outageMs < 30_000 ? 500 : 2_000;
+}
+
 const INITIAL_MS = 100;
 const MAX_MS = 2_000;
 /** A call is not retried with less time left than this. */

@@ -70,15 +70,18 @@ export class Span {
   /** Marks the span as failed without ending it. */
   fail(error: unknown): void {
     if (api === undefined || this.#span === undefined) return;
-    const { reason, name } =
-      error instanceof Error
-        ? (error as Error & { reason?: string })
-        : { reason: undefined, name: typeof error };
-    this.#span.setAttribute("error.type", reason || name);
-    this.#span.setStatus({
-      code: api.SpanStatusCode.ERROR,
-      message: error instanceof Error ? error.message : "",
-    });
+    let [type, message]: [string, string] = [typeof error, ""];
+    try {
+      if (error instanceof Error)
+        [type, message] = [
+          String((error as { reason?: string }).reason || error.name),
+          String(error.message),
+        ];
+    } catch {
+      // A handler can throw a value whose getters throw.
+    }
+    this.#span.setAttribute("error.type", type);
+    this.#span.setStatus({ code: api.SpanStatusCode.ERROR, message });
   }
 
   /** Ends the span, as failed if there is an `error`. */

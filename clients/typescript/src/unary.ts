@@ -19,6 +19,9 @@ import { Code, ConnectError } from "@connectrpc/connect";
 import { validateResponse, validateTrailer } from "@connectrpc/connect/protocol-grpc";
 import { type ClientHttp2Stream, constants, type IncomingHttpHeaders } from "node:http2";
 
+import type { Progress } from "./deadline.js";
+import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import type { Http2Connection } from "./http2.js";
 import type { Nodes } from "./nodes.js";
 
 /** The largest accepted response. The server's stay below 4 MiB unless a single message is larger. */
@@ -26,32 +29,85 @@ export const RESPONSE_MAX = 64 * 1024 * 1024;
 /** gRPC's message prefix: a compression flag and a 4-byte length. */
 const PREFIX = 5;
 
-export class UnaryCall<I extends DescMessage, O extends DescMessage> {
+/** The calls that carry messages. The others are small or urgent, and overtake them. */
+const PACED = new Set<unknown>([QueueService.method.publish, QueueService.method.transact]);
+
+export class UnaryCall<I extends DescMessage, O extends DescMessage> implements Progress {
   #stream: ClientHttp2Stream | undefined;
   #isCancelled = false;
+  #isUploading = false;
+  #bytes = 0;
+  #movedAt = -Infinity;
 
   constructor(
     private readonly nodes: Nodes,
+    private readonly connection: Http2Connection,
     private readonly method: DescMethodUnary<I, O>,
   ) {}
+
+  get bytes(): number {
+    return this.#bytes;
+  }
+
+  /** An upload that waits for its turn is moving as long as those ahead of it are. */
+  get movedAt(): number {
+    return this.#isUploading ? Math.max(this.#movedAt, this.connection.pacer.acknowledgedAt) : this.#movedAt;
+  }
 
   async send(request: MessageInitShape<I>, headers: Record<string, string>): Promise<MessageShape<O>> {
     const { input, output, parent, name } = this.method;
     const body = framed(toBinary(input, create(input, request)));
     const all = { "content-type": "application/grpc+proto", te: "trailers", ...headers };
-    const stream = await this.nodes
-      .request("POST", `/${parent.typeName}/${name}`, all, {})
-      .catch((reason) => Promise.reject(unavailable(reason)));
-    this.#stream = stream;
-    const response = this.#read(stream);
-    if (this.#isCancelled) this.cancel();
-    else stream.end(body);
-    return fromBinary(output, onlyMessage(await response));
+    const response = await new Promise<RawResponse>((resolve, reject) => {
+      const open = () => {
+        try {
+          this.#stream = this.nodes.open(this.connection, `/${parent.typeName}/${name}`, all);
+          resolve(this.#read(this.#stream));
+        } catch (reason) {
+          reject(unavailable(reason));
+        }
+        return this.#stream;
+      };
+      if (PACED.has(this.method)) this.#upload(body, open);
+      else open()?.end(body);
+    });
+    return fromBinary(output, onlyMessage(response));
   }
 
   cancel(): void {
     this.#isCancelled = true;
     this.#stream?.close(constants.NGHTTP2_CANCEL);
+  }
+
+  /** Writes the body in turns. The stream opens with the first, because the server ends one that idles. */
+  #upload(body: Buffer, open: () => ClientHttp2Stream | undefined): void {
+    const { pacer } = this.connection;
+    let offset = 0;
+    let onWritten = () => {};
+    const write = (maxBytes: number) => {
+      if (this.#isCancelled) return;
+      const stream = this.#stream ?? open()?.once("close", () => onWritten());
+      if (!stream?.writable || stream.destroyed) return;
+      const chunk = body.subarray(offset, offset + maxBytes);
+      if (offset > 0) this.#moved(chunk.length);
+      offset += chunk.length;
+      onWritten = pacer.track(chunk.length);
+      stream.write(chunk, () => {
+        onWritten();
+        if (offset < body.length) pacer.enqueue(write);
+      });
+      if (offset < body.length) return;
+      stream.end();
+      this.#movedAt = this.movedAt;
+      this.#isUploading = false;
+    };
+    this.#isUploading = true;
+    pacer.enqueue(write);
+  }
+
+  #moved(bytes: number): void {
+    this.#bytes += bytes;
+    this.#movedAt = performance.now();
   }
 
   #read(stream: ClientHttp2Stream): Promise<RawResponse> {
@@ -65,6 +121,7 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> {
       });
       stream.on("trailers", (trailers) => (response.trailers = trailers));
       stream.on("data", (chunk: Buffer) => {
+        this.#moved(chunk.length);
         response.length += chunk.length;
         if (response.length <= PREFIX + RESPONSE_MAX) response.chunks.push(chunk);
         else

@@ -84,6 +84,13 @@ export function bodyHint(value: unknown): string {
   if (types.isAnyArrayBuffer(value)) return "use new Uint8Array(buffer)";
   if (ArrayBuffer.isView(value)) return "use new Uint8Array(view.buffer, view.byteOffset, view.byteLength)";
   if (value instanceof Blob) return "use new Uint8Array(await blob.arrayBuffer())";
-  const serialize = "serialize it first, for example with JSON.stringify(value)";
+  const serialize = "serialize it first, for example with json(value) or JSON.stringify(value)";
   return Array.isArray(value) ? `${serialize}, or use publishAll for several messages` : serialize;
+}
+
+/** The longest prefix of `text` that has at most `bytesMax` bytes in UTF-8. */
+export function truncate(text: string, bytesMax: number): string {
+  if (Buffer.byteLength(text) <= bytesMax) return text.toWellFormed();
+  // In streaming mode, the decoder holds back a truncated character.
+  return new TextDecoder().decode(Buffer.from(text).subarray(0, bytesMax), { stream: true });
 }

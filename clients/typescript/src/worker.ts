@@ -8,9 +8,11 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { type Delivery, describe, logFailure } from "./delivery.js";
+import { type Delivery, logFailure } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
-import { checkHandler, finish } from "./handlers.js";
+import { forgetAtExit, reportAtExit } from "./exit.js";
+import { describe, nackFor } from "./failure.js";
+import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import type { Nack } from "./stub.js";
 import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
 import { Backoff, waitUpTo } from "./time.js";
@@ -23,9 +25,6 @@ const GRACE_MS = 25_000;
 const CLEANUP_TIMEOUT_MS = 1_000;
 const IN_FLIGHT_MAX = 10_000;
 
-/** Processes a message. It is acked on return and nacked on a throw, unless it is settled or cancelled. */
-export type Handler = (job: Delivery) => unknown;
-
 /** Options of `Client.work`. */
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
   /** How many handlers run at once, not counting cancelled ones. Default: 8. */
@@ -36,37 +35,18 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
   signal?: AbortSignal;
   /** How long running handlers may take after the worker is stopped. Default: 25 s. */
   graceMs?: number;
-  /** Receives handler errors, lost leases and failed settlements. Default: a line on standard error. */
+  /** Receives handler errors, lost leases and failed settlements. Default: they go to standard error. */
   onError?: (error: unknown, job: Delivery) => void;
+  /** Wrappers around the handler, the first outermost. Default: none. */
+  middleware?: Middleware[];
 }
 
-const OPTIONS: Shape<WorkOptions> = { ...SUBSCRIBE_OPTIONS, graceMs: "a number", onError: "a function" };
-
-/** Throw this in a handler to dead-letter the message immediately, with the error's message as the reason. */
-export class Permanent extends Error {
-  override readonly name = "Permanent";
-}
-
-/** Throw this in a handler to retry the message after `delayMs` instead of the queue's backoff. */
-export class RetryAfter extends Error {
-  override readonly name = "RetryAfter";
-
-  constructor(
-    readonly delayMs: number,
-    message?: string,
-  ) {
-    super(message);
-  }
-}
-
-/** Throw this in a handler to get the message again after `delayMs`. The attempt does not count. */
-export class Snooze extends Error {
-  override readonly name = "Snooze";
-
-  constructor(readonly delayMs: number) {
-    super(`snoozed for ${delayMs} ms`);
-  }
-}
+const OPTIONS: Shape<WorkOptions> = {
+  ...SUBSCRIBE_OPTIONS,
+  graceMs: "a number",
+  onError: "a function",
+  middleware: "an array",
+};
 
 /** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
 export async function work(
@@ -75,9 +55,9 @@ export async function work(
   handler: Handler,
   options: WorkOptions,
 ): Promise<void> {
-  checkHandler(handler);
   checkShape("the worker options", options, OPTIONS);
-  const { signal, graceMs = GRACE_MS, onError = logFailure, ...rest } = options;
+  const { signal, graceMs = GRACE_MS, onError = logFailure, middleware, ...rest } = options;
+  const jobs = new Jobs(withMiddleware(handler, middleware), onError);
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1)
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
@@ -85,7 +65,10 @@ export async function work(
   const subscription = subscribe({ ...rest, concurrency, maxInFlight });
   subscription.onOutage = (error) =>
     console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
-  const jobs = new Jobs(handler, onError);
+  const unfinished = {
+    describeLoss: () => (jobs.running > 0 ? `${jobs.running} handlers of ${queue} are running` : undefined),
+  };
+  reportAtExit(unfinished);
   const stopListening = onStop(signal, () => subscription.drain());
   const finished = Promise.allSettled([jobs.run(subscription, concurrency)]);
   await subscription.waitUntilClosed();
@@ -97,11 +80,12 @@ export async function work(
   }
   await waitUpTo(jobs.settled(), end - performance.now());
   await subscription.close();
+  forgetAtExit(unfinished);
   if (subscription.error !== undefined) throw subscription.error;
 }
 
 /** The running handlers of a worker, and their settlements. */
-class Jobs {
+export class Jobs {
   readonly #running = new Set<Delivery>();
   /** Those of `#running` that are not cancelled. */
   readonly #active = new Set<Delivery>();
@@ -109,7 +93,7 @@ class Jobs {
   readonly #settling = new Set<Promise<void>>();
 
   constructor(
-    private readonly handler: Handler,
+    private readonly handler: Run,
     private readonly onError: (error: unknown, job: Delivery) => void,
   ) {}
 
@@ -123,13 +107,23 @@ class Jobs {
     };
     try {
       for (let next = await subscription.take(); !next.done; next = await subscription.take()) {
-        const [job, span] = [next.value, processing(next.value)];
-        void span.endWith(span.run(() => this.#handle(span, job))).then(() => this.#onChange());
+        void this.handle(next.value).then(() => this.#onChange());
         await untilAtMost(this.#active, concurrency - 1);
       }
     } finally {
       await untilAtMost(this.#running, 0);
     }
+  }
+
+  /** Runs the handler on one delivery, and starts its settlement. Never rejects. */
+  handle(job: Delivery): Promise<void> {
+    const span = processing(job);
+    return span.endWith(span.run(() => this.#handle(span, job)));
+  }
+
+  /** The number of running handlers, including cancelled ones. */
+  get running(): number {
+    return this.#running.size;
   }
 
   /** Aborts the signals of all running handlers. */
@@ -153,19 +147,13 @@ class Jobs {
     };
     let nack: Nack | undefined;
     try {
-      const result = await this.handler(job);
-      // Read the settlement first, because a delivery forgets one that fails in the meantime.
-      const { settlement } = job;
-      if (result !== undefined) {
-        await finish(result);
-        await settlement;
-      }
-      // A settlement that the handler started without awaiting is part of its work.
-      await job.settlement;
+      await this.handler(job);
     } catch (error) {
       nack = nackFor(error);
       if (!nack.snooze) span.fail(error);
       if (!nack.snooze && job.cancelled === undefined) this.#report(error, job);
+      // If a settlement of the handler's own is pending and fails, the message still needs the nack.
+      await job.settlement?.catch((failure: unknown) => failure !== error && this.#report(failure, job));
     }
     this.#running.delete(job);
     this.#active.delete(job);
@@ -187,7 +175,7 @@ class Jobs {
         const isUnavailable =
           error instanceof BbqError &&
           !error.permanent &&
-          ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code);
+          (error.awaitsCredential || ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code));
         if (!isUnavailable) {
           this.#report(error, job);
           // Let the lease expire, so that the message is redelivered.
@@ -210,15 +198,6 @@ class Jobs {
       failed(callbackError);
     }
   }
-}
-
-/** The nack for a handler's error. */
-function nackFor(error: unknown): Nack {
-  if (error instanceof Permanent) return { deadLetter: true, reason: String(error.message) };
-  // Without a compiler, a delay may be of any type.
-  if (error instanceof RetryAfter) return { delayMs: Number(error.delayMs), reason: String(error.message) };
-  if (error instanceof Snooze) return { delayMs: Number(error.delayMs), snooze: true };
-  return { reason: describe(error) };
 }
 
 /** The stop callbacks of the workers that SIGTERM and SIGINT control. */

@@ -1,6 +1,7 @@
 // Connecting: timeouts, errors, failover, and what a lost connection leaves behind.
 
 import assert from "node:assert/strict";
+import dns from "node:dns/promises";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { test, type TestContext } from "node:test";
@@ -8,10 +9,22 @@ import { setImmediate as turn } from "node:timers/promises";
 
 import { Code, ConnectError } from "@connectrpc/connect";
 
+import { parseAddresses } from "../src/address.js";
 import { Client } from "../src/client.js";
+import { Credentials } from "../src/credentials.js";
 import type { BbqError } from "../src/error.js";
+import type { Http2Connection } from "../src/http2.js";
 import { Nodes } from "../src/nodes.js";
-import { connect as connectClient, gate, serve, serveWithResets, Streams } from "./server.js";
+import { FIRST, SECOND } from "./certificates.js";
+import {
+  connect as connectClient,
+  gate,
+  serve,
+  serveSecurely,
+  serveStreams,
+  serveWithResets,
+  Streams,
+} from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 
@@ -19,7 +32,7 @@ const TIMEOUT = { timeout: 60_000 };
 async function silent(context: TestContext): Promise<{ url: string; sockets: Socket[] }> {
   const sockets: Socket[] = [];
   const server = createServer((socket) => {
-    socket.on("error", () => {});
+    socket.on("error", () => {}).resume();
     sockets.push(socket);
   });
   server.listen(0, "127.0.0.1");
@@ -29,6 +42,51 @@ async function silent(context: TestContext): Promise<{ url: string; sockets: Soc
     server.close();
   });
   return { url: `https://127.0.0.1:${(server.address() as AddressInfo).port}`, sockets };
+}
+
+/** A proxy whose established connections can be frozen and thawed. With `all`, so can new ones. */
+async function freezable(context: TestContext, target: string) {
+  const sockets: Socket[] = [];
+  let isFrozen = false;
+  const server = createServer((socket) => {
+    const backend = connect(Number(new URL(target).port), "127.0.0.1");
+    for (const side of [socket, backend]) sockets.push(side.on("error", () => {}));
+    socket.on("data", (data) => backend.write(data));
+    backend.on("data", (data) => socket.write(data));
+    if (isFrozen) backend.pause();
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  context.after(() => {
+    for (const socket of sockets) socket.destroy();
+    server.close();
+  });
+  const freeze = (which: "established" | "all") => {
+    isFrozen = which === "all";
+    for (const socket of sockets) socket.pause();
+  };
+  const thawFirst = () => sockets.slice(0, 2).forEach((socket) => socket.resume());
+  return { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, server, freeze, thawFirst };
+}
+
+function nodesAt(context: TestContext, url: string): Nodes {
+  const nodes = new Nodes(parseAddresses(url), new Credentials({ url }));
+  context.after(() => nodes.close());
+  // Connections leave it to their users to keep the process running.
+  const listening = createServer().listen(0, "127.0.0.1");
+  context.after(() => listening.close());
+  return nodes;
+}
+
+async function connected(nodes: Nodes): Promise<Http2Connection> {
+  await new Promise<void>((resolve) => {
+    const stop = nodes.connect((failure) => failure ?? (stop(), resolve()));
+  });
+  return nodes.current!;
+}
+
+/** Opens a stream that stays open. */
+async function openStream(nodes: Nodes) {
+  return (await nodes.request("POST", "/", {})).on("error", () => {});
 }
 
 test("a connection attempt without a response fails as unprocessed after 5 s", async (context) => {
@@ -64,7 +122,7 @@ test("connecting waits for the server to start", TIMEOUT, async (context) => {
   proxy.close();
   await once(proxy, "close");
   context.after(() => proxy.close());
-  // The backoff calls Math.random after a failed attempt.
+  // The pause before the second attempt is drawn once the first has started.
   context.mock.method(Math, "random", () => {
     if (!proxy.listening) proxy.listen(port, "127.0.0.1");
     return 1;
@@ -121,13 +179,16 @@ test("the next node is used if the first refuses the connection", TIMEOUT, async
 
 test("the next node is tried in parallel if the first is silent", TIMEOUT, async (context) => {
   const { url, sockets } = await silent(context);
-  const client = await Client.connect(`${url},${await serve(context, { ack: () => ({}) })}`, { waitMs: 0 });
+  const urls = `${url},${await serve(context, { ack: () => ({}) })}`;
+  // With mock timers, the first attempt never times out.
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const connecting = Client.connect(urls, { waitMs: 0 });
+  while (sockets.length === 0) await turn();
+  assert(!sockets[0]!.readableEnded, "the first attempt was aborted");
+  context.mock.timers.tick(300);
+  const client = await connecting;
   assert.deepEqual(await client.ack("q", ["r"]), []);
-  assert.deepEqual(
-    sockets.map((socket) => socket.readableEnded),
-    [false],
-    "the first attempt was aborted",
-  );
+  assert.equal(sockets.length, 1);
   await client.close();
 });
 
@@ -147,18 +208,18 @@ test("the client fails over from a node without a leader", TIMEOUT, async (conte
 });
 
 test("the next connection begins with the node after the one that was lost", TIMEOUT, async (context) => {
+  // With mock timers, a slow handshake never loses its head start.
+  context.mock.timers.enable({ apis: ["setTimeout"] });
   const urls = await Promise.all([1, 2, 3].map(() => serve(context, {})));
-  const nodes = new Nodes({ url: urls.join() });
+  const nodes = nodesAt(context, urls.join());
   const used: unknown[] = [];
   for (let connections = 0; connections < 4; connections++) {
-    assert.equal(await nodes.connect(), undefined);
-    const stream = await nodes.request("GET", "/", {}, {});
-    stream.on("error", () => {});
+    const connection = await connected(nodes);
+    const stream = await openStream(nodes);
     const { session } = stream;
     used.push(session?.socket.remotePort);
     const gone = new Promise((resolve) => session?.once("close", resolve));
-    // As a ping timeout does.
-    session?.destroy(new Error("silent"));
+    connection.abandon();
     await gone;
   }
   assert.deepEqual(
@@ -172,11 +233,12 @@ test(
   "a call on a connection that is being destroyed does not crash the process",
   TIMEOUT,
   async (context) => {
-    const nodes = new Nodes({ url: await serve(context, {}) });
+    const nodes = nodesAt(context, await serve(context, {}));
     for (let calls = 0; calls < 3; calls++) {
-      const stream = await nodes.request("GET", "/", {}, {});
-      stream.on("error", () => {});
+      await connected(nodes);
+      const stream = await openStream(nodes);
       stream.session?.destroy(new Error("silent"));
+      await assert.rejects(openStream(nodes), { code: Code.Unavailable });
     }
     // An unhandled error fails the test.
     for (let turns = 0; turns < 100; turns++) await turn();
@@ -211,22 +273,89 @@ test("a connection that was closed during a call is not pinged", async (context)
   }
 });
 
-test("a node is dropped after five silent ticks, but not while it answers", TIMEOUT, async (context) => {
-  const url = await serve(context, {});
-  const mute = (await silent(context)).url.replace("https", "http");
-  context.mock.timers.enable({ apis: ["setInterval"] });
-  for (const first of [url, mute]) {
-    const nodes = new Nodes({ url: `${first},${first}` });
-    const session = (await nodes.request("POST", "/", {}, {})).on("error", () => {}).session!;
-    for (let ticks = 0; ticks < (first === url ? 20 : 5); ticks++) {
-      assert(!session.destroyed);
+test("a node is replaced after five silent ticks, but not while it answers", TIMEOUT, async (context) => {
+  const url = await serveStreams(context, () => {});
+  const proxy = await freezable(context, url);
+  context.mock.timers.enable({ apis: ["setInterval", "setTimeout"] });
+  for (const isFrozen of [true, false]) {
+    const nodes = nodesAt(context, `${proxy.url},${url}`);
+    const first = await connected(nodes);
+    const session = (await openStream(nodes)).session!;
+    if (isFrozen) proxy.freeze("established");
+    for (let ticks = 0; ticks < (isFrozen ? 5 : 20); ticks++) {
+      assert(!first.isSilent);
       context.mock.timers.tick(250);
       // Pings are answered in order, so the keepalive's is answered by the time this one is.
-      if (first === url && ticks % 3 === 2) await new Promise((resolve) => session.ping(resolve));
+      if (!isFrozen && ticks % 3 === 2) await new Promise((resolve) => session.ping(resolve));
     }
-    assert.equal(session.destroyed, first === mute);
+    assert.equal(first.isSilent, isFrozen);
+    if (isFrozen) await new Promise((resolve) => session.once("close", resolve));
+    assert.equal(nodes.current?.address.url, isFrozen ? url : proxy.url);
     nodes.close();
   }
+});
+
+test("a frozen server keeps its connection if that speaks before a new one", TIMEOUT, async (context) => {
+  const proxy = await freezable(context, await serveStreams(context, () => {}));
+  context.mock.timers.enable({ apis: ["setInterval", "setTimeout"] });
+  const nodes = nodesAt(context, proxy.url);
+  const first = await connected(nodes);
+  const stream = await openStream(nodes);
+  proxy.freeze("all");
+  while (!first.isSilent) context.mock.timers.tick(250);
+  const [rival] = (await once(proxy.server, "connection")) as [Socket];
+  const dropped = new Promise((resolve) => rival.once("close", resolve));
+  proxy.thawFirst();
+  await new Promise((resolve) => stream.session!.ping(resolve));
+  context.mock.timers.tick(250);
+  await dropped;
+  assert.equal(nodes.current, first);
+  assert(!stream.closed);
+});
+
+test("a fresh attempt starts every 500 ms beside those that hang", TIMEOUT, async (context) => {
+  const { url, sockets } = await silent(context);
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  nodesAt(context, url).connect(() => {});
+  for (let count = 1; count <= 5; count++) {
+    while (sockets.length < count) await turn();
+    context.mock.timers.tick(500);
+  }
+  assert(sockets.every((socket) => !socket.readableEnded));
+});
+
+test("a name is resolved until it exists, and all of its addresses are tried", TIMEOUT, async (context) => {
+  const { port } = new URL(await serve(context, { ack: () => ({}) }));
+  // At the same port, this address accepts and says nothing, and 127.0.0.3 refuses.
+  const mute = createServer((socket) => socket.on("error", () => {}).unref());
+  await once(mute.listen(Number(port), "127.0.0.2"), "listening");
+  context.after(() => mute.close());
+  const addresses = [3, 2, 1].map((last) => ({ address: `127.0.0.${last}`, family: 4 }));
+  const { mock } = context.mock.method(dns, "lookup", async () => addresses);
+  mock.mockImplementationOnce(() => Promise.reject(new Error("getaddrinfo ENOTFOUND")));
+  const client = await connectClient(context, `http://localhost:${port}`);
+  assert.deepEqual(await client.ack("q", ["r"]), []);
+});
+
+test("a certificate error wins over a refused connection", TIMEOUT, async (context) => {
+  const { url } = await serveSecurely(context, SECOND, {});
+  const connecting = Client.connect({ url: `https://127.0.0.1:1,${url}`, ca: FIRST.cert });
+  await assert.rejects(connecting, { message: /did not sign/ });
+});
+
+test("an IP literal must be among the names of the certificate", TIMEOUT, async (context) => {
+  const { port } = new URL((await serveSecurely(context, FIRST, {})).url);
+  const proxy = createServer((socket) => {
+    const backend = connect(Number(port), "127.0.0.1");
+    for (const side of [socket, backend]) side.on("error", () => {});
+    socket.pipe(backend).pipe(socket);
+  });
+  await once(proxy.listen(0, "127.0.0.2"), "listening");
+  context.after(() => proxy.close());
+  const url = `https://127.0.0.2:${(proxy.address() as AddressInfo).port}`;
+  await assert.rejects(Client.connect({ url, ca: FIRST.cert }), {
+    message: /127.0.0.2 is not among the names/,
+  });
 });
 
 // A proxy resets its streams when it loses the server.

@@ -1,6 +1,6 @@
 // Rotation of tokens and certificates while a client runs.
 
-import type { HandlerContext } from "@connectrpc/connect";
+import { Code, type HandlerContext } from "@connectrpc/connect";
 import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -10,7 +10,7 @@ import { test } from "node:test";
 import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { Client, findProfile, loadProfile } from "../src/index.js";
 import { SECOND, type Identity, FIRST } from "./certificates.js";
-import { connect, published, serve, serveSecurely } from "./server.js";
+import { connect, published, serve, serveSecurely, statusError } from "./server.js";
 
 const directory = mkdtempSync(join(tmpdir(), "bbq-credentials-"));
 process.once("exit", () => rmSync(directory, { recursive: true }));
@@ -81,4 +81,27 @@ test("a new connection has the last good certificates", async (context) => {
     await client.publish("q", "x");
   }
   assert.deepEqual(sent, [null, null, null, null]);
+});
+
+test("a refused token is waited for only if it is in a file and was once accepted", async (context) => {
+  const { mock: log } = context.mock.method(console, "error", () => {});
+  let [valid, refusals] = ["old", 0];
+  const url = await serve(context, {
+    ack(_, { requestHeader }) {
+      if (requestHeader.get("authorization") === `Bearer ${valid}`) return {};
+      refusals += 1;
+      if (refusals === 5) write("late", valid);
+      throw statusError(Code.Unauthenticated, "BAD_TOKEN");
+    },
+  });
+  const profile = { url, tokenFile: write("late", "old") };
+  const [file, literal] = [await connect(context, profile), await connect(context, { url, token: "old" })];
+  const neverAccepted = await connect(context, profile);
+  for (const client of [file, literal]) await client.ack("q", ["r"]);
+  valid = "new";
+  for (const client of [literal, neverAccepted])
+    await assert.rejects(client.ack("q", ["r"]), { reason: "BAD_TOKEN" });
+  await file.ack("q", ["r"]);
+  assert.equal(refusals, 5);
+  assert.equal(log.callCount(), 1);
 });

@@ -4,7 +4,7 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { Code, ConnectError, type ServiceImpl } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { once } from "node:events";
-import { createSecureServer, createServer } from "node:http2";
+import { createSecureServer, createServer, type IncomingHttpHeaders } from "node:http2";
 import type { Http2SecureServer, Http2Server, ServerHttp2Session, ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import type { TestContext } from "node:test";
@@ -87,9 +87,11 @@ export async function serveWithResets(context: TestContext, calls: Calls) {
 /** Serves without TLS, and leaves each stream to the test. */
 export async function serveStreams(
   context: TestContext,
-  respond: (stream: ServerHttp2Stream) => void,
+  respond: (stream: ServerHttp2Stream, headers: IncomingHttpHeaders) => void,
 ): Promise<string> {
-  const server = createServer().on("stream", (stream) => respond(stream.on("error", () => {}).resume()));
+  const server = createServer().on("stream", (stream, headers) => {
+    respond(stream.on("error", () => {}).resume(), headers);
+  });
   const { port } = await listening(context, server);
   return `http://127.0.0.1:${port}`;
 }

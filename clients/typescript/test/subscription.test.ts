@@ -192,6 +192,8 @@ test("options that cannot be encoded end a subscription", TIMEOUT, async (contex
 });
 
 test("an untrusted certificate ends subscriptions and calls without retries", TIMEOUT, async (context) => {
+  // This stretches the pause after which a second attempt would start beside a slow handshake.
+  context.mock.method(Math, "random", () => 1_000);
   const streams = new Streams();
   const { url, rotate, connections } = await serveSecurely(context, FIRST, { subscribe: streams.subscribe });
   const client = await Client.connect({ url, ca: FIRST.cert });

@@ -12,7 +12,7 @@ import { Code } from "@connectrpc/connect";
 import { type Delivery, logFailure } from "../src/delivery.js";
 import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js";
 import type { NackRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { type Handler, Permanent, RetryAfter, Snooze, type WorkOptions } from "../src/worker.js";
+import { type Handler, Permanent, RetryAfter, Snooze, type WorkOptions } from "../src/index.js";
 import { bodies, connect, delivery, gate, statusError, serve, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
@@ -40,7 +40,8 @@ async function working(
   const describe = ({ deadLetter, delay, snooze, reason }: NackRequest) =>
     [deadLetter ? "dead" : "nacked", delay && `after ${delay.seconds} s`, snooze && "snoozed", reason]
       .filter(Boolean)
-      .join(" ");
+      .join(" ")
+      .replace(/(\n +at .*)+$/, "");
   const url = await serve(context, {
     subscribe: streams.subscribe,
     extend: () => extension.answer,
@@ -97,9 +98,9 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
   assert.deepEqual(settled.sort(), [
     "full nacked BbqError: rejected: QUEUE_FULL; nothing was stored",
     "itself nacked after 7 s",
-    "later nacked after 60 s too many calls",
+    "later nacked after 60 s RetryAfter: too many calls",
     "odd nacked { toString: null }",
-    "permanent dead an empty body",
+    "permanent dead Permanent: an empty body",
     "publishes acked for results done",
     "returns acked",
     "snoozes nacked after 5 s snoozed",
@@ -400,21 +401,17 @@ test(
   },
 );
 
-test(
-  "a handler that returns because the grace period has ended is not acked",
-  TIMEOUT,
-  async (context) => {
-    const stop = new AbortController();
-    const handler = (job: Delivery) => {
-      stop.abort();
-      return new Promise((resolve) => job.signal.addEventListener("abort", resolve));
-    };
-    const { stream, settled, done } = await working(context, handler, { signal: stop.signal, graceMs: 10 });
-    stream.deliver("a");
-    await done;
-    assert.deepEqual(settled, []);
-  },
-);
+test("a handler that returns because the grace period has ended is not acked", TIMEOUT, async (context) => {
+  const stop = new AbortController();
+  const handler = (job: Delivery) => {
+    stop.abort();
+    return new Promise((resolve) => job.signal.addEventListener("abort", resolve));
+  };
+  const { stream, settled, done } = await working(context, handler, { signal: stop.signal, graceMs: 10 });
+  stream.deliver("a");
+  await done;
+  assert.deepEqual(settled, []);
+});
 
 test("a worker throws if the queue does not exist", TIMEOUT, async (context) => {
   const { stream, done } = await working(context, () => {});

@@ -1,0 +1,64 @@
+// The addresses of servers: parsing of URLs, and resolution of host names.
+//
+// Invariant: an address without TLS is on this machine.
+
+import dns from "node:dns/promises";
+
+import { BbqError } from "./error.js";
+
+const DEFAULT_PORT = "6789";
+
+/** One validated URL of a profile, or of a cluster's node. */
+export interface Address {
+  /** As it was written. */
+  url: string;
+  /** The `:authority` of requests: `host:port`, with brackets around an IPv6 literal. */
+  authority: string;
+  isSecure: boolean;
+  /** Where to connect. An IPv6 literal has no brackets here. */
+  socket: { host: string; port: number } | { path: string };
+}
+
+/** Parses comma-separated URLs. Throws PROFILE if one is unusable. */
+export function parseAddresses(urls: string): [Address, ...Address[]] {
+  const [first = "", ...others] = urls.split(",").map((url) => url.trim());
+  return [parseAddress(first), ...others.map(parseAddress)];
+}
+
+/** Parses one URL. Throws PROFILE if it is unusable. */
+export function parseAddress(url: string): Address {
+  const invalid = (problem: string) => new BbqError("PROFILE", `the profile for ${url}: ${problem}`);
+  if (url.startsWith("unix:")) {
+    const path = url.replace(/^unix:(\/\/)?/, "");
+    return { url, authority: "localhost", isSecure: false, socket: { path } };
+  }
+  // Not quoted, because it may hold a secret.
+  if (url.includes("@")) throw new BbqError("PROFILE", "a URL cannot carry credentials; set a token instead");
+  const parsed = URL.canParse(url) ? new URL(url) : undefined;
+  if (parsed === undefined || !["https:", "http:"].includes(parsed.protocol))
+    throw invalid("`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
+  const isSecure = parsed.protocol === "https:";
+  if (!isSecure && !/^(localhost|127\.\d+\.\d+\.\d+|\[::1\])$/.test(parsed.hostname))
+    throw invalid("http would send everything in the clear; it is for loopback only");
+  // `URL` drops an explicit 80 or 443, which must not turn into the default.
+  const port = parsed.port || (/:(80|443)\/?$/.exec(url)?.[1] ?? DEFAULT_PORT);
+  const socket = { host: parsed.hostname.replace(/^\[|\]$/g, ""), port: Number(port) };
+  return { url, authority: `${parsed.hostname}:${port}`, isSecure, socket };
+}
+
+/** Running lookups are shared, because each one occupies a thread of Node's small pool. */
+const lookups = new Map<string, Promise<string[]>>();
+
+/** The current IP addresses of a name, alternating between the families (RFC 8305, section 4). */
+export function resolveHost(host: string): Promise<string[]> {
+  const lookup = lookups.get(host) ?? lookUp(host).finally(() => lookups.delete(host));
+  lookups.set(host, lookup);
+  return lookup;
+}
+
+async function lookUp(host: string): Promise<string[]> {
+  const all = await dns.lookup(host, { all: true });
+  const preferred = all.filter(({ family }) => family === all[0]?.family);
+  const others = all.filter(({ family }) => family !== all[0]?.family);
+  return all.flatMap((_, index) => [preferred[index], others[index]]).flatMap((one) => one?.address ?? []);
+}

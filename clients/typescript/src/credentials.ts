@@ -1,0 +1,164 @@
+// A client's token and certificates, which may be renewed in their files while it runs.
+//
+// Invariants:
+// - An unusable file is an error at startup. Later, the client keeps the last valid content.
+// - A refused credential that comes from a file is waited for, because its renewal may be late. The exception
+//   is a token that the server has never accepted, which is more likely wrong than late.
+
+import { createPrivateKey, X509Certificate } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { createSecureContext, type SecureContext } from "node:tls";
+
+import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
+
+/** How long a token is cached before its file is read again. */
+const TOKEN_AGE_MAX_MS = 1_000;
+/** The minimum time between two warnings about a refused credential. */
+const WARNING_INTERVAL_MS = 30_000;
+
+/** The fields of a profile that hold credentials. */
+interface Sources {
+  ca?: string;
+  token?: string;
+  tokenFile?: string;
+  clientCertificate?: string;
+  clientKey?: string;
+}
+
+export class Credentials {
+  readonly #token: Cached<string | undefined>;
+  readonly #certificates: Cached<SecureContext | undefined>;
+  readonly #tokenFile: string | undefined;
+  readonly #certificateFile: string | undefined;
+  /** The file of the credential that authenticates calls, if it has one. */
+  readonly #identityFile: string | undefined;
+  #wasAccepted = false;
+  #warnedAt = -Infinity;
+
+  /** Throws PROFILE if a file is unusable. */
+  constructor(sources: Sources & { url: string }) {
+    const { token, tokenFile, clientCertificate } = sources;
+    const readSecure = () => (/https:/i.test(sources.url) ? readCertificates(sources) : undefined);
+    this.#token = new Cached(() => (tokenFile === undefined ? token : readToken(tokenFile)));
+    this.#certificates = new Cached(readSecure);
+    this.#tokenFile = tokenFile;
+    this.#certificateFile = clientCertificate && !isPem(clientCertificate) ? clientCertificate : undefined;
+    this.#identityFile = token === undefined ? (tokenFile ?? this.#certificateFile) : undefined;
+  }
+
+  token(): string | undefined {
+    return this.#token.get(TOKEN_AGE_MAX_MS);
+  }
+
+  /** The current certificates, for a new connection. */
+  secureContext(): SecureContext | undefined {
+    return this.#certificates.get(0);
+  }
+
+  /** Whether a renewal takes effect only on a new connection. */
+  get isBoundToConnection(): boolean {
+    return this.#tokenFile === undefined;
+  }
+
+  /** Records that the server has authenticated a call. */
+  accepted(): void {
+    this.#wasAccepted = true;
+  }
+
+  /** Returns `error`, marked as transient and logged if a renewed file would cure it. */
+  review(error: BbqError): BbqError {
+    if (error.reason !== undefined && ["NOT_FOUND", "PERMISSION_DENIED"].includes(error.code))
+      this.accepted();
+    let file: string | undefined;
+    if (error.reason === CLIENT_CERTIFICATE_REFUSED) file = this.#certificateFile;
+    else if (error.code === "UNAUTHENTICATED" && this.#wasAccepted) file = this.#identityFile;
+    if (file === undefined || error.awaitsCredential) return error;
+    this.#token.expire();
+    if (performance.now() - this.#warnedAt >= WARNING_INTERVAL_MS) {
+      this.#warnedAt = performance.now();
+      console.error(`bbq: waiting for ${file} to be renewed: ${error.message}`);
+    }
+    return error.with({ permanent: false, awaitsCredential: true });
+  }
+}
+
+/** The result of `read`. The first read may throw; after that a failure keeps the last value. */
+class Cached<T> {
+  #value: T;
+  #readAt = performance.now();
+
+  constructor(private readonly read: () => T) {
+    this.#value = read();
+  }
+
+  get(ageMaxMs: number): T {
+    if (performance.now() - this.#readAt < ageMaxMs) return this.#value;
+    this.#readAt = performance.now();
+    try {
+      this.#value = this.read();
+    } catch {
+      // A rotation may be half done.
+    }
+    return this.#value;
+  }
+
+  expire(): void {
+    this.#readAt = -Infinity;
+  }
+}
+
+/** Whether a profile's value is inline PEM rather than a path. */
+export function isPem(value: string): boolean {
+  return value.includes("-----BEGIN");
+}
+
+/** Returns inline PEM, or reads it from the path in `value`. */
+function pem(value: string): string {
+  if (isPem(value)) return value;
+  try {
+    return readFileSync(value, "utf8");
+  } catch (error) {
+    throw new BbqError(
+      "PROFILE",
+      `cannot read a certificate or key of the profile: ${(error as Error).message}`,
+    );
+  }
+}
+
+export function checkToken(token: string): void {
+  if (/^[!-~]+$/.test(token)) return;
+  throw new BbqError("PROFILE", "the token is empty, or has characters other than printable ASCII");
+}
+
+export function readToken(path: string): string {
+  try {
+    const token = readFileSync(path, "utf8").trim();
+    checkToken(token);
+    return token;
+  } catch (error) {
+    throw new BbqError("PROFILE", `cannot use the token file ${path}: ${rootMessage(error)}`);
+  }
+}
+
+export function readCertificates(profile: Sources): SecureContext {
+  const [ca, cert, key] = [profile.ca, profile.clientCertificate, profile.clientKey].map(
+    (value) => value && pem(value),
+  );
+  try {
+    // Node.js does not validate `ca`, and falls back to its built-in CAs if the file is empty.
+    if (ca !== undefined) new X509Certificate(ca);
+    if (
+      cert !== undefined &&
+      key !== undefined &&
+      !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))
+    ) {
+      throw new Error("`client_key` is not the key of `client_certificate`");
+    }
+    return createSecureContext({ ca, cert, key });
+  } catch (error) {
+    throw new BbqError(
+      "PROFILE",
+      `a certificate or key of the profile cannot be used: ${rootMessage(error)}`,
+    );
+  }
+}

@@ -1,0 +1,159 @@
+// How a handler fails: the errors that steer a nack, and the text of a failure for the log and the server.
+//
+// Invariant: nothing here throws, whatever was thrown: any value, hostile getters, proxies, cyclic causes.
+
+import { dirname } from "node:path";
+import { fileURLToPath } from "node:url";
+import { inspect, types } from "node:util";
+
+import { BbqError } from "./error.js";
+import { type Nack, REASON_BYTES_MAX } from "./stub.js";
+import { truncate } from "./validation.js";
+
+/** The room for the error's message in a reason, if a trace follows. */
+const MESSAGE_BYTES_MAX = 512;
+/** The room that the frames leave for the causes. */
+const CAUSES_BYTES_RESERVED = 200;
+/** How many errors of a chain of causes are looked at. */
+const CHAIN_MAX = 16;
+
+/** Throw this in a handler to dead-letter the message immediately. It may also be an error's `cause`. */
+export class Permanent extends Error {
+  override readonly name = "Permanent";
+}
+
+/** Throw this in a handler to retry the message after `delayMs` instead of the queue's backoff. */
+export class RetryAfter extends Error {
+  override readonly name = "RetryAfter";
+
+  constructor(
+    readonly delayMs: number,
+    message?: string,
+    options?: ErrorOptions,
+  ) {
+    super(message, options);
+  }
+}
+
+/** Throw this in a handler to get the message again after `delayMs`. The attempt does not count. */
+export class Snooze extends Error {
+  override readonly name = "Snooze";
+
+  constructor(readonly delayMs: number) {
+    super(`snoozed for ${delayMs} ms`);
+  }
+}
+
+/** The nack for what a handler has thrown. */
+export function nackFor(thrown: unknown): Nack {
+  const nack = orElse({}, () => requestedNack(thrown, 0));
+  return nack.snooze ? nack : { ...nack, reason: reasonFor(thrown) };
+}
+
+/** What the outermost error of a chain asks for. The members of an AggregateError must agree. */
+function requestedNack(error: unknown, depth: number): Nack {
+  if (error instanceof Permanent) return { deadLetter: true };
+  // Without a compiler, a delay may be of any type.
+  if (error instanceof RetryAfter) return { delayMs: Number(error.delayMs) };
+  if (error instanceof Snooze) return { delayMs: Number(error.delayMs), snooze: true };
+  if (depth >= CHAIN_MAX) return {};
+  // Aggregates that contain themselves must not take exponential time.
+  const causes = causesOf(error);
+  const [first = {}, ...others] = causes.map((cause) => requestedNack(cause, depth + causes.length));
+  return others.every((other) => String(Object.keys(other)) === String(Object.keys(first))) ? first : {};
+}
+
+/** The error and the application's frames, innermost first, and then the causes. At most 1 KiB. */
+function reasonFor(thrown: unknown): string {
+  const frames = framesOf(thrown).filter(isApplicationFrame);
+  const causes = chainOf(thrown)
+    .slice(1)
+    .flatMap((cause) => [`Caused by: ${describe(cause)}`, ...framesOf(cause).filter(isApplicationFrame)]);
+  const hasTrace = frames.length + causes.length > 0;
+  let reason = oneLine(headline(thrown, hasTrace ? MESSAGE_BYTES_MAX : REASON_BYTES_MAX));
+  const room = REASON_BYTES_MAX - Math.min(Buffer.byteLength(causes[0] ?? "") + 1, CAUSES_BYTES_RESERVED);
+  for (const [index, frame] of frames.entries()) {
+    if (index > 0 && Buffer.byteLength(`${reason}\n${frame}`) > room) break;
+    reason += `\n${frame}`;
+  }
+  return truncate([reason, ...causes].join("\n"), REASON_BYTES_MAX);
+}
+
+/** The whole stack trace, with causes. It leaves out other properties, which often hold credentials. */
+export function stackTrace(thrown: unknown): string {
+  const traces = chainOf(thrown).map((error) => {
+    const frames = framesOf(error);
+    const isOwn = orElse(false, () => error instanceof BbqError) && !frames.some(isApplicationFrame);
+    return [headline(error), ...(isOwn ? [] : frames)].join("\n");
+  });
+  return traces.join("\nCaused by: ");
+}
+
+/** Any thrown value on one line: `Type: message` for an error. */
+export function describe(thrown: unknown): string {
+  return oneLine(headline(thrown));
+}
+
+/** Whether `value` is an error, of any realm. */
+export function isError(value: unknown): value is Error {
+  return types.isNativeError(value) || orElse(false, () => value instanceof Error);
+}
+
+function headline(thrown: unknown, messageBytesMax = Infinity): string {
+  if (!isError(thrown)) {
+    const print = () => (typeof thrown === "string" ? thrown : inspect(thrown, { breakLength: Infinity }));
+    return truncate(orElse("an unprintable value was thrown", print) || '""', messageBytesMax);
+  }
+  // Many subclasses do not set a name.
+  const type = orElse("", () => String(thrown.name === "Error" ? thrown.constructor.name : thrown.name));
+  const message = orElse("(unprintable)", () => String(thrown.message));
+  return [type || "Error", truncate(message, messageBytesMax)].filter(Boolean).join(": ");
+}
+
+function oneLine(text: string): string {
+  return text.replace(/\s+/g, " ");
+}
+
+function framesOf(thrown: unknown): string[] {
+  const stack = orElse("", () => String((thrown as Error).stack));
+  // The message may quote another stack trace.
+  const message = orElse("", () => String((thrown as Error).message));
+  const lines = (message.includes("\n") ? stack.replace(message, "") : stack).split("\n");
+  return lines.filter((line) => /^\s+at /.test(line)).map((line) => `  ${line.trim()}`);
+}
+
+/** Where the client's frames point, with and without source maps. In a bundle they cannot be told apart. */
+const OWN_DIRECTORIES = orElse<string[]>([], () => {
+  if (!import.meta.url.endsWith("/dist/src/failure.js")) return [];
+  const files = [import.meta.url, new URL("../../src/failure.ts", import.meta.url).href];
+  return files.flatMap((file) => [file, fileURLToPath(file)]).map((file) => `${dirname(file)}/`);
+});
+
+function isApplicationFrame(frame: string): boolean {
+  return !/[( ]node:/.test(frame) && !OWN_DIRECTORIES.some((directory) => frame.includes(directory));
+}
+
+/** The error, followed by its causes, breadth first. */
+function chainOf(thrown: unknown): unknown[] {
+  const chain = new Set([thrown]);
+  for (const error of chain)
+    for (const cause of causesOf(error)) if (chain.size < CHAIN_MAX) chain.add(cause);
+  return [...chain];
+}
+
+function causesOf(thrown: unknown): unknown[] {
+  return orElse([], () => {
+    // The message of a BbqError already includes its cause.
+    if (!isError(thrown) || thrown instanceof BbqError) return [];
+    if (thrown instanceof AggregateError && thrown.errors.length > 0) return [...thrown.errors];
+    return thrown.cause === undefined ? [] : [thrown.cause];
+  });
+}
+
+function orElse<T>(fallback: T, read: () => T): T {
+  try {
+    return read();
+  } catch {
+    return fallback;
+  }
+}

@@ -1,0 +1,199 @@
+/**
+ * Helpers for tests of code that uses BBQ: deliveries that need no server, and a throw-away server.
+ *
+ * Nothing here reads `BBQ_URL`, `BBQ_PROFILE`, `BBQ_TOKEN`, `BBQ_TOKEN_FILE` or `BBQ_CA_FILE`, so a test
+ * cannot reach a real server by accident.
+ */
+
+import { create } from "@bufbuild/protobuf";
+import { timestampFromDate } from "@bufbuild/protobuf/wkt";
+import { type ChildProcessByStdio, spawn } from "node:child_process";
+import type { Socket } from "node:net";
+import { createInterface } from "node:readline";
+import type { Readable, Writable } from "node:stream";
+
+import { Client } from "./client.js";
+import { Delivery, type Settlements } from "./delivery.js";
+import { BbqError, rootMessage } from "./error.js";
+import { DeliverySchema } from "./gen/bbq/v1/message_pb.js";
+import { type Handler, type Middleware, withMiddleware } from "./handlers.js";
+import { checkMessage, type Message, type Publishable, type Target, wireMessage } from "./message.js";
+import { loadProfile } from "./profile.js";
+import type { Nack, Transaction } from "./stub.js";
+import { waitUpTo } from "./time.js";
+import { checkShape, type Shape } from "./validation.js";
+import { Jobs } from "./worker.js";
+
+/** How long a server may take to start, and to stop before it is killed. */
+const SERVER_TIMEOUT_MS = 60_000;
+
+/** How a delivery was settled. A nack without `delayMs` is retried after the queue's backoff. */
+export type Outcome =
+  | { kind: "unsettled" }
+  | { kind: "acked"; published: { to: Target; message: Message }[] }
+  | { kind: "nacked"; reason: string; delayMs?: number }
+  | { kind: "snoozed"; delayMs?: number }
+  | { kind: "dead-lettered"; reason: string };
+
+/** What the server would add to a message. */
+export interface TestDeliveryOptions {
+  /** Default: `test`. */
+  queue?: string;
+  /** Default: 1. */
+  attempt?: number;
+  /** Default: false. A nack is recorded as a nack even then. */
+  lastAttempt?: boolean;
+  /** Default: 1. */
+  sequence?: bigint;
+  /** Default: now. */
+  publishedAt?: Date;
+}
+
+const OPTIONS: Shape<TestDeliveryOptions> = {
+  queue: "a string",
+  attempt: "a number",
+  lastAttempt: "a boolean",
+  sequence: "checked by the caller",
+  publishedAt: "checked by the caller",
+};
+
+/** A real `Delivery` that records its settlement instead of sending it. */
+export class TestDelivery extends Delivery {
+  readonly #recorder: Recorder;
+
+  /** `message` is whatever `publish` takes: a body, `{ body, attributes, .. }` or `json(value)`. */
+  constructor(message: Publishable, options: TestDeliveryOptions = {}) {
+    checkShape("the delivery options", options, OPTIONS);
+    const { queue = "test", attempt = 1, lastAttempt = false, sequence = 1n } = options;
+    const publishedAt = timestampFromDate(options.publishedAt ?? new Date());
+    const recorder = new Recorder(queue);
+    const fields = { receipt: "test", attempt, lastAttempt, sequence, publishedAt };
+    super(create(DeliverySchema, { ...fields, message: wireMessage(message) }), recorder);
+    this.#recorder = recorder;
+  }
+
+  get outcome(): Outcome {
+    return this.#recorder.outcome;
+  }
+
+  /** Aborts `signal`, as a lost lease does. */
+  loseLease(): void {
+    this.cancel(new BbqError("ABORTED", "the lease was lost: the test has ended it"));
+  }
+}
+
+class Recorder implements Settlements {
+  outcome: Outcome = { kind: "unsettled" };
+
+  readonly stub = {
+    extend: async () => [],
+    transact: async ({ publishes = [] }: Transaction) => {
+      const published = publishes.flatMap(({ to, messages }) =>
+        messages.map((message) => ({ to, message: checkMessage(message) })),
+      );
+      this.outcome = { kind: "acked", published };
+      return publishes.map(({ messages }) =>
+        messages.map(() => ({ sequence: 0n, duplicate: false, routed: [] })),
+      );
+    },
+  };
+
+  constructor(readonly queue: string) {}
+
+  async settle(_receipt: string, nack?: Nack): Promise<void> {
+    const reason = nack?.reason ?? "";
+    const delay = nack?.delayMs === undefined ? {} : { delayMs: nack.delayMs };
+    if (nack === undefined) this.outcome = { kind: "acked", published: [] };
+    else if (nack.deadLetter) this.outcome = { kind: "dead-lettered", reason };
+    else if (nack.snooze) this.outcome = { kind: "snoozed", ...delay };
+    else this.outcome = { kind: "nacked", reason, ...delay };
+  }
+
+  track(settled: Promise<void>): Promise<void> {
+    return settled;
+  }
+}
+
+/**
+ * Runs a handler on a delivery exactly as `Client.work` does, and returns how the delivery was settled. The
+ * handler's errors are not thrown: they go into the outcome, and to `onError`, which by default does nothing.
+ */
+export async function runHandler(
+  handler: Handler,
+  job: TestDelivery,
+  options: { middleware?: Middleware[]; onError?: (error: unknown, job: Delivery) => void } = {},
+): Promise<Outcome> {
+  checkShape("the options of runHandler", options, { middleware: "an array", onError: "a function" });
+  const jobs = new Jobs(withMiddleware(handler, options.middleware), options.onError ?? (() => {}));
+  await jobs.handle(job);
+  await jobs.settled();
+  return job.outcome;
+}
+
+type ServerProcess = ChildProcessByStdio<Writable, Readable, null>;
+
+/** A server of its own for a test, on a free port. It stops, at the latest, when this process ends. */
+export class TestServer implements AsyncDisposable {
+  #stopped: Promise<void> | undefined;
+
+  private constructor(
+    /** `https://127.0.0.1:PORT` */
+    readonly url: string,
+    /** The path of an administrator's profile, for `loadProfile` or a child's `BBQ_PROFILE`. */
+    readonly profile: string,
+    /** A connected client, which `stop` closes. */
+    readonly client: Client,
+    private readonly stopProcess: () => Promise<void>,
+  ) {}
+
+  /** Starts `$BBQ_BINARY`, else the `bbq` on the PATH. Throws UNAVAILABLE if that fails. */
+  static async start(): Promise<TestServer> {
+    const binary = process.env["BBQ_BINARY"]?.trim() || "bbq";
+    const child = spawn(binary, ["serve", "--ephemeral"], { stdio: ["pipe", "pipe", "inherit"] });
+    child.stdin.on("error", () => {});
+    const ended = new Promise<string>((resolve) => {
+      child.on("error", (error) => resolve(`${error.message}; put bbq on the PATH, or set BBQ_BINARY`));
+      child.on("exit", (code, signal) => resolve(`it ended with ${signal ?? `exit code ${code}`}`));
+    });
+    const stop = () => stopProcess(child, ended);
+    try {
+      const { url, profile } = JSON.parse(await firstLine(child, ended)) as { url: string; profile: string };
+      const client = await Client.connect(loadProfile(profile));
+      // A server that is never stopped must not keep the tests from ending.
+      for (const handle of [child, child.stdin as Socket, child.stdout as Socket]) handle.unref();
+      return new TestServer(url, profile, client, stop);
+    } catch (cause) {
+      await stop();
+      const message = `cannot start \`${binary} serve --ephemeral\`: ${rootMessage(cause)}`;
+      throw new BbqError("UNAVAILABLE", message, { unprocessed: true, cause });
+    }
+  }
+
+  /** Closes `client`, and waits until the server has deleted its data and ended. */
+  stop(): Promise<void> {
+    return (this.#stopped ??= this.client.close().finally(this.stopProcess));
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.stop();
+  }
+}
+
+async function firstLine(child: ServerProcess, ended: Promise<string>): Promise<string> {
+  const line = new Promise<string>((resolve, reject) => {
+    createInterface({ input: child.stdout }).once("line", resolve);
+    void ended.then((why) => reject(new Error(why)));
+  });
+  if (await waitUpTo(line, SERVER_TIMEOUT_MS)) return line;
+  throw new Error(`it was not ready within ${SERVER_TIMEOUT_MS / 1_000} s`);
+}
+
+async function stopProcess(child: ServerProcess, ended: Promise<string>): Promise<void> {
+  if (child.pid === undefined) return;
+  child.ref();
+  // Both, because another child process may have inherited the pipe.
+  child.stdin.destroy();
+  child.kill("SIGTERM");
+  if (!(await waitUpTo(ended, SERVER_TIMEOUT_MS))) child.kill("SIGKILL");
+  await ended;
+}

@@ -1,0 +1,96 @@
+// What a worker makes of a handler's end: nacks and their reasons, middleware, and JSON bodies.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setImmediate as turn } from "node:timers/promises";
+
+import { nackFor, stackTrace } from "../src/failure.js";
+import { type Handler, json, type Middleware, Permanent, RetryAfter, Snooze } from "../src/index.js";
+import { defaultConsumerName } from "../src/subscription.js";
+import { runHandler, TestDelivery } from "../src/testing.js";
+
+async function kind(handler: Handler, ...middleware: Middleware[]): Promise<string> {
+  return (await runHandler(handler, new TestDelivery("x"), { middleware })).kind;
+}
+
+async function failLater(): Promise<void> {
+  await turn();
+  await turn();
+  throw new Error("late");
+}
+
+test("a wrapped Permanent, RetryAfter or Snooze still steers the nack", () => {
+  const wrapped = (cause: unknown) => new Error("outer", { cause: new Error("inner", { cause }) });
+  assert.equal(nackFor(wrapped(new Permanent())).deadLetter, true);
+  assert.equal(nackFor(wrapped(new RetryAfter(5))).delayMs, 5);
+  assert.deepEqual(nackFor(wrapped(new Snooze(5))), { delayMs: 5, snooze: true });
+  assert.equal(nackFor(new RetryAfter(5, "", { cause: new Permanent() })).deadLetter, undefined);
+  assert.equal(nackFor(new AggregateError([new Permanent(), wrapped(new Permanent())])).deadLetter, true);
+  assert.equal(nackFor(new AggregateError([new Permanent(), new Error()])).deadLetter, undefined);
+});
+
+test("a long message leaves room for the innermost frame and the cause", () => {
+  class StockError extends Error {}
+  const reserve = () => new StockError(`two\nlines ${"é".repeat(2_000)}`, { cause: "the root" });
+  const nested = (depth: number): Error => (depth === 0 ? reserve() : nested(depth - 1));
+  const error = nested(20);
+  const { reason = "" } = nackFor(error);
+  const lines = reason.split("\n");
+  assert.equal(lines[0], `StockError: two lines ${"é".repeat(251)}`);
+  assert.match(lines[1]!, /^ {2}at reserve /);
+  assert.equal(lines.at(-1), "Caused by: the root");
+  assert(Buffer.byteLength(reason) <= 1_024);
+  assert(stackTrace(error).includes(error.message), "the log has the whole message");
+});
+
+test("the default consumer name fits the server's limit and keeps the process id", (context) => {
+  const [, script] = process.argv;
+  context.after(() => (process.argv[1] = script!));
+  process.argv[1] = `/srv/${"é".repeat(200)}.js`;
+  assert.match(defaultConsumerName(), new RegExp(`^é+@.+:${process.pid}$`));
+  assert(Buffer.byteLength(defaultConsumerName()) <= 128);
+});
+
+test("a middleware can change how the handler ended", async () => {
+  assert.equal(await kind(failLater, (_, next) => next().catch(() => {})), "acked");
+  assert.equal(await kind(failLater, (_, next) => next().catch(() => new Permanent())), "dead-lettered");
+  assert.equal(await kind(failLater, () => {}), "acked");
+  assert.equal(await kind(() => {}, failLater), "nacked");
+});
+
+test("a middleware that does not wait for the handler cannot ack its work", async () => {
+  const throws = () => Promise.reject(new Error("early"));
+  assert.equal(await kind(failLater, (_, next) => void next()), "nacked");
+  assert.equal(await kind(failLater, (_, next) => void next().catch(() => {})), "nacked");
+  assert.equal(await kind(throws, (_, next) => (void next(), turn())), "nacked");
+});
+
+test("a middleware in the style of Express is rejected", async () => {
+  const express = (_request: unknown, _response: unknown, next: () => void) => next();
+  await assert.rejects(kind(failLater, express as never), { code: "INVALID_ARGUMENT" });
+});
+
+test("a test delivery whose lease is lost stays unsettled", async () => {
+  const job = new TestDelivery("x");
+  assert.deepEqual(await runHandler(() => job.loseLease(), job), { kind: "unsettled" });
+  assert(job.signal.aborted);
+});
+
+test("a value that JSON would change is refused", () => {
+  const cycle: unknown[] = [];
+  cycle.push(cycle);
+  const odd = [undefined, NaN, Infinity, 1n, () => {}, Symbol(), new Map(), turn(), new Date(NaN), cycle];
+  for (const value of odd.flatMap((value) => [value, { nested: [value] }]))
+    assert.throws(() => json(value), { code: "INVALID_ARGUMENT", message: /not JSON/ });
+  assert.deepEqual(json({ at: new Date(0), absent: undefined }, { priority: 1, attributes: { a: "b" } }), {
+    body: '{"at":"1970-01-01T00:00:00.000Z"}',
+    priority: 1,
+    attributes: { "content-type": "application/json", a: "b" },
+  });
+});
+
+test("a body that is not UTF-8, or that the parser refuses, fails permanently", () => {
+  assert.throws(() => new TestDelivery(Uint8Array.of(0x22, 0xff, 0x22)).json(), Permanent);
+  assert.throws(() => new TestDelivery('"seven"').json((value) => BigInt(value as string)), Permanent);
+  assert.equal(new TestDelivery('"7"').json(Number), 7);
+});
