@@ -4,6 +4,7 @@
 //! Nothing shows when a client has read a broken file, so each state lasts for [`STATE_DURATION`]. On a slow
 //! machine a client may miss a state, which makes the test weaker but cannot fail it.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -137,6 +138,8 @@ async fn every_worker_waits_for_a_certificate_that_is_renewed_late() {
     let trust = [ca.set("tls.client_ca", "ca.pem"), ca.set("tls.client_crl", "crl.pem")];
     let server = Setup::new().args(&[&trust[0], &trust[1]]).start().await;
     server.run(&["token", "create", "worker", "--for", "worker.example.com", "--grant", "admin"]).await.ok();
+    // Only the newest revocation list counts, so each must name the other workers' certificates too.
+    let revoked = RefCell::new(Vec::new());
     let run = async |subject: &Subject| {
         let name = &subject.queue;
         let serial = ca.issue(name, "worker.example.com", HOUR);
@@ -146,7 +149,8 @@ async fn every_worker_waits_for_a_certificate_that_is_renewed_late() {
 
         // It expires within a second, while the worker still uses the other one.
         ca.issue(&format!("{name}-expired"), "worker.example.com", Duration::ZERO);
-        ca.revoke(&[serial]);
+        revoked.borrow_mut().push(serial);
+        ca.revoke(&revoked.borrow());
         worker.until("its connection has ended", |stats| stats.consumers == 0).await;
         worker.outlasts("revoked").await;
         std::fs::rename(ca.path(&format!("{name}-expired")), ca.path(name)).unwrap();
