@@ -62,7 +62,8 @@ final class Traffic extends ChannelDuplexHandler {
         if (tcp.isActive()) {
           EpollTcpInfo info = tcp.tcpInfo();
           roundTrip = Duration.ofNanos(TimeUnit.MICROSECONDS.toNanos(info.rtt()));
-          isRetransmitting = info.retransmits() > 0;
+          // Bytes that cannot even leave, as when the local address is gone, are retried by the probe timer.
+          isRetransmitting = info.retransmits() > 0 || info.probes() > 1;
           if (info.unacked() > 2 && info.lastAckRecv() < sinceLastSample.toMillis()) {
             moved();
           }
