@@ -2,7 +2,8 @@
 //! client, so the figures are those of the binary under test, however this test was compiled.
 //!
 //! `BBQ_NETWORK_CHART` names the SVG file to write, and selects the full run. Without it, one link is
-//! measured briefly, which keeps the benchmark working.
+//! measured briefly, which keeps the benchmark working. `BBQ_NETWORK_SECONDS` is the length of each upload
+//! in the full run, 9 by default.
 
 mod report;
 
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::network::{Direction, Network, ipv4};
 use crate::support::notices::report_skipped;
-use crate::support::{Process, Server, eventually};
+use crate::support::{Process, Server, env_number, eventually};
 
 const ROUND_TRIPS_MS: [u32; 3] = [1, 20, 100];
 const LOSSES_PERCENT: [u32; 3] = [0, 1, 3];
@@ -65,10 +66,11 @@ fn http3_and_http2_are_compared_across_a_link() {
         return;
     }
     let chart = std::env::var_os("BBQ_NETWORK_CHART");
+    let seconds = env_number("BBQ_NETWORK_SECONDS").unwrap_or(9);
     let with_each_loss =
         |round_trip_ms| LOSSES_PERCENT.map(|loss_percent| Link { round_trip_ms, loss_percent });
     let (links, length) = match chart {
-        Some(_) => (ROUND_TRIPS_MS.map(with_each_loss).concat(), Duration::from_secs(9)),
+        Some(_) => (ROUND_TRIPS_MS.map(with_each_loss).concat(), Duration::from_secs(seconds)),
         None => (vec![Link { round_trip_ms: 20, loss_percent: 0 }], Duration::from_millis(400)),
     };
     let run = |link: Link, contender: Contender| {

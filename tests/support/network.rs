@@ -18,6 +18,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::notices::report_skipped;
@@ -126,6 +127,7 @@ impl Network {
             "mount -n --make-rprivate /; mount -n -t tmpfs tmpfs {SCRATCH}; touch {SCRATCH}/hosts
              mount -n --bind {SCRATCH}/hosts /etc/hosts; setpriv --pdeathsig KILL true"
         ))?;
+        detach_test_disks();
         network.resolve(&[]);
         let addresses = (1..=4).flat_map(|host| [ipv4(host), ipv6(host.into())]);
         bring_up(addresses.map(|address| address.to_string()))?;
@@ -237,6 +239,17 @@ static LINK_PROGRAM: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
     std::fs::rename(new, &program).unwrap();
     Ok(program)
 });
+
+/// Drops this mount namespace's copies of other tests' FUSE disks, or unmounting one would wait for this
+/// test. The mounts must be private already, or the originals would go too.
+fn detach_test_disks() {
+    for mount in std::fs::read_to_string("/proc/thread-self/mounts").unwrap().lines() {
+        if let ["bbq-powerloss", path, ..] = mount.split(' ').collect::<Vec<_>>()[..] {
+            // It fails if the other test has removed the mount point, which detaches the copy as well.
+            _ = umount2(path, MntFlags::MNT_DETACH);
+        }
+    }
+}
 
 /// Brings up the devices of the calling thread's namespace.
 fn bring_up(addresses: impl IntoIterator<Item = String>) -> Result<(), String> {

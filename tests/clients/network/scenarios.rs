@@ -1,5 +1,5 @@
 //! The scenarios. Each asserts what must hold on a machine of any speed, and returns the time that its
-//! comment names. A `sleep` here is the length of a fault, never a wait for the client.
+//! comment names. A `sleep` here places a fault or is its length; it never waits for the client.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
@@ -172,6 +172,10 @@ async fn a_killed_worker_is_noticed(run: Run<'_>) -> Duration {
         (sent() == before).then_some(())
     })
     .await;
+    // The worst moment is right after a probe.
+    let before = sent();
+    eventually("the server's next packet", async || (sent() > before).then_some(())).await;
+    sleep(Duration::from_millis(100)).await;
     worker.process.kill().await;
     let time = timed(run.until_jobs("no consumer", |stats| stats.consumers == 0)).await;
     // A worker that was only silent would keep its lease.
