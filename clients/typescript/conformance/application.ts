@@ -38,7 +38,8 @@ async function workOff({ client, queue }: Task, handler: Handler, options: WorkO
 
 /** Waits for `count` dead letters, and returns their failures by body. */
 async function deadLetters(client: Client, queue: string, count: number) {
-  const peek = async () => (await client.admin.peekMessages({ queue: `${queue}.dead` })).messages;
+  const request = { queue: `${queue}.dead`, pageSize: 100 };
+  const peek = async () => (await client.admin.peekMessages(request)).messages;
   await until(`${count} dead letters`, async () => (await peek().catch(() => [])).length >= count);
   return new Map((await peek()).map((one) => [Buffer.from(one.message!.body).toString(), one.lastFailure!]));
 }
@@ -62,7 +63,7 @@ async function endings(task: Task): Promise<void> {
     symbol: throwing(Symbol("odd")),
     "no prototype": throwing(Object.create(null)),
     "revoked proxy": throwing(revoked),
-    unprintable: throwing(Object.defineProperties(new Permanent(), { message: hostile, stack: hostile })),
+    unprintable: throwing(Object.defineProperties(new Permanent(), { stack: hostile, message: hostile })),
     "cyclic cause": throwing(cyclic),
     "other realm": () => runInNewContext("null.sku"),
     "stack overflow": overflow,
