@@ -29,7 +29,7 @@
 typedef unsigned char byte;
 
 struct shape {
-    long long delay_ns, bits_per_s, queue_bytes, mtu, reports_mtu, drops_udp, forges_unreachable;
+    long long delay_ns, bits_per_s, queue_bytes, mtu, reports_mtu, drops_udp, forger;
     double loss;
 };
 
@@ -54,6 +54,7 @@ struct direction {
 };
 
 enum icmp_error { TOO_BIG, PORT_UNREACHABLE };
+enum forger { NO_FORGER, OFF_PATH, ON_PATH };
 
 static void fail(const char *what) {
     perror(what);
@@ -98,7 +99,9 @@ static void send_error(const struct direction *direction, enum icmp_error error,
     byte reply[40 + 8 + QUOTE_BYTES] = {0};
     int header = is_ipv6(packet) ? 40 : 20, length = 8 + (size < QUOTE_BYTES ? size : QUOTE_BYTES);
     byte *icmp = reply + header;
-    memcpy(icmp + 8, packet, length - 8);
+    /* A forger off the path can guess the IP and UDP headers, but not the payload. */
+    int is_guessed = error == PORT_UNREACHABLE && direction->shape.forger == OFF_PATH;
+    memcpy(icmp + 8, packet, is_guessed ? header + 8 : length - 8);
     if (error == TOO_BIG) put_u16(icmp + 6, direction->shape.mtu);
     if (is_ipv6(packet)) {
         reply[0] = 0x60, reply[6] = IPPROTO_ICMPV6, reply[7] = 64;
@@ -127,7 +130,7 @@ static void offer(struct direction *direction, const byte *data, int size) {
     /* Router solicitations and the like are not the clients' traffic. */
     if (protocol == IPPROTO_UDP || protocol == IPPROTO_TCP) direction->counters.offered_packets++;
     if (protocol == IPPROTO_UDP && shape->drops_udp) return;
-    if (protocol == IPPROTO_UDP && shape->forges_unreachable) {
+    if (protocol == IPPROTO_UDP && shape->forger != NO_FORGER) {
         send_error(direction, PORT_UNREACHABLE, data, size);
         direction->counters.forged_errors++;
     }
@@ -178,7 +181,7 @@ static void execute_line(struct direction directions[2]) {
     struct shape new;
     int fields = sscanf(line, "%u %lld %lld %lld %lld %lld %lld %lld %lf", &index, &new.delay_ns,
                         &new.bits_per_s, &new.queue_bytes, &new.mtu, &new.reports_mtu, &new.drops_udp,
-                        &new.forges_unreachable, &new.loss);
+                        &new.forger, &new.loss);
     if ((fields != 1 && fields != 9) || index > 1) {
         fprintf(stderr, "link: expected 0 or 1, alone or with 8 numbers: %s", line);
         exit(1);

@@ -66,8 +66,18 @@ pub struct Shape {
     /// Whether ICMP tells the sender about `mtu`.
     pub reports_mtu: bool,
     pub drops_udp: bool,
-    /// Whether each UDP packet is answered with ICMP "port unreachable", although it is delivered.
-    pub forges_unreachable: bool,
+    pub forger: Forger,
+}
+
+/// Who answers each UDP packet with ICMP "port unreachable", although it is delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Forger {
+    #[default]
+    Nobody,
+    /// The errors quote the right addresses and ports, and a wrong payload.
+    OffPath,
+    /// The errors cannot be told from real ones.
+    OnPath,
 }
 
 /// The traffic in one direction so far.
@@ -77,7 +87,7 @@ pub struct Counters {
     pub offered_packets: u64,
     /// Including the IP headers.
     pub delivered_bytes: u64,
-    /// See [`Shape::forges_unreachable`].
+    /// See [`Forger`].
     pub forged_errors: u64,
 }
 
@@ -198,11 +208,10 @@ impl Network {
         change(&mut shape);
         self.shapes[direction as usize].set(shape);
         let Shape { delay, loss, bits_per_second, queue_bytes, mtu, .. } = shape;
-        let [reports, drops, forges] =
-            [shape.reports_mtu, shape.drops_udp, shape.forges_unreachable].map(u8::from);
+        let [reports, drops, forger] = [shape.reports_mtu.into(), shape.drops_udp.into(), shape.forger as u8];
         let delay = delay.as_nanos();
         let fields =
-            format!("{delay} {bits_per_second} {queue_bytes} {mtu} {reports} {drops} {forges} {loss}");
+            format!("{delay} {bits_per_second} {queue_bytes} {mtu} {reports} {drops} {forger} {loss}");
         self.exchange(direction, &fields);
     }
 

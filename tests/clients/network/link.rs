@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use crate::support::network::{Direction, Network, PORT, Shape, ipv4, ipv6};
+use crate::support::network::{Direction, Forger, Network, PORT, Shape, ipv4, ipv6};
 use crate::support::{eventually, within};
 
 #[test]
@@ -57,7 +57,7 @@ async fn check(network: &Network, address: IpAddr) {
     assert_eq!(send(Shape { loss: 1.0, ..open }, &[1]).await, (vec![], None));
     assert_eq!(send(Shape { drops_udp: true, ..open }, &[1]).await, (vec![], None));
     assert_eq!(send(Shape { mtu: 1280, ..open }, &[1300, 1232]).await, (vec![1232], None));
-    let forging = Shape { forges_unreachable: true, ..open };
+    let forging = Shape { forger: Forger::OffPath, ..open };
     assert_eq!(send(forging, &[1]).await, (vec![1], Some(nix::libc::ECONNREFUSED)));
     let reporting = Shape { mtu: 1280, reports_mtu: true, ..open };
     assert_eq!(send(reporting, &[1300]).await, (vec![], Some(nix::libc::EMSGSIZE)));

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::run::{Run, Scripted};
 use crate::support::eventually;
 use crate::support::network::Direction::{self, Down, Up};
+use crate::support::network::Forger::{self, OffPath, OnPath};
 use crate::support::network::{HOST_NAME, PORT, ipv4, ipv6};
 
 type Steps = for<'a> fn(Run<'a>) -> LocalBoxFuture<'a, Duration>;
@@ -88,7 +89,8 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("mtu-icmp-up", BOTH, |run| the_mtu_shrinks_with_icmp(run, Up).boxed_local()).within(2),
     Scenario::new("mtu-icmp-down", BOTH, |run| the_mtu_shrinks_with_icmp(run, Down).boxed_local()).within(2),
     Scenario::new("client-moves", ALL, |run| a_job_survives_a_new_address(run).boxed_local()),
-    Scenario::new("forged-icmp", &["h3"], |run| forged_icmp_costs_a_worker_nothing(run).boxed_local()),
+    Scenario::new("forged-off-path", &["h3"], |run| a_job_survives_forged_icmp(run, OffPath).boxed_local()),
+    Scenario::new("forged-on-path", &["h3"], |run| a_job_survives_forged_icmp(run, OnPath).boxed_local()),
     Scenario::new("find-ipv6", BOTH, |run| the_server_is_found(run).boxed_local()).on(ONE_IPV6_NODE),
     Scenario::new("find-learned-ipv6", BOTH, |run| learned_addresses_are_used(run).boxed_local())
         .on(THREE_IPV6_NODES),
@@ -263,15 +265,18 @@ async fn a_job_survives_a_new_address(run: Run<'_>) -> Duration {
     time
 }
 
-/// A new job, after the server has been told for some seconds that the idle worker's port is closed.
-async fn forged_icmp_costs_a_worker_nothing(run: Run<'_>) -> Duration {
+/// A new job, after the server has been told for some seconds that the idle worker's port is closed. Only a
+/// forger on the path, who could as well drop packets, may cost the worker its connection.
+async fn a_job_survives_forged_icmp(run: Run<'_>, forger: Forger) -> Duration {
     let mut worker = settled_worker(&run).await;
     let peer = run.lease().await.unwrap().peer;
-    run.network.shape_one(Down, |shape| shape.forges_unreachable = true);
+    run.network.shape_one(Down, |shape| shape.forger = forger);
     sleep(Duration::from_secs(5)).await;
     eventually("forged errors", async || (run.network.counters(Down).forged_errors >= 3).then_some(())).await;
     let time = timed(run.pass_job(&mut worker, 1)).await;
-    assert_eq!(run.lease().await.unwrap().peer, peer, "the worker had to connect again");
+    if forger == OffPath {
+        assert_eq!(run.lease().await.unwrap().peer, peer, "the worker had to connect again");
+    }
     run.conclude(worker).await;
     time
 }
