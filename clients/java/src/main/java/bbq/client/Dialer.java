@@ -49,14 +49,16 @@ final class Dialer {
   private final String url;
   private final ScheduledExecutorService timer;
   private final Executor lookups;
+  private final Sockets sockets;
   private final Listener listener;
   /** Null while no connection is wanted. */
   private volatile Race race;
 
-  Dialer(String url, ScheduledExecutorService timer, Executor lookups, Listener listener) {
+  Dialer(String url, ScheduledExecutorService timer, Executor lookups, Sockets sockets, Listener listener) {
     this.url = url;
     this.timer = timer;
     this.lookups = lookups;
+    this.sockets = sockets;
     this.listener = listener;
   }
 
@@ -105,10 +107,8 @@ final class Dialer {
       lastPassAt = now;
       long longest = now - since < LONG_OUTAGE ? PAUSE_MS : LONG_PAUSE_MS;
       isPausing = true;
-      pause = timer.schedule(() -> {
-        isPausing = false;
-        listener.pauseEnded();
-      }, ThreadLocalRandom.current().nextLong(longest * 3 / 5, longest), TimeUnit.MILLISECONDS);
+      long pauseMs = ThreadLocalRandom.current().nextLong(longest * 3 / 5, longest);
+      pause = timer.schedule(this::endPause, pauseMs, TimeUnit.MILLISECONDS);
       List<CallException> errors = new ArrayList<>();
       staggered(endpoints, endpoint -> tryEndpoint(endpoint, errors)).thenRunAsync(() -> {
         if (race == this) {
@@ -116,6 +116,14 @@ final class Dialer {
           failure = null;
           listener.failed(error);
         }
+      }, timer);
+    }
+
+    /** Waits for the I/O thread: while that is the bottleneck, as in a cold JVM, more attempts only hurt. */
+    private void endPause() {
+      sockets.whenCaughtUp().thenRunAsync(() -> {
+        isPausing = false;
+        listener.pauseEnded();
       }, timer);
     }
 

@@ -62,7 +62,7 @@ final class Nodes implements Dialer.Listener {
     this.sockets = sockets;
     this.timer = timer;
     all = configured;
-    dialer = new Dialer(url, timer, lookups, this);
+    dialer = new Dialer(url, timer, lookups, sockets, this);
     long tick = Transport.TICK.toNanos();
     timer.scheduleWithFixedDelay(this::tick, tick, tick, TimeUnit.NANOSECONDS);
   }

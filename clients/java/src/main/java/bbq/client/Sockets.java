@@ -70,6 +70,11 @@ final class Sockets {
     return Epoll.isAvailable() ? new EpollSocketChannel() : new NioSocketChannel();
   }
 
+  /** Completes when the I/O thread has done the work that it has now. */
+  CompletableFuture<Void> whenCaughtUp() {
+    return CompletableFuture.runAsync(() -> {}, thread);
+  }
+
   /** Ends the thread a little later: Netty's shutdown would keep an exiting JVM alive for a second. */
   void close() {
     CompletableFuture.delayedExecutor(1, TimeUnit.SECONDS, Runnable::run)
