@@ -25,7 +25,7 @@ import (
 const (
 	// A search starts an attempt at least every attemptInterval, and after searchUrgency at least every
 	// attemptIntervalLate.
-	attemptInterval     = 500 * time.Millisecond
+	attemptInterval     = 400 * time.Millisecond
 	attemptIntervalLate = 2 * time.Second
 	searchUrgency       = 30 * time.Second
 	// failureGrace is how long the rest of an attempt may take before its first failure is reported.
