@@ -117,9 +117,11 @@ async fn a_large_delivery_keeps_its_lease_while_it_may_be_in_transit() {
         let dir = tempfile::tempdir().unwrap();
         let rig = open(dir.path(), RECONNECT_MINUTES);
         // No redelivery hides the expiry.
-        let retry_backoff = Some(RetryBackoff { initial: RetryBackoff::DEFAULT.max, ..RetryBackoff::DEFAULT });
+        let retry_backoff =
+            Some(RetryBackoff { initial: RetryBackoff::DEFAULT.max, ..RetryBackoff::DEFAULT });
         let lease_duration = Duration(MINUTE_MS);
-        let queue = rig.create(QueueSettings { lease_duration, retry_backoff, ..QueueSettings::default() }).await;
+        let queue =
+            rig.create(QueueSettings { lease_duration, retry_backoff, ..QueueSettings::default() }).await;
         rig.publish(&queue, &[&"x".repeat(if case == Case::Small { 1000 } else { 4_000_000 })]).await;
         let options = if case == Case::NoSession { consumer_options(1) } else { worker(1, 1) };
         let mut stream = rig.handle.subscribe(queue.clone(), options).await.unwrap();
@@ -138,7 +140,8 @@ async fn a_large_delivery_keeps_its_lease_while_it_may_be_in_transit() {
             assert_eq!(rig.depth(&queue).await.leased, 1);
             skip(4).await;
         }
-        rig.wait_for_depth(&queue, (0, 0)).await;
+        // After a crash there is no backoff.
+        rig.wait_for_depth(&queue, (u64::from(case == Case::Silent), 0)).await;
         drop(stream);
         rig.stop().await;
     }
