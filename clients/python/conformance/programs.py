@@ -26,6 +26,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 from unittest import mock
 
@@ -122,6 +123,11 @@ def expect_closed(call: Callable[[], object]) -> None:
 
 
 def forks(profile: Profile, name: str) -> None:
+    with NamedTemporaryFile("w") as token:
+        print(profile.token, file=token, flush=True)
+        unreadable = Client.connect(replace(profile, token=None, token_file=token.name))
+    with unreadable:
+        run_child(partial(unreadable.ensure_queue, f"{name}-token"))
     with Client.connect(profile) as client:
         fork_while_locked(client)
         fork_while_busy(client, name)

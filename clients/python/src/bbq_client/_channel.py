@@ -36,9 +36,9 @@ DISCOVERED_MAX = 16
 class Channel:
     """A client's connection: to one of the nodes, over HTTP/3 or HTTP/2."""
 
-    def __init__(self, profile: Profile) -> None:
+    def __init__(self, profile: Profile, credentials: Credentials | None = None) -> None:
         self._profile, self._process = profile, _process.current()
-        self.credentials = Credentials(profile)
+        self.credentials = credentials or Credentials(profile)
         # Why the latest round failed; None while connected.
         self.connect_error: BbqError | None = None
         # The profile's nodes, followed by the discovered ones.

@@ -123,10 +123,11 @@ class Credentials:
 
 
 def _read_token(path: str) -> str:
+    remedy = "check `token_file` or BBQ_TOKEN_FILE"
     try:
         token = Path(path).read_bytes().strip()
     except OSError as error:
-        raise ProfileError(f"cannot read the token file {path}: {error.strerror}") from error
+        raise ProfileError(f"cannot read the token file {path}: {error.strerror}; {remedy}") from error
     if not re.fullmatch(rb"[!-~]+", token):
-        raise ProfileError(f"the token file {path} is empty, or has characters other than printable ASCII")
+        raise ProfileError(f"the token file {path} is empty, or is not printable ASCII; {remedy}")
     return token.decode()

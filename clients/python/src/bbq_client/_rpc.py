@@ -22,6 +22,7 @@ from google.protobuf.message import DecodeError, Message
 from . import _connection, _log, _tracing
 from ._channel import Channel
 from ._connection import Connection
+from ._credentials import Credentials
 from ._schema import METHODS, Request, StreamRequest
 from .errors import (
     NODES_HEADER,
@@ -134,8 +135,8 @@ class Producer:
 class Rpc:
     """The channel and producer id that a client shares with the clients derived from it."""
 
-    def __init__(self, profile: Profile) -> None:
-        self.channel = Channel(profile)
+    def __init__(self, profile: Profile, credentials: Credentials | None = None) -> None:
+        self.channel = Channel(profile, credentials)
         self.producer = Producer()
         # When a large request or response last moved, by the loop's clock.
         self.moved_at = -math.inf

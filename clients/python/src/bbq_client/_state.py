@@ -18,9 +18,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import _exit, _log, _process
+from ._credentials import Credentials
 from ._rpc import Rpc
 from ._stub import QueueStub
-from .errors import BbqError, Closed
+from .errors import Closed
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, PublishCoalescer
 from .subscription import AsyncSubscription
@@ -34,6 +35,11 @@ class Identity:
     profile: Profile
     id: str = field(default_factory=lambda: secrets.token_hex(16))
     is_closed: bool = False
+    # A forked child keeps them, because it may have dropped the privilege to read their files.
+    credentials: Credentials | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "credentials": None}
 
 
 class LoopState:
@@ -42,7 +48,8 @@ class LoopState:
     def __init__(self, identity: Identity) -> None:
         self.loop, self.process = asyncio.get_running_loop(), _process.current()
         self._profile, self._key = identity.profile, (identity.id, self.loop)
-        self.rpc = Rpc(identity.profile)
+        self.rpc = Rpc(identity.profile, identity.credentials)
+        identity.credentials = self.rpc.channel.credentials
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
         self.coalescers: dict[str, PublishCoalescer] = {}
         self.subscriptions: set[AsyncSubscription] = set()
@@ -134,10 +141,7 @@ class LoopState:
         """Sends the backlog on a new connection of the running loop, for up to `timeout` seconds."""
         if timeout <= 0 or not self.has_backlog:
             return
-        try:
-            stub = QueueStub(Rpc(self._profile), timeout)
-        except BbqError:
-            return
+        stub = QueueStub(Rpc(self._profile, self.rpc.channel.credentials), timeout)
         sending = [pipeline.resend(stub) for pipeline in self.busy_pipelines]
         tasks = [asyncio.ensure_future(each) for each in (*sending, self.stub.resettle(stub))]
         await asyncio.wait(tasks, timeout=timeout)
