@@ -190,7 +190,8 @@ class AsyncioClient(ClientTest):
             try:
                 await asyncio.Event().wait()
             finally:
-                self.server.deliver("b")
+                # With the blocking client, this runs in another thread than the server.
+                self.loop.call_soon_threadsafe(self.server.deliver, "b")
 
         working = asyncio.create_task(self.work(lambda job: hang() if job.receipt == "a" else None))
         await self.until(lambda: started.is_set() or working.done())
@@ -215,8 +216,10 @@ class BlockingClient(AsyncioClient):
         self.server.deliver("a")
         client = await asyncio.to_thread(Client.connect, self.profile)
         working = asyncio.create_task(asyncio.to_thread(client.work, "q", handler))
-        await self.until(lambda: working.done() or self.is_settled())
-        await asyncio.to_thread(client.close)
+        try:
+            await self.until(lambda: working.done() or self.is_settled())
+        finally:
+            await asyncio.to_thread(client.close)
         await asyncio.wait_for(working, TIMEOUT)
         await self.until(lambda: self.server.streams == 0)
         return self.server.settled

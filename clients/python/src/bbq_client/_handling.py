@@ -56,8 +56,7 @@ def steps_of(handler: Handler, middleware: Sequence[Middleware]) -> list[Step]:
 class Handling:
     """Handles one delivery, in a task of its own: a handler may cancel its task or change its context.
 
-    `on_cancel` is called when the worker cancels the handler. `is_aborted` tells whether the worker's own
-    task is being cancelled.
+    `on_cancel` is called when the worker cancels the handler.
     """
 
     def __init__(
@@ -66,10 +65,9 @@ class Handling:
         delivery: AsyncDelivery,
         threads: HandlerThreads,
         on_cancel: Callable[[], object] = lambda: None,
-        is_aborted: Callable[[], bool] = lambda: False,
     ) -> None:
         self._steps, self._delivery, self._threads = steps, delivery, threads
-        self._on_cancel, self._is_aborted = on_cancel, is_aborted
+        self._on_cancel = on_cancel
         # The tasks that a cancellation interrupts.
         self._tasks: set[asyncio.Task[Any]] = set()
         # The coroutines that steps got from the client, and may have forgotten to await.
@@ -85,16 +83,12 @@ class Handling:
 
     async def run(self) -> BaseException | None:
         """Runs the steps and starts the settlement. Returns the exception that ended them, if any."""
-        delivery, task = self._delivery, asyncio.current_task()
-        assert task is not None
+        delivery = self._delivery
         delivery._on_cancel = self._cancel
         _current.set(self)
         try:
             with _tracing.process(delivery) as span:
                 error = await self._capture(self._run_steps())
-                if task.cancelling() and self._is_aborted():
-                    # `asyncio.run` cancels all tasks at once when it ends.
-                    delivery._cancel("the worker is stopping")
                 nack = None if error is None else nack_for(error)
                 if not delivery.is_lost:
                     delivery._settle_later(nack)
@@ -134,7 +128,8 @@ class Handling:
         finally:
             self._tasks.discard(task)
         if task.cancelling():
-            # Absorbs a cancellation that the handler requested, but did not wait for.
+            # Absorbs a cancellation that the handler requested, but did not wait for. And if `asyncio.run` is
+            # cancelling all tasks, this lets the worker mark the delivery as lost before it is settled.
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         return error

@@ -34,6 +34,7 @@ class Worker:
     _subscription: AsyncSubscription
     _threads: HandlerThreads
     _context: contextvars.Context
+    # Whether the task of `run` is being cancelled.
     _is_aborted: Callable[[], bool]
 
     def __init__(
@@ -144,8 +145,7 @@ class Worker:
         assert slot is not None
         self._running.add(delivery)
         try:
-            on_cancel = partial(self._replace, slot)
-            await Handling(self._steps, delivery, self._threads, on_cancel, self._is_aborted).run()
+            await Handling(self._steps, delivery, self._threads, partial(self._replace, slot)).run()
         finally:
             self._running.discard(delivery)
             if delivery.is_lost or not delivery.is_settled:
