@@ -47,6 +47,8 @@ const HEADER_BYTES_MAX: u32 = 64 * 1024;
 const INITIAL_STREAMS_MAX: usize = 100;
 /// How many reset streams are remembered, so that late frames on them are ignored (RFC 9113 §5.1).
 const RESET_STREAMS_MAX: usize = 1024;
+/// The limit of `Connection::reply_timeout`. A node of a cluster gets less, a third of its idle timeout.
+const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// How long the socket of a silent connection stays open. The server takes a closed socket for a crash, and
 /// it may see the close well before a new connection gets through. Silence costs a session nothing.
 const SILENT_SOCKET_LINGER: Duration = Duration::from_secs(60);
@@ -87,7 +89,8 @@ impl Connection {
             .await
             .map_err(|error| connect_error(root_cause(&error)))?;
         let close_state = Arc::<CloseState>::default();
-        let (liveness, reply_timeout) = (socket.liveness.clone(), target.idle_timeout / 3);
+        let (liveness, reply_timeout) =
+            (socket.liveness.clone(), REPLY_TIMEOUT_MAX.min(target.idle_timeout / 3));
         tokio::spawn(drive_connection(connection, socket, Arc::clone(&close_state), target.keep_alive()));
         Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state, liveness, reply_timeout })
     }

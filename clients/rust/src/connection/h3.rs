@@ -57,7 +57,7 @@ pub(crate) struct Connection {
     field_limit: FieldLimit,
     authority: String,
     url: String,
-    /// How many PING and STREAM frames had been sent at the last `take_has_sent`.
+    /// How many pings and STREAM frames had been sent at the last `take_has_sent`.
     frames_sent: AtomicU64,
 }
 
@@ -104,7 +104,7 @@ impl Connection {
     /// Life is counted in frames, because quinn counts datagrams before it has authenticated them.
     pub(crate) fn traffic(&self) -> Traffic {
         let quinn::ConnectionStats { frame_rx: frames, udp_tx, .. } = self.connection.stats();
-        let heard = frames.acks + frames.stream + frames.ping + frames.crypto;
+        let heard = frames.acks + frames.stream + frames.ping + frames.immediate_ack + frames.crypto;
         Traffic { heard, bytes_sent: udp_tx.bytes }
     }
 
@@ -112,7 +112,8 @@ impl Connection {
     /// becomes true again while they are unacknowledged.
     pub(crate) fn take_has_sent(&self) -> bool {
         let frames = self.connection.stats().frame_tx;
-        let count = frames.ping + frames.stream;
+        // quinn's loss probes are IMMEDIATE_ACK instead of PING if the server knows that frame.
+        let count = frames.ping + frames.immediate_ack + frames.stream;
         self.frames_sent.swap(count, Ordering::Relaxed) != count
     }
 

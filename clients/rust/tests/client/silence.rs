@@ -12,8 +12,9 @@ use crate::{
     within,
 };
 
-/// A client that waited for QUIC's idle timeout would need longer than this.
-const BEFORE_IDLE_TIMEOUT: Duration = Duration::from_secs(9);
+/// The move takes under 2 s. A busy machine may miss this limit, and then the test tries again; a client that
+/// waits for a timeout misses it every time.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
 
 async fn connect(fake: &Fake, relay: &Relay, transport: Transport) -> Client {
     let profile = Profile { url: format!("https://{}", relay.address), ..fake.profile(transport) };
@@ -50,8 +51,7 @@ async fn block_udp_in_mid_job() -> Option<Duration> {
 
 #[tokio::test]
 async fn calls_and_leases_move_to_http2_when_udp_stops() {
-    within(async { while block_udp_in_mid_job().await.is_none_or(|took| took > BEFORE_IDLE_TIMEOUT) {} })
-        .await;
+    within(async { while block_udp_in_mid_job().await.is_none_or(|took| took > MOVE_TIME_MAX) {} }).await;
 }
 
 #[tokio::test]
