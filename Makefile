@@ -149,8 +149,9 @@ bench-network: $(if $(BINARY),,build) ## Compare HTTP/3 and HTTP/2 on links with
 	@$(NOTED) BBQ_BINARY=$(abspath $(RELEASE_BINARY)) BBQ_NETWORK_CHART=$(CURDIR)/docs/network.svg \
 		cargo test --locked --workspace --test suite -- --nocapture bench_network::
 
-bench-idle: $(if $(BINARY),,build) ## Measure the server's CPU time for 10,000 idle HTTP/3 workers, without and with leases
+bench-idle: $(if $(BINARY),,build) ## Measure the server's CPU time for 10,000 idle HTTP/3 workers, with and without probes
 	$(abspath $(RELEASE_BINARY)) bench idle
+	BBQ_QUIC__PROBE_INTERVAL_MS=3600000 $(abspath $(RELEASE_BINARY)) bench idle
 
 bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` beside other queues and write docs/benchmarks.md; needs Debian's packages of them
 	$(STEP) 'peers: servers' benches/peers/install $(PEERS_NATS)

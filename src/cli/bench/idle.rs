@@ -1,8 +1,8 @@
 //! `bbq bench idle`: the server's CPU time for workers that do nothing, each on a connection of its own.
 //!
-//! It measures twice: while the workers wait for a message, and while each holds one. Over HTTP/3 the server
-//! probes only workers that hold leases, so the difference is the cost of probing. It always spawns its own
-//! server.
+//! It measures twice: while the workers wait for a message, and while each holds one. Both figures include
+//! keep-alives and probes. It always spawns its own server, which inherits settings from the environment,
+//! so a second run with a long `BBQ_QUIC__PROBE_INTERVAL_MS` shows what probing costs.
 
 use std::time::Duration;
 
@@ -74,7 +74,6 @@ impl Idle {
         report.add("workers", f64::from(self.workers), "");
         report.add("without_leases", waiting, "% of a core");
         report.add("with_leases", holding, "% of a core");
-        report.add("difference", holding - waiting, "% of a core");
         output.print_result(report.text(), &report.json())
     }
 
