@@ -49,7 +49,7 @@ func TestARefusedClientCertificateIsWaitedForOnlyIfItIsAFile(t *testing.T) {
 	next(t, subscription)
 
 	use(selfSigned())
-	_ = (<-connections).CloseWithError(0, "")
+	_ = (<-connections).CloseWithError(0, "the client certificate is no longer trusted")
 	literal := *profile
 	literal.ClientCertificate, literal.ClientKey = selfSigned()
 	_, err := literal.Connect(t.Context())

@@ -194,12 +194,13 @@ const (
 func unreachable(route route, cause error) *Error {
 	problem, hint, insight := cause.Error(), "", answered
 	_, isDNS := errors.AsType[*net.DNSError](cause)
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
 	switch {
 	case isDNS:
 		insight = noRoute
 	case isClientCertificateError(cause):
 		hint, insight = clientCertificateHint, certificateRejected
-	case isCertificateError(cause):
+	case isUntrusted:
 		hint, insight = "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, "+
 			"or the certificate does not name this host", certificateRejected
 	case strings.Contains(problem, "refused"):
@@ -223,22 +224,19 @@ func unreachable(route route, cause error) *Error {
 	}
 }
 
-// isCertificateError reports whether TLS rejected the server's or the client's certificate.
-func isCertificateError(err error) bool {
-	_, verification := errors.AsType[*tls.CertificateVerificationError](err)
-	return verification || strings.Contains(strings.ToLower(err.Error()), "certificate")
-}
-
 const clientCertificateHint = "; the server refused the profile's `client_certificate`: " +
 	"it may be missing, expired, revoked or from another authority"
 
 // isClientCertificateError reports whether the server rejected the client's certificate.
 func isClientCertificateError(err error) bool {
+	if err == nil || !strings.Contains(err.Error(), "certificate") {
+		return false
+	}
 	if closed, ok := errors.AsType[*quic.TransportError](err); ok {
-		return closed.Remote && isCertificateError(closed)
+		return closed.Remote && closed.ErrorCode.IsCryptoError()
 	}
 	// crypto/tls has no public type for an alert that it receives.
-	return err != nil && strings.Contains(err.Error(), "remote error: tls:") && isCertificateError(err)
+	return strings.Contains(err.Error(), "remote error: tls:")
 }
 
 func isTimeout(err error) bool {

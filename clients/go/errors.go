@@ -189,10 +189,6 @@ func toError(ctx context.Context, err error) *Error {
 	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;") ||
 		strings.Contains(err.Error(), "graceful shutdown GOAWAY")
 	e.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
-	e.permanent = isCertificateError(err)
-	if isClientCertificateError(err) {
-		e.Message += clientCertificateHint
-	}
 	switch {
 	case e.Code == connect.CodeInternal && errors.Is(err, proto.Error):
 		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
