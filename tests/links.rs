@@ -18,12 +18,13 @@ fn relative_links_resolve() {
 fn every_code_block_has_a_test_marker() {
     let is_marker = |marker: &str| {
         let name = marker.strip_prefix("<!-- test:").and_then(|rest| rest.strip_suffix(" -->"));
-        // `elsewhere` marks a block that CI runs.
+        // `elsewhere` marks a block that CI runs, and `client` one that a client's own tests or runner do.
         let known = [
             "run",
             "quick-start",
             "cluster",
             "elsewhere",
+            "client",
             "grpcurl",
             "buf",
             "session",
@@ -76,7 +77,12 @@ fn broken_links(page: &Path, text: &str) -> Vec<String> {
 }
 
 fn links(text: &str) -> impl Iterator<Item = &str> {
-    text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target)
+    // Code blocks are skipped, because a generic call in Go looks like a link.
+    let prose = text.split("\n```").step_by(2);
+    prose
+        .flat_map(|text| text.split("](").skip(1))
+        .filter_map(|rest| rest.split_once(')'))
+        .map(|(target, _)| target)
 }
 
 /// Returns the anchor of each heading: lower case, spaces replaced by dashes, punctuation removed.

@@ -19,10 +19,13 @@ test("a queue and each of its messages explain why they are not delivered", asyn
 });
 
 test("dead letters show their reason, and a retry returns them to their source", async () => {
-  await deadLetter("mails", "mails-failed", "no such address", "ada", "bob", "eve");
+  const reason = "no such address\n  at send (mail.js:7)";
+  await deadLetter("mails", "mails-failed", reason, "ada", "bob", "eve");
   await open("/queues/mails-failed", async (page) => {
     await button(page, "1").click();
     await page.getByText("Dead-lettered in mails after 1 attempt: no such address").waitFor();
+    assert.equal(await page.getByText("mail.js:7").count(), 1, "only the details have the stack trace");
+    assert.equal(await page.getByLabel("Last failure").textContent(), reason);
     await button(page, "Retry").click();
     await waitForStatus(page, "Retried 1 message.");
     assert.deepEqual(await bodies("mails"), ["ada"]);
