@@ -204,6 +204,8 @@ reasons! {
             => "Send a token.";
     BadToken = "BAD_TOKEN", Unauthenticated, None, [],
         "The token or JWT is invalid, expired or revoked." => "Use a valid token.";
+    TokenRevoked = "TOKEN_REVOKED", Unauthenticated, None, [],
+        "The token was valid when the call began, and has been revoked." => "Use another token.";
     NoIdentity = "NO_IDENTITY", Unauthenticated, None, [],
         "The call bypassed authentication, which is a bug in the server." => "Report it.";
 }

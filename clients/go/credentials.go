@@ -83,9 +83,8 @@ func (c *credentials) tls(host, protocol string) *tls.Config {
 
 // observe notes how a call has ended; failure is nil after a success.
 func (c *credentials) observe(failure *Error) {
-	// A token that is revoked during a call has the same reason as one that was never valid.
 	if failure == nil || (failure.Reason != "" && failure.Code != connect.CodeUnauthenticated) ||
-		strings.Contains(failure.Message, "during this call") {
+		failure.Reason == "TOKEN_REVOKED" {
 		c.wasAccepted.Store(true)
 	}
 }

@@ -140,9 +140,8 @@ impl Rejection {
             Self::UploadStalled { .. } => Reason::UploadStalled,
             Self::NoPermission { .. } => Reason::PermissionMissing,
             Self::NoToken | Self::UnknownCertificate(_) => Reason::NoToken,
-            Self::BadToken | Self::TokenRevoked { .. } | Self::BadJwt(_) | Self::UnknownJwtKey => {
-                Reason::BadToken
-            }
+            Self::BadToken | Self::BadJwt(_) | Self::UnknownJwtKey => Reason::BadToken,
+            Self::TokenRevoked { .. } => Reason::TokenRevoked,
             Self::TokenExpired { .. } => Reason::TokenExpired,
             Self::JwtKeysUnavailable => Reason::JwtKeysUnavailable,
         }

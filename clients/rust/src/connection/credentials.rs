@@ -260,10 +260,8 @@ impl Renewal {
 /// Whether the server sends `error` only to a client that it has authenticated.
 fn proves_acceptance(error: &Error) -> bool {
     match error {
-        // Only the text tells a token that was revoked during the call from one that never was valid.
-        Error::Unauthenticated(details) => details.message.contains("during this call"),
         Error::NotFound(_) | Error::AlreadyExists(_) | Error::PermissionDenied(_) => true,
-        _ => error.reason() == Some("TOKEN_EXPIRED"),
+        _ => matches!(error.reason(), Some("TOKEN_EXPIRED" | "TOKEN_REVOKED")),
     }
 }
 

@@ -13,7 +13,11 @@ use crate::{
 };
 
 fn bad_token(message: &str) -> Status {
-    let details = ErrorDetails::with_error_info("BAD_TOKEN", "bbq", HashMap::new());
+    unauthenticated("BAD_TOKEN", message)
+}
+
+fn unauthenticated(reason: &str, message: &str) -> Status {
+    let details = ErrorDetails::with_error_info(reason, "bbq", HashMap::new());
     Status::with_error_details(Code::Unauthenticated, message, details)
 }
 
@@ -53,7 +57,7 @@ async fn an_idle_subscription_outlasts_the_revocation_of_its_token_file() {
     let (mut fake, directory) = (Fake::start().await, tempfile::tempdir().unwrap());
     let client = client_with_token_file(&fake, &directory.path().join("token")).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    fake.stream().await.end(bad_token("token t was revoked during this call")).await;
+    fake.stream().await.end(unauthenticated("TOKEN_REVOKED", "token t was revoked")).await;
     fake.stream().await.end(bad_token("the token is not valid")).await;
     let stream = fake.stream().await;
     stream.deliver([1]).await;
