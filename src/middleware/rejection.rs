@@ -203,7 +203,7 @@ impl Rejection {
             Self::JwtKeysUnavailable => {
                 "cannot fetch the key for this JWT (jwt.keys); retry, or check the server log".to_owned()
             }
-            Self::NoToken => "no bearer token: send `authorization: Bearer <token>`; \
+            Self::NoToken => "no bearer token: set BBQ_TOKEN, or send `authorization: Bearer <token>`; \
                               create a token with `bbq token create`"
                 .to_owned(),
             Self::BadToken => "the bearer token is unknown, expired or revoked; \

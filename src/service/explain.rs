@@ -55,7 +55,8 @@ impl Services {
             format!("Queue {queue} has no message {sequence} yet; the next sequence number is {next}.")
         } else {
             format!(
-                "Message {sequence} is no longer in queue {queue}: it was acked, deleted, moved or expired."
+                "Message {sequence} is no longer in queue {queue}: it was acked, deleted, expired, or \
+                 moved, for example to the dead-letter queue."
             )
         };
         Ok(Explanation { reason: proto::BlockedReason::Gone, explanation, advice: String::new() })

@@ -133,6 +133,11 @@ impl Environment<'_> {
             Target::all(&Profile { ca: ca.clone(), ..Profile::new(url) }).map(drop)
         };
         if let Some(file) = self.get(CA_FILE) {
+            if file.to_string_lossy().contains("-----BEGIN") {
+                return Err(Error::Profile(format!(
+                    "{CA_FILE} holds PEM text; set it to the path of a file"
+                )));
+            }
             profile.ca = Some(Pem::File(file.into()));
             check("https://localhost", &profile.ca).map_err(blame(CA_FILE))?;
         }

@@ -120,6 +120,7 @@ impl Client {
         &self,
         request: proto::TransactRequest,
     ) -> Result<Vec<proto::PublishResponse>, Error> {
+        let _unconfirmed = self.unconfirmed.token();
         let policy = if request.transaction_id.is_empty() {
             RetryPolicy::IfUnprocessed
         } else {
@@ -165,6 +166,7 @@ impl Client {
         &self,
         request: proto::PublishRequest,
     ) -> Result<Vec<proto::PublishResult>, Error> {
+        let _unconfirmed = self.unconfirmed.token();
         let pending =
             tokio::time::timeout(self.rpc.deadline, self.producer.begin_request()).await.map_err(|_| {
                 Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")

@@ -334,13 +334,13 @@ fn with_hint(reason: &str, protocol: &str) -> String {
         format!("{reason}; renew the server's certificate, or check this machine's clock")
     } else if is_certificate_error(reason) {
         format!(
-            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate \
-             is not valid for this host"
+            "{reason}; the CA (BBQ_CA_FILE, or the profile's `ca`) did not sign this server's certificate, \
+             or the certificate is not valid for this host"
         )
     } else if lowercase.contains("invalidcontenttype") {
         "the server at that address does not speak TLS; is it the right port?".to_owned()
     } else if lowercase.contains("no response") && protocol == "UDP" {
-        format!("{reason}; is UDP blocked? transport = \"auto\" in the profile falls back to HTTP/2")
+        format!("{reason}; is the server running there? if UDP is blocked, use transport = \"auto\"")
     } else if lowercase.contains("no response") {
         format!("{reason}; is the server running there?")
     } else {

@@ -80,6 +80,22 @@ async fn closing_cancels_calls_in_progress() {
 }
 
 #[tokio::test]
+async fn closing_waits_for_a_publish_in_progress() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let publish = tokio::spawn({
+        let client = client.clone();
+        async move { client.publish("q", "a").await }
+    });
+    let call = fake.publish().await;
+    let mut closing = std::pin::pin!(client.close_within(Duration::from_secs(3600), Duration::ZERO));
+    assert!(tokio::time::timeout(Duration::from_millis(100), &mut closing).await.is_err());
+    call.respond(crate::fake::published(1, 1));
+    within(closing).await;
+    assert_eq!(within(publish).await.unwrap().unwrap(), 1);
+}
+
+#[tokio::test]
 async fn closing_cancels_a_call_that_waits_for_a_connection() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let profile = Certificate::new().profile(silent.local_addr().unwrap(), Transport::Http2);
@@ -89,7 +105,7 @@ async fn closing_cancels_a_call_that_waits_for_a_connection() {
         async move { client.publish("q", "a").await }
     });
     let _accepted = within(silent.accept()).await.unwrap();
-    within(client.close()).await;
+    within(client.close_within(Duration::ZERO, Duration::ZERO)).await;
     assert_closed(within(publish).await.unwrap());
 }
 
@@ -103,7 +119,7 @@ async fn closing_cancels_a_call_that_waits_to_retry() {
     let details = ErrorDetails::with_retry_info(Some(HOUR));
     let full = Status::with_error_details(Code::ResourceExhausted, "full", details);
     fake.publish().await.respond(Err(full));
-    within(client.close()).await;
+    within(client.close_within(Duration::ZERO, Duration::ZERO)).await;
     let error = within(publish).await.unwrap().unwrap_err();
     // The server's error, unless the client was closed before it arrived.
     assert!(matches!(error, Error::ResourceExhausted(_) | Error::Closed(_)), "{error:?}");
