@@ -21,7 +21,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use nix::libc::ECONNREFUSED;
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use nix::sys::socket::{
+    ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, setsockopt, sockopt,
+};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
@@ -66,9 +68,9 @@ impl Probe {
 /// A "port unreachable" error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IcmpError {
-    /// It quotes a probe, so its sender has seen that probe.
+    /// It comes from the peer's own address and quotes a probe, so its sender has seen that probe.
     Verified,
-    /// It answers another packet, quotes too little, or is forged.
+    /// It answers another packet, quotes too little, comes from a firewall on the path, or is forged.
     Unverified,
 }
 
@@ -134,20 +136,25 @@ impl IcmpSocket {
         let mut quoted = ProbeToken::default();
         let mut buffers = [IoSliceMut::new(&mut quoted)];
         let message = recvmsg::<SockaddrStorage>(fd, &mut buffers, Some(&mut control), flags)?;
-        let is_port_unreachable = message.cmsgs().into_iter().flatten().any(|control| match control {
-            ControlMessageOwned::Ipv4RecvErr(error, _) | ControlMessageOwned::Ipv6RecvErr(error, _) => {
-                i32::try_from(error.ee_errno) == Ok(ECONNREFUSED)
+        let error = message.cmsgs().into_iter().flatten().find_map(|control| match control {
+            ControlMessageOwned::Ipv4RecvErr(error, sender) => {
+                Some((error.ee_errno, sender.map(|sender| IpAddr::from(SockaddrIn::from(sender).ip()))))
             }
-            _ => false,
+            ControlMessageOwned::Ipv6RecvErr(error, sender) => {
+                Some((error.ee_errno, sender.map(|sender| SockaddrIn6::from(sender).ip().to_canonical())))
+            }
+            _ => None,
         });
         let destination = message.address.and_then(|address| {
             let v4 = address.as_sockaddr_in().map(|&v4| SocketAddr::from(v4));
             v4.or_else(|| address.as_sockaddr_in6().map(|&v6| SocketAddr::from(v6)))
         });
-        if is_port_unreachable
-            && let Some(peer) = destination.and_then(|address| watched.get(&peer_key(address)))
+        if let Some(((errno, sender), key)) = error.zip(destination.map(peer_key))
+            && i32::try_from(errno) == Ok(ECONNREFUSED)
+            && let Some(peer) = watched.get(&key)
         {
-            peer.verified_errors.send_modify(|count| *count += u64::from(quoted == peer.token));
+            let is_verified = quoted == peer.token && sender == Some(key.0);
+            peer.verified_errors.send_modify(|count| *count += u64::from(is_verified));
         }
         Ok(())
     }

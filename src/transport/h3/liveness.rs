@@ -21,8 +21,12 @@ use tokio_util::task::TaskTracker;
 use crate::disconnect::Disconnect;
 use crate::transport::icmp::{IcmpError, IcmpSocket, PortWatch, Probe};
 
-/// How long a client whose port is closed may take to speak from another address.
-const MIGRATION_WAIT: Duration = Duration::from_millis(100);
+/// How long a client whose port is closed may at least take to speak from another address.
+const MIGRATION_WAIT_MIN: Duration = Duration::from_millis(100);
+/// How many round trips a live client needs to find that UDP is refused, and to resume over HTTP/2.
+const FALLBACK_ROUND_TRIPS: u32 = 8;
+/// How much of that time a session's own wait (`broker.session_reconnect_ms`) is expected to cover.
+const FALLBACK_TIME_COVERED: Duration = Duration::from_secs(1);
 /// How long the reply to a ping may take, in addition to [`ROUND_TRIPS`].
 const PING_MARGIN: Duration = Duration::from_millis(500);
 /// How many round trips a reply or an ICMP error may take.
@@ -143,6 +147,12 @@ impl ProbeTarget {
     }
 }
 
+/// How long a client gets to speak again. On a slow or congested path that is seconds, so that a client whose
+/// firewall has begun to refuse UDP does not lose its jobs.
+fn wait_after_verified_error(round_trip: Duration) -> Duration {
+    (FALLBACK_ROUND_TRIPS * round_trip).saturating_sub(FALLBACK_TIME_COVERED).max(MIGRATION_WAIT_MIN)
+}
+
 /// The liveness of one address of a client.
 struct Path<'a> {
     liveness: &'a Liveness,
@@ -157,7 +167,7 @@ impl Path<'_> {
             let mut received = self.datagrams_received();
             if error == IcmpError::Verified || self.verify().await {
                 received = self.datagrams_received();
-                sleep(MIGRATION_WAIT).await;
+                sleep(wait_after_verified_error(self.target.connection.rtt())).await;
             }
             if self.datagrams_received() == received && !self.target.has_moved() {
                 return;
