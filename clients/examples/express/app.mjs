@@ -5,7 +5,8 @@ import { BbqError, Client, json } from "bbq-client";
 import express from "express";
 
 // One client serves all requests. Publishes that happen together share a call.
-const client = await Client.connect();
+// While the server is unreachable, a request fails after 5 s instead of 30 s.
+const client = (await Client.connect()).withDeadline(5_000);
 const app = express();
 
 app.get("/healthz", (_request, response) => response.sendStatus(200));
@@ -17,8 +18,9 @@ app.post("/orders", express.json(), async (request, response) => {
     await client.publish("orders", json({ id }));
     response.sendStatus(202);
   } catch (error) {
-    if (!(error instanceof BbqError && error.retryable)) throw error;
-    response.status(503).json({ error: "the queue is unavailable; try again" });
+    if (!(error instanceof BbqError)) throw error;
+    console.error(`cannot publish: ${error.message}`);
+    response.status(503).json({ error: "the order was not confirmed" });
   }
 });
 

@@ -7,7 +7,7 @@ import { type CallOptions, type Client, createClient, makeAnyClient } from "@con
 
 import type { Connection } from "./connection.js";
 import { Deadline, type Timeout } from "./deadline.js";
-import { BbqError, rootMessage, invalidArgument } from "./error.js";
+import { BbqError, rootMessage, invalidArgument, withCallerStack } from "./error.js";
 import { AdminService, type WatchStatsResponse } from "./gen/bbq/v1/admin_service_pb.js";
 import {
   DeliveryMode,
@@ -28,7 +28,8 @@ export function adminClient(connection: Connection, timeout: Timeout): AdminClie
   const generated = createClient(AdminService, connection.transport);
   const calls = makeAnyClient(AdminService, (method) => {
     if (method.methodKind === "unary")
-      return (request: never) => connection.unary(method, request, { deadline: new Deadline(timeout) });
+      return (request: never) =>
+        withCallerStack(connection.unary(method, request, { deadline: new Deadline(timeout) }));
     const stream = generated[method.localName as "watchStats"];
     const responses = (request: never, options?: CallOptions) =>
       connection.runStream((signal) => stream(request, { ...options, signal }), options?.signal);

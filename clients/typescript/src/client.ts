@@ -7,11 +7,11 @@ import { type AdminClient, adminClient, ensureQueue, type QueueSettings } from "
 import { Connection } from "./connection.js";
 import { Deadline } from "./deadline.js";
 import { Delivery } from "./delivery.js";
-import type { ReceiptFailure } from "./error.js";
+import { closed, type ReceiptFailure, withCallerStack } from "./error.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
 import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
-import { findProfile, type Profile } from "./profile.js";
+import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { Settler } from "./settler.js";
 import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
@@ -25,10 +25,8 @@ const { method } = QueueService;
 
 /** How long a call may go without progress by default, including retries. */
 export const DEADLINE_MS = 30_000;
-/** How long `close` waits for publishers, whose pending messages would otherwise be lost. */
-const PUBLISHER_FLUSH_TIMEOUT_MS = 10_000;
-/** How long `close` waits for settlements. Shorter, because losing one only causes a redelivery. */
-const SETTLEMENT_FLUSH_TIMEOUT_MS = 5_000;
+/** How long `close` waits for pending publishes, settlements and transactions. */
+const FLUSH_TIMEOUT_MS = 10_000;
 
 /** Options of `Client.receive`. */
 export interface ReceiveOptions {
@@ -69,6 +67,10 @@ class Shared {
   readonly settlers = new Set<Settler>();
   readonly publishers = new Set<Publisher>();
   readonly subscriptions = new Set<Subscription>();
+  /** The client's own running calls: those that only publish, and those that may settle messages. */
+  readonly publishing = new Set<Promise<unknown>>();
+  readonly settling = new Set<Promise<unknown>>();
+  isClosing = false;
 }
 
 /**
@@ -91,8 +93,8 @@ export class Client implements AsyncDisposable {
   ) {}
 
   /**
-   * Connects with a profile or a URL, by default `findProfile()`. Waits up to `waitMs` (default 30 s) for
-   * the server to come up, then throws UNAVAILABLE.
+   * Connects with a profile, a URL or the path of a profile file, by default `findProfile()`. Waits up to
+   * `waitMs` (default 30 s) for the server to come up, then throws UNAVAILABLE.
    */
   static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
     checkShape("the connect options", options, { waitMs: "a number" });
@@ -108,13 +110,13 @@ export class Client implements AsyncDisposable {
 
   /** Like `connect`, but returns immediately and connects on the first call. */
   static connectLazily(profile: Profile | string = findProfile()): Client {
-    const connection = new Connection(typeof profile === "string" ? { url: profile } : profile);
+    const connection = new Connection(typeof profile === "string" ? profileFor(profile) : profile);
     return new Client(new QueueStub(connection, { ms: DEADLINE_MS, limits: "stall" }), new Shared());
   }
 
   /** Connects now, unless it is connected. Waits up to `waitMs` (default 30 s), then throws UNAVAILABLE. */
   waitUntilConnected(waitMs = DEADLINE_MS): Promise<void> {
-    return this.stub.connection.connectWithRetries(waitMs);
+    return withCallerStack(this.stub.connection.connectWithRetries(waitMs));
   }
 
   /** Returns a client that shares this connection and whose calls end after `deadlineMs` at the latest. */
@@ -147,7 +149,7 @@ export class Client implements AsyncDisposable {
     };
     const publisher =
       this.#coalescers.get(key) ?? new Publisher(this.stub, active, to, { callsInFlight: Infinity });
-    return publisher.publishAwaited(message);
+    return this.#write("publishing", () => publisher.publishAwaited(message));
   }
 
   /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */
@@ -155,7 +157,7 @@ export class Client implements AsyncDisposable {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
-    return span.endWith(span.run(() => this.stub.publish(to, wires)));
+    return span.endWith(this.#write("publishing", () => span.run(() => this.stub.publish(to, wires))));
   }
 
   /** Publishes one message to a topic. The result's `routed` lists the queues that got it; maybe none. */
@@ -184,7 +186,8 @@ export class Client implements AsyncDisposable {
    * aborts when the lease is lost or the grace period ends; the handler's outcome then settles nothing.
    */
   work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<void> {
-    return work((subscribeOptions) => this.subscribe(queue, subscribeOptions), queue, handler, options);
+    const subscribe = (subscribeOptions: SubscribeOptions) => this.subscribe(queue, subscribeOptions);
+    return withCallerStack(work(subscribe, queue, handler, options));
   }
 
   /** Returns the queue's deliveries as an async iterator, for `for await`. */
@@ -208,30 +211,31 @@ export class Client implements AsyncDisposable {
       span.recordDeliveries(deliveries);
       return deliveries;
     };
-    return span.endWith(span.run(receive));
+    return span.endWith(withCallerStack(span.run(receive)));
   }
 
   /** Acks messages by receipt. Returns the receipts that the server rejected. */
   ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
     const span = tracing.settleAll("ack", queue, receipts.length);
-    return span.endWith(span.run(() => this.stub.ack(queue, receipts)));
+    return span.endWith(this.#write("settling", () => span.run(() => this.stub.ack(queue, receipts))));
   }
 
   /** Nacks messages by receipt. Returns the receipts that the server rejected. */
   async nack(queue: string, receipts: string[], options: Nack = {}): Promise<ReceiptFailure[]> {
     checkNack(options);
     const span = tracing.settleAll("nack", queue, receipts.length);
-    return span.endWith(span.run(() => this.stub.nack(queue, receipts, options)));
+    const nack = () => span.run(() => this.stub.nack(queue, receipts, options));
+    return span.endWith(this.#write("settling", nack));
   }
 
   /** Extends leases from now, by default by the queue's lease duration. Returns the rejected receipts. */
   extend(queue: string, receipts: string[], leaseDurationMs?: number): Promise<ReceiptFailure[]> {
-    return this.stub.extend(queue, receipts, leaseDurationMs);
+    return withCallerStack(this.stub.extend(queue, receipts, leaseDurationMs));
   }
 
   /** Acks and publishes atomically across the queues of one namespace. Returns each publish's results. */
   transact(transaction: Transaction): Promise<Published[][]> {
-    return this.stub.transact(transaction);
+    return this.#write("settling", () => this.stub.transact(transaction));
   }
 
   /** Creates the queue, or updates those of the given settings that differ. */
@@ -279,17 +283,20 @@ export class Client implements AsyncDisposable {
   /**
    * Shuts down this client and all clients that share its connection.
    *
-   * Closes subscriptions, waits up to 10 s for publishers and 5 s for settlements, then cancels all calls.
-   * Later calls fail with CANCELLED. Throws, after closing, if a message pending in a publisher failed.
+   * Closes subscriptions, waits up to 10 s for the publishes, acks, nacks and transactions that have
+   * started, then cancels all calls. Later calls fail with CANCELLED. Throws, after closing, if a message
+   * pending in a publisher failed.
    */
   async close(): Promise<void> {
-    const { publishers, settlers, subscriptions } = this.shared;
+    const { publishers, settlers, subscriptions, publishing, settling } = this.shared;
+    this.shared.isClosing = true;
     const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
-    const settled = Promise.all([...settlers].map((settler) => settler.flush()));
+    const flushed = [...settlers].map((settler) => settler.flush());
+    const settled = waitUpTo(Promise.allSettled([...flushed, ...settling]), FLUSH_TIMEOUT_MS);
     await Promise.all([
-      waitUpTo(published, PUBLISHER_FLUSH_TIMEOUT_MS),
-      waitUpTo(settled, SETTLEMENT_FLUSH_TIMEOUT_MS),
-      ...[...subscriptions].map((subscription) => subscription.close()),
+      waitUpTo(Promise.allSettled([published, ...publishing]), FLUSH_TIMEOUT_MS),
+      settled,
+      ...[...subscriptions].map((subscription) => subscription.closeAfter(settled)),
     ]);
     this.stub.connection.close();
     // Closing the connection has failed all messages that were still pending.
@@ -299,6 +306,15 @@ export class Client implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
+  }
+
+  /** Starts a call that `close` waits for, unless that has begun. */
+  #write<T>(kind: "publishing" | "settling", start: () => Promise<T>): Promise<T> {
+    const call = this.shared.isClosing ? Promise.reject(closed("client")) : start();
+    const forget = () => this.shared[kind].delete(call);
+    this.shared[kind].add(call);
+    call.then(forget, forget);
+    return withCallerStack(call);
   }
 
   #settler(queue: string): Settler {

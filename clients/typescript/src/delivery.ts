@@ -4,7 +4,7 @@
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 
-import { type BbqError, ReceiptError } from "./error.js";
+import { type BbqError, ReceiptError, withCallerStack } from "./error.js";
 import { stackTrace } from "./failure.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { parseJson } from "./json.js";
@@ -110,13 +110,18 @@ export class Delivery {
    * rejected receipt, the delivery can be settled again.
    */
   ack(): Promise<void> {
-    return this.#settle("ack", (span) => this.settler.settle(this.receipt, undefined, span));
+    return this.#settle("ack", (span) => withCallerStack(this.settler.settle(this.receipt, undefined, span)));
   }
 
   /** Requeues the message after `delayMs`, by default the queue's backoff. See `ack`. */
   nack(options: Nack = {}): Promise<void> {
     checkNack(options);
-    return this.#settle("nack", (span) => this.settler.settle(this.receipt, options, span));
+    return this.#settle("nack", (span) => withCallerStack(this.settler.settle(this.receipt, options, span)));
+  }
+
+  /** @internal Acks or nacks for a worker, which saves the cost of recording its stack. */
+  settleForWorker(nack: Nack | undefined): Promise<void> {
+    return this.#settle(nack ? "nack" : "ack", (span) => this.settler.settle(this.receipt, nack, span));
   }
 
   /** Requeues the message after `delayMs`, without counting the attempt. See `ack`. */
@@ -160,17 +165,23 @@ export class Delivery {
     wireMessages(to, batch);
     const publishes = [{ to, messages: batch }];
     const acks = this.receipt === "" ? [] : [{ queue: this.queue, receipts: [this.receipt] }];
-    const commit = () =>
-      this.settler.stub.transact({ acks, publishes }).then(([results = []]) => void onResults(results));
-    return this.receipt === "" ? commit() : this.#settle("ack", () => this.settler.track(commit()));
+    const commit = () => {
+      const committed = this.settler.stub.transact({ acks, publishes });
+      return withCallerStack(this.settler.track(committed.then(([results = []]) => void onResults(results))));
+    };
+    return this.receipt === "" ? commit() : this.#settle("ack", commit);
   }
 
   /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
     const sentAt = performance.now();
-    const [failure] = await this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs);
-    if (failure !== undefined) throw new ReceiptError(failure);
+    const extended = this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs);
+    await withCallerStack(
+      extended.then(([failure]) => {
+        if (failure !== undefined) throw new ReceiptError(failure);
+      }),
+    );
     this.leases?.renew(this.receipt, sentAt, clampLease(leaseDurationMs));
   }
 

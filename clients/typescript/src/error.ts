@@ -133,6 +133,11 @@ export class BbqError extends Error {
     return new BbqError(this.code, message, { ...details, ...changes });
   }
 
+  /** @internal An equal error of the same class. */
+  copy(): BbqError {
+    return this.with({});
+  }
+
   /** Converts any thrown value, such as an error of the generated clients. */
   static from(error: unknown): BbqError {
     if (error instanceof BbqError) return error;
@@ -208,6 +213,25 @@ export class ReceiptError extends BbqError {
     });
     this.receipt = receipt;
   }
+
+  /** @internal */
+  override copy(): ReceiptError {
+    return new ReceiptError({ receipt: this.receipt, reason: this.reason as ReceiptFailureReason });
+  }
+}
+
+/**
+ * Gives a failure of `call` the stack of the current caller. Its own stack starts at a socket or a timer. The
+ * error is copied, because the callers of one batch share it.
+ */
+export function withCallerStack<T>(call: Promise<T>): Promise<T> {
+  const caller = new Error();
+  return call.catch((error: unknown) => {
+    if (!(error instanceof BbqError)) throw error;
+    const copy = error.copy();
+    copy.stack = String(caller.stack).replace(/^.*/, () => `${copy.name}: ${copy.message}`);
+    throw copy;
+  });
 }
 
 /** The consumer has lost the lease of a message: for the server's `reason`, or else by the local clock. */
@@ -229,7 +253,7 @@ export function connectError(url: string, cause: unknown, failure: ConnectFailur
   if (/ECONNREFUSED|ENOENT/.test(detail)) hint = "; is the server running? start it with `bbq serve`";
   if (detail.startsWith("no response")) hint = "; is the server running there?";
   if (failure === "server certificate")
-    hint = "; the profile's `ca` did not sign the server's certificate, or it is for another host";
+    hint = "; it is for another host, or its CA is not trusted: check BBQ_CA_FILE or the profile's `ca`";
   if (failure === "client certificate") hint = "; the server needs a valid `client_certificate`";
   return new BbqError("UNAVAILABLE", `cannot reach ${url}: ${detail}${hint}`, {
     reason: failure === "client certificate" ? CLIENT_CERTIFICATE_REFUSED : undefined,

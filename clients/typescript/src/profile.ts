@@ -94,6 +94,8 @@ export function findProfile(path?: string): Profile {
     profile.url = url;
   }
   if (ca !== undefined) {
+    if (isPem(ca))
+      throw new BbqError("PROFILE", "BBQ_CA_FILE: expected a path, got PEM text; write it to a file");
     profile.ca = resolve(ca);
     naming("BBQ_CA_FILE", () => readCertificates({ ca: resolve(ca) }));
   }
@@ -108,6 +110,11 @@ export function findProfile(path?: string): Profile {
     profile.tokenFile = resolve(tokenFile);
   }
   return profile;
+}
+
+/** The profile for a URL or a path. `host:port` counts as a URL, so that the error asks for the scheme. */
+export function profileFor(urlOrPath: string): Profile {
+  return /:\/\/|^\s*unix:|:\d+$/.test(urlOrPath) ? { url: urlOrPath } : findProfile(urlOrPath);
 }
 
 /** The default file is not read with `BBQ_URL`, so that its admin token never goes to another server. */

@@ -8,7 +8,7 @@
 // - A failure that neither a promise, `flush` nor `close` has shown to the application is reported at exit.
 
 import { Deadline } from "./deadline.js";
-import { BbqError, closed } from "./error.js";
+import { BbqError, closed, withCallerStack } from "./error.js";
 import { flushAdvanced, flushAtExit, flushed, forgetAtExit, reportAtExit } from "./exit.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
 import {
@@ -101,7 +101,7 @@ export class Publisher implements AsyncDisposable {
   /** Enqueues a message and resolves when it is confirmed. Applies no backpressure; for that, use `send`. */
   publish(message: Publishable): Promise<Published> {
     const interest: Interest = { isAwaited: false, state: "pending" };
-    return Watched.of(this.#enqueue(message, interest, arguments), () => {
+    return Watched.of(withCallerStack(this.#enqueue(message, interest, arguments)), () => {
       interest.isAwaited = true;
       if (interest.state === "pending") this.#awaited += 1;
       if (interest.state === "failed") this.#unseenFailures = Math.max(this.#unseenFailures - 1, 0);
@@ -154,7 +154,11 @@ export class Publisher implements AsyncDisposable {
   }
 
   /** Waits for all enqueued messages, then throws the first error since the last flush. */
-  async flush(): Promise<void> {
+  flush(): Promise<void> {
+    return withCallerStack(this.#flush());
+  }
+
+  async #flush(): Promise<void> {
     while (this.#unconfirmed > 0) await this.#nextCompletion();
     const failed = this.#firstError;
     this.#firstError = undefined;

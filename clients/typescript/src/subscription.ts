@@ -149,6 +149,11 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     return (this.#closed ??= this.#leave());
   }
 
+  /** @internal Like `close`, but keeps the leases until `settled` resolves. */
+  closeAfter(settled: Promise<unknown>): Promise<void> {
+    return (this.#closed ??= this.#leave(settled));
+  }
+
   [Symbol.asyncIterator](): this {
     return this;
   }
@@ -182,12 +187,12 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   }
 
   /** Ends the session, with a closing stream that lists no receipts. */
-  async #leave(): Promise<void> {
+  async #leave(settled?: Promise<unknown>): Promise<void> {
     this.#stopYielding();
     this.#options.signal?.removeEventListener("abort", this.#onAbort);
     // The timer is the turn of the event loop that `return` relies on.
     const flushed = sleep(0).then(() => this.#settler.flush());
-    await waitUpTo(flushed, CLOSE_TIMEOUT_MS);
+    await Promise.all([waitUpTo(flushed, CLOSE_TIMEOUT_MS), settled]);
     const reason = this.#error ?? new BbqError("CANCELLED", "the subscription was closed");
     for (const { item } of this.#leases.held.values()) item.lose(reason);
     this.#leases.held.clear();

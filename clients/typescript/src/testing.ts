@@ -139,7 +139,7 @@ export class TestServer implements AsyncDisposable {
   private constructor(
     /** `https://127.0.0.1:PORT` */
     readonly url: string,
-    /** The path of an administrator's profile, for `loadProfile` or a child's `BBQ_PROFILE`. */
+    /** The path of an administrator's profile, for `Client.connect` or a child's `BBQ_PROFILE`. */
     readonly profile: string,
     /** A connected client, which `stop` closes. */
     readonly client: Client,

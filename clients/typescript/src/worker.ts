@@ -170,7 +170,7 @@ export class Jobs {
     const backoff = new Backoff();
     for (;;) {
       try {
-        return await (nack === undefined ? job.ack() : job.nack(nack));
+        return await job.settleForWorker(nack);
       } catch (error) {
         const isUnavailable =
           error instanceof BbqError &&

@@ -340,7 +340,7 @@ test("a name is resolved until it exists, and all of its addresses are tried", T
 test("a certificate error wins over a refused connection", TIMEOUT, async (context) => {
   const { url } = await serveSecurely(context, SECOND, {});
   const connecting = Client.connect({ url: `https://127.0.0.1:1,${url}`, ca: FIRST.cert });
-  await assert.rejects(connecting, { message: /did not sign/ });
+  await assert.rejects(connecting, { message: /CA is not trusted/ });
 });
 
 test("an IP literal must be among the names of the certificate", TIMEOUT, async (context) => {

@@ -4,10 +4,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 
+import { Code } from "@connectrpc/connect";
+
 import { nackFor, stackTrace } from "../src/failure.js";
 import { type Handler, json, type Middleware, Permanent, RetryAfter, Snooze } from "../src/index.js";
 import { defaultConsumerName } from "../src/subscription.js";
 import { runHandler, TestDelivery } from "../src/testing.js";
+import { connect, delivery, serve, statusError } from "./server.js";
 
 async function kind(handler: Handler, ...middleware: Middleware[]): Promise<string> {
   return (await runHandler(handler, new TestDelivery("x"), { middleware })).kind;
@@ -93,4 +96,31 @@ test("a body that is not UTF-8, or that the parser refuses, fails permanently", 
   assert.throws(() => new TestDelivery(Uint8Array.of(0x22, 0xff, 0x22)).json(), Permanent);
   assert.throws(() => new TestDelivery('"seven"').json((value) => BigInt(value as string)), Permanent);
   assert.equal(new TestDelivery('"7"').json(Number), 7);
+});
+
+test("a failed call has the frames of its caller, in the log and in the nack", async (context) => {
+  const refuse = () => Promise.reject(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
+  const url = await serve(context, {
+    receive: () => ({ deliveries: [delivery("a")] }),
+    ack: () => ({ failures: [{ receipt: "a", reason: 1 }] }),
+    publish: refuse,
+    transact: refuse,
+    extend: refuse,
+    admin: { createTopic: refuse },
+  });
+  const client = await connect(context, url);
+  const [job] = await client.receive("q");
+  const callers = {
+    transacts: () => job!.ackAndPublish("out", "x"),
+    extends: () => job!.extend(1_000),
+    acks: () => job!.ack(),
+    publishes: () => client.publish("q", "x"),
+    batches: () => client.publisher("q").publish("x"),
+    administers: () => client.createTopic("t"),
+  };
+  for (const [name, call] of Object.entries(callers)) {
+    const error = await call().catch((failure: unknown) => failure);
+    for (const text of [stackTrace(error), nackFor(error).reason])
+      assert.match(text ?? "", new RegExp(`^(Bbq|Receipt)Error: [^]*at ${name} .*failure\\.test`));
+  }
 });

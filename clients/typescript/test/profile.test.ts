@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { Client, loadProfile } from "../src/index.js";
+import { Client, findProfile, loadProfile } from "../src/index.js";
 
 function writeProfile(text: string): string {
   const directory = mkdtempSync(join(tmpdir(), "bbq-profile-"));
@@ -42,4 +42,16 @@ test("each of several addresses is checked", () => {
     /the profile for http:\/\/example.org: .*in the clear/,
   );
   assert.throws(() => Client.connectLazily("https://a,"), /must be https/);
+});
+
+test("a string that is no URL is the path of a profile", () => {
+  assert.equal(Client.connectLazily(writeProfile('url = "https://a"\n')).url, "https://a");
+  assert.throws(() => Client.connectLazily("localhost:6789"), /must be https/);
+});
+
+test("PEM text in BBQ_CA_FILE is refused, and not quoted", (context) => {
+  const environment = process.env;
+  context.after(() => void (process.env = environment));
+  process.env = { BBQ_URL: "https://a", BBQ_CA_FILE: "-----BEGIN CERTIFICATE-----\nsecret" };
+  assert.throws(() => findProfile(), { message: /^BBQ_CA_FILE: expected a path(?![^]*secret)/ });
 });

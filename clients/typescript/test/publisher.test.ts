@@ -194,3 +194,26 @@ test("closing a publisher flushes it, and leaves the client open", async (contex
   assert.equal((await client.publish("q", "b")).sequence, 1n);
   await client.close();
 });
+
+test("closing the client waits for each kind of write that has started", async (context) => {
+  const url = await serve(context, {
+    publish: (request) => published(request),
+    ack: () => ({}),
+    nack: () => ({}),
+    transact: () => ({}),
+  });
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const writes: ((client: Client) => Promise<unknown>)[] = [
+    (client) => client.withDeadline(600_000).publish("q", "a"),
+    (client) => client.publishAll("q", ["a"]),
+    (client) => client.ack("q", ["a"]),
+    (client) => client.nack("q", ["a"]),
+    (client) => client.transact({}),
+  ];
+  for (const write of writes) {
+    const client = await Client.connect(url);
+    const [started, closing] = [write(client), client.close()];
+    await assert.rejects(write(client), { code: "CANCELLED", unprocessed: true });
+    await Promise.all([started, closing]);
+  }
+});

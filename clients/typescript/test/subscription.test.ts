@@ -205,7 +205,7 @@ test("an untrusted certificate ends subscriptions and calls without retries", TI
   const expected = {
     code: "UNAVAILABLE",
     unprocessed: true,
-    message: /certificate; the profile's `ca` did not sign/,
+    message: /certificate; .* not trusted: .* BBQ_CA_FILE or the profile's `ca`/,
   };
   await assert.rejects(subscription.next(), expected);
   assert.equal(connections(), 2);

@@ -74,7 +74,12 @@ test("a call is cancelled at its deadline", TIMEOUT, async (context) => {
   await cancelled.opened;
 });
 
-test("closing the client ends a running call", TIMEOUT, async (context) => {
-  const client = await connect(context, await serveStreams(context, (): void => void client.close()));
+test("closing the client ends a running call after 10 s", TIMEOUT, async (context) => {
+  const url = await serveStreams(context, () => {
+    void client.close();
+    context.mock.timers.tick(10_000);
+  });
+  const client = await connect(context, url);
+  context.mock.timers.enable({ apis: ["setTimeout"] });
   await assert.rejects(client.ack("q", ["a"]), { code: "CANCELLED", unprocessed: false });
 });
