@@ -21,7 +21,8 @@ class Order(BaseModel):
 @asynccontextmanager
 async def lifespan(app: FastAPI):
     async with AsyncClient.connect() as client:
-        yield {"bbq": client}
+        # While the server is unreachable, a request fails after 5 s instead of 30 s.
+        yield {"bbq": client.with_deadline(5)}
 
 
 app = FastAPI(lifespan=lifespan)

@@ -11,7 +11,8 @@ from bbq_client import BbqError, Client, Message
 from flask import Flask, request
 
 app = Flask(__name__)
-client = Client.connect()
+# While the server is unreachable, a request fails after 5 s instead of blocking its worker for 30 s.
+client = Client.connect().with_deadline(5)
 atexit.register(client.close)
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
+from bbq_client._stub import Writes
 from bbq_client._threads import Bridge
 from fake_server import TIMEOUT, Code, StatusError, FakeServer, start_server
 
@@ -116,6 +118,25 @@ class Blocking(TestCase):
         self.client.close()
         working.join(TIMEOUT)
         self.assertEqual((working.is_alive(), done, self.server.settled), (False, [b"a"], [("ack", "a")]))
+
+    def test_closing_waits_for_the_publish_of_another_thread(self) -> None:
+        arrived = threading.Event()
+
+        async def answer_while_closing(request: proto.PublishRequest) -> None:
+            arrived.set()
+            while not writes._is_closed:
+                await asyncio.sleep(0.001)
+
+        async def find_writes() -> Writes:
+            return self.client._client._stub.writes
+
+        writes = self.client._run(find_writes())
+        self.server.on_publish = answer_while_closing
+        with ThreadPoolExecutor() as pool, mock.patch("bbq_client.client.PUBLISHER_FLUSH_TIMEOUT", TIMEOUT):
+            publishing = pool.submit(self.client.publish, "q", "x")
+            self.assertTrue(arrived.wait(TIMEOUT))
+            self.client.close()
+            self.assertEqual(publishing.result(TIMEOUT), 1)
 
     def test_a_closed_client_rejects_calls(self) -> None:
         self.client.close()

@@ -134,7 +134,7 @@ class Connecting(IsolatedAsyncioTestCase):
                 for transport in ("http2", "http3", "auto"):
                     with self.subTest(transport):
                         profile = Profile(f"https://127.0.0.1:{port}", ca=ours, transport=transport)
-                        with self.assertRaisesRegex(CertificateError, "the profile's `ca`"):
+                        with self.assertRaisesRegex(CertificateError, "BBQ_CA_FILE or the profile's `ca`"):
                             await AsyncClient.connect(profile)
                         client = AsyncClient(profile)
                         with self.assertRaises(CertificateError):

@@ -186,3 +186,12 @@ async def test_a_server_that_refuses_the_certificate_after_each_handshake_is_not
     for _ in range(11):
         (await connect(channel))._lose(client_certificate_error(ONE, "revoked"))
     assert now() - started > 3
+
+
+@simulated
+async def test_only_a_client_without_a_fallback_is_told_that_udp_may_be_blocked(network: Network) -> None:
+    network.states[ONE] = "silent"
+    for transport in ("auto", "http2", "http3"):
+        with pytest.raises(ConnectFailed, match="no response") as raised:
+            await AsyncClient.connect(Profile(f"https://{ONE}", transport=transport), wait=0)
+        assert ("UDP" in str(raised.value)) == (transport == "http3")

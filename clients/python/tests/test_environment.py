@@ -56,6 +56,7 @@ def test_an_explicit_path_wins_over_all_variables_but_the_token_file() -> None:
         {"BBQ_URL": "https://user:secret@a"},
         {"BBQ_CA_FILE": "missing.pem"},
         {"BBQ_CA_FILE": "other.toml"},
+        {"BBQ_CA_FILE": "-----BEGIN CERTIFICATE-----\nsecret"},
         {"BBQ_TOKEN": "a secret"},
         {"BBQ_TOKEN": "secret", "BBQ_TOKEN_FILE": "/t"},
     ],

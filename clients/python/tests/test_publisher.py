@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from typing import Any
 from unittest import mock
 
@@ -239,6 +240,36 @@ class Closing(ClientTest):
         self.assertTrue(all(future.done() and not future.exception() for future in futures))
         with self.assertRaises(Closed):
             await publisher.publish("late")
+
+    async def test_closing_waits_for_the_calls_of_tasks_that_were_just_created(self) -> None:
+        self.wait_for_publishers(TIMEOUT)
+        starts: list[Callable[[client.AsyncClient], Coroutine[None, None, object]]] = [
+            lambda other: other.publish("q", "a"),
+            lambda other: other.publish_all("q", ["a"]),
+            lambda other: other.publish_to_topic("t", "key", "a"),
+            lambda other: other.ack("q", ["a"]),
+            lambda other: other.nack("q", ["a"]),
+            lambda other: other.call(proto.TransactRequest()),
+        ]
+        for start in starts:
+            other = client.AsyncClient(self.profile)
+            task = asyncio.create_task(start(other))
+            await other.close()
+            await task
+
+    async def test_closing_keeps_a_lease_until_its_transaction_has_committed(self) -> None:
+        async def slowly(request: proto.TransactRequest) -> None:
+            await self.client.extend("q", ["a"])
+            await self.client.extend("q", ["a"])
+
+        self.wait_for_publishers(TIMEOUT)
+        self.server.on_transact = slowly
+        self.server.deliver("a")
+        job = await anext(self.client.subscribe("q"))
+        task = asyncio.create_task(job.ack_and_publish("out", "x"))
+        await self.client.close()
+        await task
+        self.assertEqual(self.server.settled_at_leave, [("transact", "a")])
 
     async def test_closing_waits_no_longer_than_its_timeout(self) -> None:
         async def never(request: proto.PublishRequest) -> None:

@@ -177,7 +177,8 @@ class Outcomes(ClientTest):
         self.server.on_publish = never
         publishing = asyncio.create_task(self.client.publish("q", "a"))
         await started.wait()
-        await self.client.close()
+        with mock.patch("bbq_client.client.PUBLISHER_FLUSH_TIMEOUT", 0.05):
+            await self.client.close()
         with self.assertRaises(Closed):
             await publishing
         for call in (self.client.publish("q", "x"), self.client.ack("q", ["a"])):

@@ -252,11 +252,18 @@ class Connection(ABC):
         except BaseException as error:
             self.close()
             if isinstance(error, TimeoutError):
-                why = f"no response over {self.PROTOCOL} within {CONNECT_TIMEOUT:.0f} s"
-                raise connect_error(self.node.address, why) from None
+                raise self._timeout_error() from None
             if isinstance(error, OSError):
                 raise connect_error(self.node.address, describe(error)) from None
             raise
+
+    def _timeout_error(self) -> BbqError:
+        """With `auto`, the other transport is tried too, so neither is to blame."""
+        over = "" if self.node.transport == "auto" else f" over {self.PROTOCOL}"
+        error = connect_error(self.node.address, f"no response{over} within {CONNECT_TIMEOUT:.0f} s")
+        if self.node.transport == "http3":
+            error._append('is UDP blocked? transport = "auto" in the profile falls back to HTTP/2')
+        return error
 
     def send(self, path: str, request: bytes, metadata: Iterable[tuple[str, str]] = ()) -> Response:
         """Starts a call. The caller must close the response."""

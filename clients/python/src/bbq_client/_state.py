@@ -88,7 +88,7 @@ class LoopState:
             _step(self._watcher.aclose())
 
     async def close(self, cause: BaseException | None, timeout: float) -> None:
-        """See `AsyncClient.close`. `timeout` is for publishers. Later callers only wait for the first."""
+        """See `AsyncClient.close`. `timeout` is for pending writes. Later callers only wait for the first."""
         if self._is_closing:
             await self._ended.wait()
             return
@@ -101,10 +101,10 @@ class LoopState:
     async def _close(self, cause: BaseException | None, timeout: float) -> None:
         await asyncio.gather(*(worker.stop_and_wait() for worker in self.workers))
         publishing = [asyncio.ensure_future(pipeline.drain()) for pipeline in self._all_pipelines()]
-        leaving = [subscription._close(cause) for subscription in self.subscriptions]
-        await asyncio.gather(self.stub.flush_all_settlements(), *leaving)
+        leaving = [subscription._close(cause, timeout) for subscription in self.subscriptions]
         end = self.loop.time() + timeout
-        await _wait(publishing, timeout)
+        await asyncio.gather(self.stub.flush_all_settlements(timeout), *leaving)
+        await _wait([*publishing, *self.stub.writes.close()], max(end - self.loop.time(), 0))
         await self.rpc.channel.close()
         # Closing the channel has failed all messages that were still pending.
         outcomes = await asyncio.gather(*publishing)

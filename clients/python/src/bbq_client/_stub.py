@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from . import _process, _tracing, proto
@@ -24,7 +25,7 @@ ITEMS_MAX = 10_000
 CALLS_MAX = 4
 # Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
 SETTLEMENT_DEADLINE = 600.0
-# Seconds that closing waits for settlements. Short, because losing one only causes a redelivery.
+# Seconds that a closing subscription waits for settlements. Losing one only causes a redelivery.
 SETTLEMENT_FLUSH_TIMEOUT = 2.0
 # These two limits keep a shared transaction within about 1 MiB.
 SHARED_MAX = 64
@@ -34,6 +35,38 @@ SHARED_BYTES_MAX = 16 * 1024
 Settlement = tuple[str, Nack | None, Any]
 # A receipt, its publish, and a future: the response if the shared call committed, None to retry separately.
 Member = tuple[str, proto.PublishRequest, asyncio.Future[proto.PublishResponse | None]]
+
+
+class Writes:
+    """The publishes, acks, nacks and transactions that the application waits for. So does closing."""
+
+    def __init__(self) -> None:
+        # A future for the end of each, and the queues whose messages it settles.
+        self._running: dict[asyncio.Future[None], Sequence[str]] = {}
+        self._is_closed = False
+
+    @contextmanager
+    def track(self, *settled_queues: str) -> Iterator[None]:
+        """Encloses one write. Raises Closed after `close`."""
+        if self._is_closed:
+            raise Closed("the client is closed; nothing was stored", unprocessed=True)
+        ended = asyncio.get_running_loop().create_future()
+        self._running[ended] = settled_queues
+        try:
+            yield
+        finally:
+            del self._running[ended]
+            if not ended.get_loop().is_closed():
+                ended.set_result(None)
+
+    def settling(self, queue: str) -> list[asyncio.Future[None]]:
+        """The ends of the running writes that settle messages of `queue`."""
+        return [ended for ended, queues in self._running.items() if queue in queues]
+
+    def close(self) -> list[asyncio.Future[None]]:
+        """Refuses further writes, and returns the ends of the running ones."""
+        self._is_closed = True
+        return list(self._running)
 
 
 class QueueStub:
@@ -46,6 +79,7 @@ class QueueStub:
         # The settlements without a response, by queue and receipt. They outlive a cancelled batcher.
         self.unsettled: dict[tuple[str, str], Nack | None] = {}
         self._transactions = Transactions(rpc)
+        self.writes = Writes()
 
     def with_deadline(self, seconds: float) -> QueueStub:
         stub = copy.copy(self)
@@ -68,7 +102,8 @@ class QueueStub:
     async def ack_and_publish(
         self, queue: str, receipt: str, publish: proto.PublishRequest
     ) -> Sequence[proto.PublishResult]:
-        return (await self._transactions.commit(queue, receipt, publish, self.deadline)).results
+        with self.writes.track(queue):
+            return (await self._transactions.commit(queue, receipt, publish, self.deadline)).results
 
     def ack(self, queue: str, receipts: Sequence[str]) -> Awaitable[list[ReceiptError]]:
         return self._in_chunks(receipts, lambda chunk: proto.AckRequest(queue=queue, receipts=chunk))
@@ -144,15 +179,17 @@ class QueueStub:
             )
         settlement.result()
 
-    async def flush_settlements(self, queue: str) -> None:
-        """Waits up to SETTLEMENT_FLUSH_TIMEOUT for the queue's pending settlements."""
-        if settler := self._settlers.get(queue):
-            flushing = asyncio.ensure_future(settler.flushed())
-            await asyncio.wait({flushing}, timeout=SETTLEMENT_FLUSH_TIMEOUT)
-            flushing.cancel()
+    async def flush_settlements(self, queue: str, timeout: float | None = None) -> None:
+        """Waits for the queue's pending settlements and transactions, by default SETTLEMENT_FLUSH_TIMEOUT."""
+        settler = self._settlers.get(queue)
+        flushing = [asyncio.ensure_future(settler.flushed())] if settler else []
+        if pending := [*flushing, *self.writes.settling(queue)]:
+            await asyncio.wait(pending, timeout=SETTLEMENT_FLUSH_TIMEOUT if timeout is None else timeout)
+        for task in flushing:
+            task.cancel()
 
-    async def flush_all_settlements(self) -> None:
-        await asyncio.gather(*map(self.flush_settlements, list(self._settlers)))
+    async def flush_all_settlements(self, timeout: float) -> None:
+        await asyncio.gather(*(self.flush_settlements(queue, timeout) for queue in self._settlers))
 
     async def _settle_batch(self, queue: str, batch: list[Settlement]) -> list[BaseException | None]:
         """Makes one call for the acks, and one for each distinct set of nack options."""

@@ -11,7 +11,7 @@ import copy
 import os
 import sys
 from collections.abc import AsyncIterator, Generator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
@@ -39,7 +39,7 @@ Response = TypeVar("Response", bound=WireMessage)
 DEADLINE = StallTimeout(30)
 # The default size limit of a batch of published messages.
 BYTES_MAX = 1024 * 1024
-# Seconds that `close` waits for publishers, whose pending messages would otherwise be lost.
+# Seconds that `close` waits for pending publishes, settlements and transactions.
 PUBLISHER_FLUSH_TIMEOUT = 10.0
 
 
@@ -128,13 +128,18 @@ class AsyncClient:
     async def close(self) -> None:
         """Shuts down this client and all clients that share its connection, in this process.
 
-        Stops workers as SIGTERM does, closes subscriptions, and waits up to 2 s for settlements and 10 s for
-        publishers. Later calls raise Closed. Raises the first error of a message pending in a publisher.
+        Stops workers as SIGTERM does, closes subscriptions, and waits up to 10 s for the publishes, acks,
+        nacks and transactions that have started. All other calls, and later ones, raise Closed. Raises the
+        first error of a message pending in a publisher.
         """
         await self._close(sys.exception())
 
     async def _close(self, cause: BaseException | None) -> None:
-        self._identity.is_closed = True
+        try:
+            # Tasks that were just created start their calls now.
+            await asyncio.sleep(0)
+        finally:
+            self._identity.is_closed = True
         own = None
         for (client, loop), state in list(_process.current().states.items()):
             if client == self._identity.id and loop is asyncio.get_running_loop():
@@ -153,7 +158,18 @@ class AsyncClient:
 
     async def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
         """Makes any unary call of the API: `await client.call(proto.GetQueueRequest(name="jobs"))`."""
-        return await self._rpc.call(request, self.deadline if deadline is None else deadline)
+        with self._track(request):
+            return await self._rpc.call(request, self.deadline if deadline is None else deadline)
+
+    def _track(self, request: object) -> AbstractContextManager[None]:
+        """Makes `close` wait for a request that publishes or settles."""
+        if isinstance(request, proto.PublishRequest):
+            return self._stub.writes.track()
+        if isinstance(request, proto.AckRequest | proto.NackRequest):
+            return self._stub.writes.track(request.queue)
+        if isinstance(request, proto.TransactRequest):
+            return self._stub.writes.track(*(ack.queue for ack in request.acks))
+        return nullcontext()
 
     async def stream(self, request: StreamRequest[Response]) -> AsyncIterator[Response]:
         """Makes any server-streaming call of the API, without a deadline and without retries."""
@@ -180,7 +196,7 @@ class AsyncClient:
                 calls_max=CALLS_MAX,
                 on_idle=lambda: state.coalescers.pop(queue),
             )
-        with _tracing.send(queue, [wire]) as span:
+        with state.stub.writes.track(), _tracing.send(queue, [wire]) as span:
             sequence = (await coalescer.put(wire, self.deadline)).sequence
             span.set_message_id(sequence)
         return sequence
@@ -188,7 +204,7 @@ class AsyncClient:
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order."""
         wires = all_to_wire(messages)
-        with _tracing.send(queue, wires, batch=True):
+        with self._stub.writes.track(), _tracing.send(queue, wires, batch=True):
             return await self._stub.publish_to_queue(queue, wires)
 
     async def publish_to_topic(
@@ -202,7 +218,7 @@ class AsyncClient:
     ) -> list[dict[str, int]]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
-        with _tracing.send(topic, wires, batch=True):
+        with self._stub.writes.track(), _tracing.send(topic, wires, batch=True):
             request = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=wires)
             return routes(await self._stub.publish(request))
 
@@ -301,12 +317,12 @@ class AsyncClient:
 
     async def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
         """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with _tracing.call("settle", "ack", queue, len(receipts)):
+        with self._stub.writes.track(queue), _tracing.call("settle", "ack", queue, len(receipts)):
             return await self._stub.ack(queue, receipts)
 
     async def nack(self, queue: str, receipts: Sequence[str], how: Nack = Nack()) -> list[ReceiptError]:
         """Nacks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with _tracing.call("settle", "nack", queue, len(receipts)):
+        with self._stub.writes.track(queue), _tracing.call("settle", "nack", queue, len(receipts)):
             return await self._stub.nack(queue, receipts, how)
 
     async def extend(

@@ -311,8 +311,7 @@ def connect_error(address: str, why: str) -> BbqError:
         error._append("is the server running? start it with `bbq serve`")
         error._relevance = 2
     elif why.startswith("no response"):
-        if "over UDP" in why:
-            error._append('is UDP blocked? transport = "auto" in the profile falls back to HTTP/2')
+        error._append("is the server running there?")
         error._relevance = 1
     elif "TLS" in why or "HTTP/2" in why:
         error._relevance = 3
@@ -332,8 +331,8 @@ def client_certificate_error(address: str, why: str) -> BbqError:
 def server_certificate_error(address: str, why: str) -> BbqError:
     """The error for a server whose certificate is not trusted."""
     error = CertificateError(
-        f"cannot reach {address}: certificate refused: {why}; the profile's `ca` did not sign the server's "
-        "certificate, or the certificate is for another host"
+        f"cannot reach {address}: certificate refused: {why}; it is for another host, or its CA is not "
+        "trusted: name the server's CA in BBQ_CA_FILE or the profile's `ca`"
     )
     error._relevance = 5
     return error

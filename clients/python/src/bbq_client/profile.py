@@ -158,6 +158,8 @@ class Profile:
         if ca := _variable("BBQ_CA_FILE"):
             profile = replace(profile, ca=os.path.abspath(ca))
             with _blaming("BBQ_CA_FILE"):
+                if "-----BEGIN" in ca:
+                    raise ProfileError("expected a path, got PEM text; write it to a file, and name that")
                 if b"CERTIFICATE-----" not in (pem(profile.ca, "ca") or b""):
                     raise ProfileError(f"{ca} contains no certificate in PEM format")
         if token := _variable("BBQ_TOKEN"):

@@ -280,7 +280,7 @@ class AsyncSubscription:
         """
         await self._close(sys.exception())
 
-    async def _close(self, cause: BaseException | None) -> None:
+    async def _close(self, cause: BaseException | None, flush_timeout: float | None = None) -> None:
         if self._stub.process.is_inherited:
             return
         if self._leaving is None:
@@ -290,7 +290,7 @@ class AsyncSubscription:
                 nack = Nack(reason=report(cause))
                 for delivery in self._leases.held.values():
                     delivery._settle_later(nack)
-            self._leaving = asyncio.create_task(self._leave())
+            self._leaving = asyncio.create_task(self._leave(flush_timeout))
         await asyncio.shield(self._leaving)
 
     def _stop_yielding(self) -> None:
@@ -304,9 +304,9 @@ class AsyncSubscription:
         self._stop_yielding()
         self._replace_stream()
 
-    async def _leave(self) -> None:
+    async def _leave(self, flush_timeout: float | None) -> None:
         """Ends the session, with a closing stream that lists no receipts."""
-        await self._stub.flush_settlements(self._queue)
+        await self._stub.flush_settlements(self._queue, flush_timeout)
         self._leases.clear()
         if not self._is_unreachable:
             self._replace_stream()
