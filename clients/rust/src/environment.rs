@@ -122,6 +122,11 @@ impl Environment<'_> {
             self.replace_fields(&mut profile)?;
         }
         if let Some(file) = self.get(TOKEN_FILE) {
+            if looks_like_token(&file.to_string_lossy()) && !Path::new(&file).exists() {
+                return Err(Error::Profile(format!(
+                    "{TOKEN_FILE} names no file, and seems to hold a token; use {TOKEN} for that"
+                )));
+            }
             (profile.token, profile.token_file) = (None, Some(file.into()));
         }
         Ok(profile)
@@ -155,6 +160,11 @@ impl Environment<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether `text` starts like a token from `bbq token create`, or like a JWT.
+fn looks_like_token(text: &str) -> bool {
+    (text.starts_with("bbq_") || text.starts_with("eyJ")) && !text.contains('/')
 }
 
 fn blame(variable: &'static str) -> impl Fn(Error) -> Error {
@@ -200,6 +210,19 @@ mod tests {
         ] {
             let error = find(None, &[(name, value), url, (TOKEN, "hush")]).unwrap_err().to_string();
             assert!(error.contains(name) && !error.contains("hush"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_secret_in_the_wrong_variable_is_refused_and_not_shown() {
+        for variable in [
+            (TOKEN_FILE, "bbq_hush"),
+            (TOKEN_FILE, "eyJhush.hush.hush"),
+            (URL, "https://user:hush@localhost"),
+            (URL, "user:hush,hush@localhost"),
+        ] {
+            let error = find(None, &[variable, (URL, "http://127.0.0.1:1")]).unwrap_err().to_string();
+            assert!(error.contains("use BBQ_TOKEN") && !error.contains("hush"), "{error}");
         }
     }
 

@@ -54,7 +54,9 @@ struct LeaseTable {
     last_id: u64,
     /// The prefetched messages, each with the id of its lease. At-most-once messages have no lease.
     buffer: VecDeque<(u64, proto::Delivery)>,
-    /// Whether new deliveries are ignored.
+    /// Whether the queue delivers at most once. `None` before the first delivery.
+    is_at_most_once: Option<bool>,
+    /// Whether new leased deliveries are ignored.
     is_stopped: bool,
     /// `Some` once the subscription has ended. It holds the error until the application has taken it.
     end: Option<Option<Error>>,
@@ -110,10 +112,11 @@ impl LeaseTracker {
     /// Buffers deliveries that just arrived, and tracks their leases.
     pub(crate) fn push(&self, deliveries: Vec<proto::Delivery>) {
         let (mut table, now) = (self.table(), Instant::now());
-        if table.is_stopped {
-            return;
-        }
         for delivery in deliveries {
+            table.is_at_most_once = Some(delivery.receipt.is_empty());
+            if table.is_stopped && !delivery.receipt.is_empty() {
+                continue;
+            }
             table.last_id += 1;
             let id = table.last_id;
             if !delivery.receipt.is_empty() {
@@ -139,6 +142,11 @@ impl LeaseTracker {
             table.buffer.push_back((id, delivery));
         }
         table.wake();
+    }
+
+    /// Whether the queue delivers at most once. `None` before the first delivery.
+    pub(crate) fn is_at_most_once(&self) -> Option<bool> {
+        self.table().is_at_most_once
     }
 
     /// Waits while the buffer is overfull.
@@ -172,7 +180,7 @@ impl LeaseTracker {
         table.end.as_mut().map_or(Poll::Pending, |error| Poll::Ready(error.take().map(Err)))
     }
 
-    /// Gives up the buffered leases, and ignores later deliveries. At-most-once messages stay in the buffer.
+    /// Gives up the buffered leases, and ignores later ones. At-most-once messages are still buffered.
     pub(crate) fn stop(&self) {
         let mut table = self.table();
         table.is_stopped = true;
@@ -292,6 +300,18 @@ impl LeaseTracker {
 
     fn table(&self) -> MutexGuard<'_, LeaseTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for LeaseTracker {
+    fn drop(&mut self) {
+        let count = self.table().buffer.iter().filter(|(_, delivery)| delivery.receipt.is_empty()).count();
+        if count > 0 {
+            let queue = &self.source.queue;
+            crate::unsent::warn(&format!(
+                "the subscription to queue {queue:?} has ended, and discards {count} at-most-once messages"
+            ));
+        }
     }
 }
 

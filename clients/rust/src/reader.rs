@@ -8,6 +8,7 @@
 //! Invariants:
 //! - An open stream is dropped only after its successor has opened, because a reset looks like a crash.
 //! - The session leaves only after the pending settlements have completed.
+//! - At-most-once messages are never resent, so a stream is read to its end, or else the loss is logged.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,13 +27,16 @@ const RECONNECT_WINDOW: Duration = Duration::from_secs(3);
 const QUICK_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long a stream must last for its end to count as a new break, which is retried at once.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// How long the rest of a stream is read after its successor has opened.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stream that has a successor may make no progress before it is dropped.
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open Subscribe call.
 struct OpenStream {
     responses: tonic::Streaming<proto::SubscribeResponse>,
     progress: CallProgress,
+    queue: String,
+    /// Whether it has delivered at-most-once messages, and the server's end of it has not been read.
+    may_lose_messages: bool,
 }
 
 /// Reads and reopens the stream of one subscription.
@@ -41,7 +45,11 @@ pub(crate) struct Reader {
     leases: Arc<LeaseTracker>,
     /// Cancelled when the subscription wants no new messages, but keeps those in progress.
     draining: CancellationToken,
+    /// Cancelled after `draining`, once no more messages will be buffered.
+    pub(crate) drained: CancellationToken,
     stream: Option<OpenStream>,
+    /// The predecessor of `stream`, until it has been read to its end.
+    previous: Option<OpenStream>,
     /// When `stream` was requested.
     requested_at: Instant,
     /// Whether the last attempt to open a stream got no connection.
@@ -54,11 +62,21 @@ impl Reader {
         leases: Arc<LeaseTracker>,
         draining: CancellationToken,
     ) -> Self {
-        Self { request, leases, draining, stream: None, requested_at: Instant::now(), is_unreachable: false }
+        Self {
+            request,
+            leases,
+            draining,
+            drained: CancellationToken::new(),
+            stream: None,
+            previous: None,
+            requested_at: Instant::now(),
+            is_unreachable: false,
+        }
     }
 
     /// Opens a stream that resumes the leases of the previous one.
     pub(crate) async fn open(&mut self) -> Result<(), Error> {
+        self.finish_previous().await;
         let request = proto::SubscribeRequest { receipts: self.leases.receipts(), ..self.request.clone() };
         let (mut request, progress) = (tonic::Request::new(request), CallProgress::default());
         request.extensions_mut().insert(progress.clone());
@@ -66,13 +84,21 @@ impl Reader {
         self.requested_at = Instant::now();
         let result = rpc.open_stream(rpc.queue_service().subscribe(request)).await;
         self.is_unreachable = matches!(result, Err(Error::Connect { .. }));
-        let previous = self.stream.replace(OpenStream { responses: result?, progress });
+        let queue = self.request.queue.clone();
+        let stream = OpenStream { responses: result?, progress, queue, may_lose_messages: false };
+        self.previous = self.stream.replace(stream);
         // The stream may stay silent, whereas the response to Extend says which leases still hold.
         self.leases.extend_now();
-        if let Some(previous) = previous.filter(|_| !self.request.closing) {
-            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, previous.read_at_most_once(&self.leases)).await;
-        }
+        self.finish_previous().await;
         Ok(())
+    }
+
+    /// Cancel safe.
+    async fn finish_previous(&mut self) {
+        if let Some(previous) = &mut self.previous {
+            previous.read_at_most_once(&self.leases).await;
+        }
+        self.previous = None;
     }
 
     /// Whether the stream should be reopened after `error`. A proxy that resets the stream causes `Cancelled`
@@ -100,6 +126,14 @@ impl Reader {
         settler.flush().await;
         if let Err(error) = self.leave().await {
             tracing::debug!(queue = self.request.queue, %error, "cannot end the session");
+        } else if !self.request.session.is_empty() && leases.is_at_most_once() == Some(true) {
+            // The flow has stopped. What is left is buffered, so that it is counted if it is discarded.
+            let read_the_rest = async {
+                self.finish_previous().await;
+                self.previous = self.stream.take();
+                self.finish_previous().await;
+            };
+            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, read_the_rest).await;
         }
         leases.end(error);
     }
@@ -114,13 +148,19 @@ impl Reader {
                 // Nacking the prefetched messages would not do: the server would deliver them again.
                 () = draining.cancelled(), if !self.request.closing => {
                     self.request.closing = true;
+                    if self.stream.is_none() {
+                        self.drained.cancel();
+                    }
                     continue;
                 }
                 error = async {
                     loop {
-                        if std::mem::replace(&mut must_open, true)
-                            && let Err(error) = self.open().await
-                        {
+                        let must_open = std::mem::replace(&mut must_open, true);
+                        let opened = if must_open { self.open().await } else { Ok(()) };
+                        if self.request.closing {
+                            self.drained.cancel();
+                        }
+                        if let Err(error) = opened {
                             return error;
                         }
                         let opened_at = Instant::now();
@@ -171,7 +211,9 @@ impl Reader {
         let may_move = !self.request.session.is_empty() && !self.request.closing;
         let superseded = stream.progress.superseded().filter(|_| may_move).unwrap_or_default();
         loop {
-            let response = match stream.next(&superseded).await? {
+            let next = stream.next(&superseded).await?;
+            stream.record(&next);
+            let response = match next {
                 Ok(response) => response,
                 Err(error) => {
                     if matches!(&error, Error::Unavailable(details) if details.reason.is_none()) {
@@ -215,6 +257,18 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.leases.end(Error::closed());
+        self.drained.cancel();
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        if self.may_lose_messages {
+            crate::unsent::warn(&format!(
+                "a stream from queue {:?} was cut off; any at-most-once messages on their way are lost",
+                self.queue
+            ));
+        }
     }
 }
 
@@ -241,13 +295,37 @@ impl OpenStream {
         Some(message.map_err(Error::from).and_then(|response| response.ok_or_else(ended)))
     }
 
+    fn record(&mut self, next: &Result<proto::SubscribeResponse, Error>) {
+        match next {
+            Ok(response) => {
+                self.may_lose_messages |= response.deliveries.iter().any(|it| it.receipt.is_empty())
+            }
+            // The server's own status follows all that it has sent.
+            Err(error) => {
+                self.may_lose_messages &= !matches!(error, Error::Aborted(_)) && error.reason().is_none()
+            }
+        }
+    }
+
     /// Buffers the at-most-once messages that are left in a stream that has a successor. The server sends
     /// leased messages again, but not these.
-    async fn read_at_most_once(mut self, leases: &LeaseTracker) {
-        while let Ok(Some(response)) = self.responses.message().await
-            && response.deliveries.iter().all(|delivery| delivery.receipt.is_empty())
-        {
-            leases.push(response.deliveries);
+    async fn read_at_most_once(&mut self, leases: &LeaseTracker) {
+        let never = CancellationToken::new();
+        while leases.is_at_most_once() != Some(false) {
+            let frames_received = self.progress.frames_received();
+            let Ok(Some(next)) = tokio::time::timeout(HANDOVER_TIMEOUT, self.next(&never)).await else {
+                if self.progress.frames_received() == frames_received {
+                    return;
+                }
+                continue;
+            };
+            self.record(&next);
+            match next {
+                Ok(response) if response.deliveries.iter().all(|it| it.receipt.is_empty()) => {
+                    leases.push(response.deliveries);
+                }
+                _ => return,
+            }
         }
     }
 }

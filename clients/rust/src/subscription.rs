@@ -4,7 +4,7 @@
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, Waker},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use crate::{
     message::proto_duration,
     producer::random_id,
     proto,
-    reader::Reader,
+    reader::{HANDOVER_TIMEOUT, Reader},
     spans,
 };
 
@@ -45,6 +45,8 @@ pub struct Subscription {
     reader: JoinHandle<()>,
     /// Cancelled to make the reader accept no new messages.
     draining: CancellationToken,
+    /// Cancelled by the reader once it has done so.
+    drained: CancellationToken,
     /// Cancelled to make the reader end the session.
     leave: CancellationToken,
 }
@@ -143,8 +145,9 @@ impl SubscribeBuilder {
         let (draining, leave) = (CancellationToken::new(), client.closing.child_token());
         let reader = Reader::new(request, Arc::clone(&leases), draining.clone());
         let spawn_subscription = move |reader: Reader| {
+            let drained = reader.drained.clone();
             let reader = client.sessions.spawn(reader.run(leave.clone()));
-            Subscription { leases, reader, draining, leave }
+            Subscription { leases, reader, draining, drained, leave }
         };
         (spawn_subscription, reader)
     }
@@ -164,7 +167,8 @@ impl Subscription {
     }
 
     /// Ends the subscription. It waits for the pending acks and nacks, and then up to 2 s for the server to
-    /// requeue every unsettled message, which counts no attempt. Settle your deliveries first.
+    /// requeue every unsettled message, which counts no attempt. Settle your deliveries first. At-most-once
+    /// messages that were not handed out are discarded, and their count is logged.
     ///
     /// Cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
@@ -173,17 +177,22 @@ impl Subscription {
         let _ = (&mut self.reader).await;
     }
 
-    /// Stops receiving, and makes the server requeue the prefetched messages. Messages from an at-most-once
-    /// queue cannot be requeued, so they are returned to the caller.
-    pub(crate) fn drain(&mut self) -> Vec<Delivery> {
+    /// Stops the flow, and makes the server requeue the prefetched messages. At-most-once messages cannot be
+    /// requeued, so they are still handed out. The returned future resolves when the last one is buffered.
+    pub(crate) fn drain(&self) -> impl Future<Output = ()> + use<> {
         // In this order, because the reader asks the server to keep every lease that is still tracked.
         self.leases.stop();
         self.draining.cancel();
-        let (mut at_most_once, cx) = (Vec::new(), Context::from_waker(Waker::noop()));
-        while let Poll::Ready(Some(Ok(delivery))) = self.leases.poll_next(&cx, Holder::Handler) {
-            at_most_once.push(delivery);
+        let (leases, drained) = (Arc::clone(&self.leases), self.drained.clone());
+        async move {
+            if leases.is_at_most_once().is_none() {
+                // A first message may be on its way, but a silent server must not hold up an idle worker.
+                let _ = tokio::time::timeout(HANDOVER_TIMEOUT, drained.cancelled()).await;
+            }
+            if leases.is_at_most_once() == Some(true) {
+                drained.cancelled().await;
+            }
         }
-        at_most_once
     }
 
     fn poll_traced(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {

@@ -69,6 +69,7 @@ impl Client {
     /// [`until`](Work::until) resolves, it stops receiving, requeues prefetched messages, and lets running
     /// handlers finish. After 25 s or a second signal, it cancels the remaining handlers and requeues their
     /// messages. None of this counts an attempt. Dropping the worker cancels the handlers immediately.
+    /// At-most-once messages cannot be requeued: it handles them in those 25 s, and logs how many are left.
     pub fn work<F, T, E>(&self, queue: impl Into<String>, handler: F) -> Work
     where
         F: Fn(Delivery) -> T + Send + 'static,
@@ -176,11 +177,21 @@ impl Work {
                 },
             }
         }
-        // Prefetched at-most-once messages cannot be requeued, so handle them now.
-        for delivery in subscription.drain() {
-            running.spawn(handler.handle(delivery, &shutdown));
-        }
-        let all_finished = async { while running.join_next().await.is_some() {} };
+        // At-most-once messages cannot be requeued, so those that the server has sent are still handled.
+        let all_finished = async {
+            let (mut drained, mut is_drained) = (std::pin::pin!(subscription.drain()), false);
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(_) = running.join_next() => {}
+                    Some(Ok(delivery)) = subscription.next_untraced(), if running.len() < limit => {
+                        running.spawn(handler.handle(delivery, &shutdown));
+                    }
+                    () = &mut drained, if !is_drained => is_drained = true,
+                    () = std::future::ready(()), if is_drained && running.is_empty() => break,
+                }
+            }
+        };
         tokio::select! {
             () = all_finished => {}
             () = tokio::time::sleep(grace) => shutdown.cancel(),

@@ -196,7 +196,7 @@ fn read_token(file: &Path) -> Result<HeaderValue, Error> {
     let token_file_error =
         |reason: String| Error::Profile(format!("cannot use the token file {}: {reason}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| token_file_error(error.to_string()))?;
-    let token = Some(text.trim()).filter(|token| !token.is_empty());
+    let token = Some(text.trim_start_matches('\u{feff}').trim()).filter(|token| !token.is_empty());
     token
         .and_then(bearer_header)
         .ok_or_else(|| token_file_error("it must contain a token on a single line".into()))
@@ -284,5 +284,17 @@ impl RateLimitedWarning {
         if self.is_due() {
             crate::unsent::warn(message);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_is_not_part_of_the_token() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "\u{feff}secret\r\n").unwrap();
+        assert_eq!(read_token(file.path()).unwrap(), "Bearer secret");
     }
 }

@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -185,6 +185,7 @@ impl CallProgress {
 pin_project! {
     /// A response body that records its progress, and fails once its connection is aborted. Without the
     /// latter, an HTTP/2 connection would stay open after the client's close for as long as it has calls.
+    /// What a silent connection has received is still read, because at-most-once messages are not resent.
     pub(super) struct CallBody {
         // Set to `None` on abort: dropping the body resets the stream.
         body: Option<Body>,
@@ -207,14 +208,21 @@ impl http_body::Body for CallBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.project();
         let Some(body) = this.body else { return Poll::Ready(None) };
-        if this.aborted.poll(cx).is_ready() {
-            *this.body = None;
-            let error = this.progress.connection().map(|connection| connection.abort_error());
-            return Poll::Ready(Some(Err(error.unwrap_or_else(Error::closed_during_call).into_status())));
+        let is_aborted = this.aborted.poll(cx).is_ready();
+        let was_silent =
+            || this.progress.connection().is_some_and(|it| it.was_silent.load(Ordering::Acquire));
+        if (!is_aborted || was_silent())
+            && let Poll::Ready(frame) = Pin::new(body).poll_frame(cx)
+        {
+            this.progress.record_frame();
+            return Poll::Ready(frame);
         }
-        let frame = ready!(Pin::new(body).poll_frame(cx));
-        this.progress.record_frame();
-        Poll::Ready(frame)
+        if !is_aborted {
+            return Poll::Pending;
+        }
+        *this.body = None;
+        let error = this.progress.connection().map(|connection| connection.abort_error());
+        Poll::Ready(Some(Err(error.unwrap_or_else(Error::closed_during_call).into_status())))
     }
 
     fn is_end_stream(&self) -> bool {

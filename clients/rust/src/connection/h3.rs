@@ -47,6 +47,9 @@ const HEADER_BYTES_MAX: u64 = 64 * 1024;
 /// longer.
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_millis(700);
 const REPLY_ROUND_TRIPS: u32 = 4;
+/// The longest time that the connection is idle before a ping. When a firewall starts to reject UDP, the
+/// server keeps a session's leases for 3 s. The ping, its timeout and the move to HTTP/2 must fit in that.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// An established HTTP/3 connection.
 pub(crate) struct Connection {
@@ -117,9 +120,11 @@ impl Connection {
         self.frames_sent.swap(count, Ordering::Relaxed) != count
     }
 
-    /// How long an acknowledgement may take before the connection is suspect.
+    /// How long an acknowledgement may take before the connection is suspect. It follows the shortest round
+    /// trip, because a full queue or a frozen process inflates the average. A false suspicion costs only a
+    /// handshake.
     pub(crate) fn reply_timeout(&self) -> Duration {
-        REPLY_TIMEOUT_MIN.max(REPLY_ROUND_TRIPS * self.connection.rtt())
+        REPLY_TIMEOUT_MIN.max(REPLY_ROUND_TRIPS * self.connection.stats().path.min_rtt)
     }
 
     /// Closes the connection, and waits up to a second for the close to reach the server.
@@ -212,7 +217,7 @@ fn describe_connection_loss(error: &ConnectionError) -> String {
 fn transport_config(target: &Target) -> quinn::TransportConfig {
     let mut config = quinn::TransportConfig::default();
     config
-        .keep_alive_interval(Some(target.keep_alive()))
+        .keep_alive_interval(Some(target.keep_alive().min(PING_INTERVAL_MAX)))
         .max_idle_timeout(target.idle_timeout.try_into().ok())
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))

@@ -67,6 +67,12 @@ impl Address {
 impl Target {
     /// One target for each URL in the profile.
     pub(crate) fn all(profile: &Profile) -> Result<Vec<Self>, Error> {
+        // Checked first, because the other errors quote the URL.
+        if profile.url.split(',').any(|url| url.contains('@') && !url.trim().starts_with("unix:")) {
+            return Err(Error::Profile(
+                "the URL must not contain `user:password@`; use BBQ_TOKEN, or the profile's `token`".into(),
+            ));
+        }
         let idle_timeout = if profile.url.contains(',') { CLUSTER_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let parse_target = |url: &str| {
             let target = Self::new(&Profile { url: url.trim().to_owned(), ..profile.clone() })?;

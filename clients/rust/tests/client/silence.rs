@@ -98,3 +98,25 @@ async fn a_subscription_returns_to_http3_while_an_open_call_finishes_on_http2() 
     open_call.respond(Ok(proto::ReceiveResponse::default()));
     assert!(within(receive).await.unwrap().unwrap().is_empty());
 }
+
+/// Like `block_udp_in_mid_job`, but only pings go unanswered.
+async fn block_udp_while_idle() -> Option<Duration> {
+    let mut fake = Fake::start().await;
+    let relay = Relay::to(fake.address).await;
+    let client = connect(&fake, &relay, Transport::Auto).await;
+    client.protocol().filter(|protocol| *protocol == Protocol::Http3)?;
+    let mut subscription = client.subscribe("q").start().await.unwrap();
+    let old = fake.stream().await;
+    old.deliver([1]).await;
+    let _job = subscription.next().await.unwrap().unwrap();
+
+    relay.block_udp();
+    let blocked_at = Instant::now();
+    assert_eq!(fake.stream().await.request.receipts, ["r1"]);
+    Some(blocked_at.elapsed())
+}
+
+#[tokio::test]
+async fn an_idle_subscription_moves_to_http2_when_its_pings_go_unanswered() {
+    within(async { while block_udp_while_idle().await.is_none_or(|took| took > MOVE_TIME_MAX) {} }).await;
+}
