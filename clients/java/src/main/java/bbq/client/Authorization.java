@@ -10,8 +10,6 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import java.io.IOException;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -27,7 +25,6 @@ import java.util.Set;
 final class Authorization implements ClientInterceptor {
   static final Metadata.Key<String> HEADER =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** How long a token from a file is used before the file is read again. */
   private static final Duration AGE_MAX = Duration.ofSeconds(1);
   private static final Duration WARNING_INTERVAL = Duration.ofSeconds(30);
@@ -104,7 +101,7 @@ final class Authorization implements ClientInterceptor {
       return error;
     }
     if (isWarningDue()) {
-      LOGGER.log(Level.WARNING, "the server refuses the credential in " + renewable
+      Log.warn("the server refuses the credential in " + renewable
           + "; retrying until that file is renewed: " + error.getMessage());
     }
     return error.awaitingRenewal();
@@ -129,7 +126,7 @@ final class Authorization implements ClientInterceptor {
       } catch (ProfileException unusable) {
         // The file may be in the middle of being replaced; keep the previous token.
         if (isWarningDue()) {
-          LOGGER.log(Level.WARNING, unusable.getMessage() + "; the previous token stays in use");
+          Log.warn(unusable.getMessage() + "; the previous token stays in use");
         }
       }
     }

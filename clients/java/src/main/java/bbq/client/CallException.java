@@ -314,13 +314,14 @@ public final class CallException extends BbqException {
       causeMessage = next.getMessage() == null ? causeMessage : next.getMessage();
     }
     if (causeMessage != null) {
-      message += ": " + causeMessage;
+      // grpc-java's "io exception" says nothing, and its further lines list Netty's handlers.
+      message = message.startsWith("io exception") ? causeMessage : message + ": " + causeMessage;
     }
     if (isCertificateAlert(cause)) {
       message += "; the server refused the profile's `client_certificate`: "
           + "it may be missing, expired, revoked or from another authority";
     } else if (isCertificateError(cause)) {
-      message += "; the profile's `ca` did not sign this server's certificate, "
+      message += "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, "
           + "or the certificate does not name this host";
     } else if (root instanceof ConnectException || root instanceof FileNotFoundException) {
       message += "; is the server running? start it with `bbq serve`";

@@ -31,8 +31,6 @@ import com.google.protobuf.FieldMask;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -57,14 +55,13 @@ import java.util.function.Function;
 public final class Client implements AutoCloseable {
   /** The default deadline of a call. It is renewed while a large request or response is moving. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** The server's limit on receipts in one Ack, Nack or Extend call. */
   private static final int RECEIPTS_MAX = 10_000;
-  /** How long {@code close} waits for unconfirmed publishes. Abandoning one can lose a message. */
-  private static final Duration CLOSE_PUBLISHERS = Duration.ofSeconds(10);
+  /** How long {@code close} waits for unconfirmed writes. Abandoning one can lose a message. */
+  private static final Duration CLOSE_WRITES = Duration.ofSeconds(10);
   /**
-   * How long {@code close} waits for pending acks and nacks, and then for a session to end. Abandoning either
-   * only causes a redelivery.
+   * How long a subscription waits for pending acks and nacks, and then for its session to end. Abandoning
+   * either only causes a redelivery.
    */
   static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(2);
   /** The deadline of a worker's acks and nacks: the longest lease, so that they outlast an outage. */
@@ -262,7 +259,7 @@ public final class Client implements AutoCloseable {
   /** Publishes without starting a span; the caller has already started one. */
   List<Published> publishInSpan(PublishRequest.Builder request, List<Message> messages) {
     messages.forEach(message -> request.addMessages(message.wire()));
-    return producer.publish(request, timeout.start());
+    return connection.writing(() -> producer.publish(request, timeout.start()));
   }
 
   /** Returns a publisher that batches messages for one queue, with default options. */
@@ -365,7 +362,8 @@ public final class Client implements AutoCloseable {
     Settler settler = settler(request.getQueue());
     Tracing.Span span = TRACING.receive(request.getQueue());
     return span.during(() -> {
-      List<Delivery> deliveries = connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline)
+      List<Delivery> deliveries = connection
+          .polling(() -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
           .getDeliveriesList().stream()
           .map(wire -> new Delivery(wire, settler, null))
           .toList();
@@ -434,31 +432,37 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Closes all subscriptions like {@link Subscription#close}, which interrupts the handlers of workers. Waits
-   * up to 10 s for unconfirmed publishes, then cancels all calls and closes the connection. Later calls fail
-   * with {@code CANCELLED}, also on clients from {@link #withDeadline}.
+   * Ends long polls and deliveries, and waits up to 10 s for the publishes, acks, nacks and transactions that
+   * any thread has started. Then it closes all subscriptions like {@link Subscription#close}, which
+   * interrupts the handlers of workers, cancels all calls and closes the connection. Later calls fail with
+   * {@code CANCELLED}, also on clients from {@link #withDeadline}.
    *
    * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not confirmed
    */
   @Override
   public void close() {
-    close(CLOSE_PUBLISHERS);
+    close(CLOSE_WRITES);
   }
 
-  /** Like {@link #close()}, with a custom timeout for unconfirmed publishes. */
-  void close(Duration publishersMax) {
+  /** Like {@link #close()}, with a custom timeout for unconfirmed writes. */
+  void close(Duration writesMax) {
     outstanding.beginClose();
     List<Publisher> publishers = List.copyOf(outstanding.publishers);
     publishers.forEach(publisher -> publisher.stopAccepting("client"));
     List<Optional<BbqException>> before = publishers.stream().map(Publisher::lastFailure).toList();
     SerialRunner.handOff();
-    CompletableFuture<?>[] left = futures(outstanding.subscriptions, Subscription::leave);
-    awaitQuietly(CLOSE_TIMEOUT, futures(outstanding.settlers, Settler::flush));
-    CompletableFuture.allOf(left).join();
-    awaitQuietly(publishersMax, futures(publishers, Publisher::whenDrained));
+    List<CompletableFuture<Void>> pending = new ArrayList<>(connection.beginClose());
+    outstanding.settlers.forEach(settler -> pending.add(settler.flush()));
+    publishers.forEach(publisher -> pending.add(publisher.whenDrained()));
+    if (!pending.stream().allMatch(CompletableFuture::isDone)) {
+      // The sessions stay, because acks and transactions need their leases.
+      outstanding.subscriptions.forEach(Subscription::drain);
+      awaitQuietly(writesMax, pending.toArray(CompletableFuture[]::new));
+    }
+    CompletableFuture.allOf(futures(outstanding.subscriptions, Subscription::leave)).join();
     connection.close();
     awaitQuietly(CLOSE_CANCELLED, futures(publishers, Publisher::whenDrained));
-    outstanding.losses().forEach(loss -> LOGGER.log(Level.WARNING, "the client is closed, and " + loss));
+    outstanding.losses().forEach(loss -> Log.warn("the client is closed, and " + loss));
     for (int i = 0; i < publishers.size(); i++) {
       Optional<BbqException> lastFailure = publishers.get(i).lastFailure();
       if (!lastFailure.equals(before.get(i))) {

@@ -8,6 +8,7 @@ import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
 import io.grpc.ClientInterceptors;
+import io.grpc.Context;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
@@ -19,6 +20,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Future;
@@ -29,6 +31,7 @@ import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Supplier;
 
 /**
  * The connection to a server or cluster. Reconnects when it is lost, and applies deadlines and retries to
@@ -84,6 +87,10 @@ final class Connection {
       Set.of(QueueServiceGrpc.getReceiveMethod(), AdminServiceGrpc.getPeekMessagesMethod());
   /** The size of such a response, unless a single message is larger. */
   private static final int DOWNLOAD_BYTES = 4 * 1024 * 1024;
+  /** The calls that {@link Client#close} waits for. */
+  private static final Set<MethodDescriptor<?, ?>> WRITES = Set.of(
+      QueueServiceGrpc.getPublishMethod(), QueueServiceGrpc.getAckMethod(), QueueServiceGrpc.getNackMethod(),
+      QueueServiceGrpc.getTransactMethod());
 
   final String url;
   /**
@@ -98,6 +105,9 @@ final class Connection {
       new ScheduledThreadPoolExecutor(1, daemon("bbq-timer"), new ThreadPoolExecutor.DiscardPolicy());
   private final Authorization authorization;
   private final Nodes nodes;
+  /** Each completes when its write ends. */
+  private final Set<CompletableFuture<Void>> writes = ConcurrentHashMap.newKeySet();
+  private final Set<Context.CancellableContext> polls = ConcurrentHashMap.newKeySet();
   private volatile boolean closed;
 
   Connection(Profile profile) {
@@ -196,6 +206,48 @@ final class Connection {
 
   /** Makes a unary call, retrying as {@code policy} allows until the deadline has passed. */
   <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial) {
+    Supplier<R> call = () -> retry(method, request, policy, initial);
+    return WRITES.contains(method) ? writing(call) : call.get();
+  }
+
+  /** Runs a write that {@link #beginClose} reports, including any wait before its call. */
+  <R> R writing(Supplier<R> write) {
+    CompletableFuture<Void> ended = new CompletableFuture<>();
+    writes.add(ended);
+    try {
+      return write.get();
+    } finally {
+      writes.remove(ended);
+      ended.complete(null);
+    }
+  }
+
+  /** Runs a long poll that {@link #beginClose} cancels. */
+  <R> R polling(Supplier<R> poll) {
+    Context.CancellableContext context = Context.current().withCancellation();
+    Context previous = context.attach();
+    polls.add(context);
+    try {
+      return poll.get();
+    } catch (CallException error) {
+      throw polls.contains(context) || closed ? error : CallException.closedInFlight(error);
+    } finally {
+      polls.remove(context);
+      context.detachAndCancel(previous, null);
+    }
+  }
+
+  /** Cancels the long polls, and returns a future for each write that is running. */
+  List<CompletableFuture<Void>> beginClose() {
+    List<CompletableFuture<Void>> running = List.copyOf(writes);
+    for (Context.CancellableContext poll : polls) {
+      polls.remove(poll);
+      poll.cancel(null);
+    }
+    return running;
+  }
+
+  private <Q, R> R retry(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial) {
     long bytes = DOWNLOADS.contains(method) ? DOWNLOAD_BYTES : ((MessageLite) request).getSerializedSize();
     Deadline limit = initial.limitFor(bytes);
     Deadline deadline = initial;

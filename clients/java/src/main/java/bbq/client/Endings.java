@@ -1,7 +1,5 @@
 package bbq.client;
 
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Set;
@@ -17,7 +15,6 @@ import java.util.concurrent.Future;
  * <p>Invariant: a message is acked only if the work has finished. Every other ending is a nack with a reason.
  */
 final class Endings {
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** Results that stand for work which has not been started, or whose outcome cannot be known. */
   private static final Set<String> UNFINISHED = Set.of(
       "java.lang.Runnable", "java.util.concurrent.Callable", "java.util.stream.BaseStream",
@@ -131,8 +128,10 @@ final class Endings {
       return;
     }
     Nack nack = failure == null ? null : Nack.forFailure(failure);
-    // An at-most-once message cannot be snoozed, and is lost.
-    if (nack != null && (!nack.snooze() || delivery.receipt().isEmpty())) {
+    if (nack != null && delivery.isSettled()) {
+      log(delivery, "failed after its own ack or nack, so no nack follows", failure);
+    } else if (nack != null && (!nack.snooze() || delivery.receipt().isEmpty())) {
+      // An at-most-once message cannot be snoozed, and is lost.
       log(delivery, nack.deadLetter() ? "failed permanently" : "failed", failure);
     }
     // If the handler has settled the message itself, this returns the outcome of that settlement.
@@ -148,9 +147,9 @@ final class Endings {
     String message = "attempt " + delivery.attempt() + " at message " + delivery.sequence() + " of "
         + delivery.queue() + " " + what;
     if (error == null) {
-      LOGGER.log(Level.WARNING, message);
+      Log.warn(message);
     } else {
-      LOGGER.log(Level.WARNING, message + ": " + Failures.headline(error), Failures.printable(error));
+      Log.warn(message + ": " + Failures.headline(error), Failures.printable(error));
     }
   }
 }

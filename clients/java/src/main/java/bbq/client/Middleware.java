@@ -6,7 +6,7 @@ public interface Middleware {
   /**
    * Handles one message, normally by calling {@code next.handle(job)}. That call returns or throws only when
    * the handler has really ended, after any future that it has returned. The way this method ends settles
-   * the message, as described at {@link Handler#handle}.
+   * the message, as described at {@link Handler#handle}, so returning without that call acks it.
    */
   void around(Delivery job, Handler next) throws Exception;
 

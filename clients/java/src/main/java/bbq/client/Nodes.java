@@ -2,8 +2,6 @@ package bbq.client;
 
 import bbq.client.Transport.ProbePolicy;
 import io.grpc.Metadata;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.net.SocketAddress;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -27,7 +25,6 @@ import java.util.stream.Stream;
  * was only frozen costs nothing.
  */
 final class Nodes implements Dialer.Listener {
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** The response header that names the leader. It is empty if the node cannot reach one. */
   private static final Metadata.Key<String> LEADER =
       Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER);
@@ -157,7 +154,7 @@ final class Nodes implements Dialer.Listener {
   public void failed(CallException error) {
     if (current != null && current != reported) {
       reported = current;
-      LOGGER.log(Level.WARNING, "the connection to " + current.authority()
+      Log.warn("the connection to " + current.authority()
           + " is silent, and a new one has failed; still trying both: " + error.getMessage());
     }
     List.copyOf(waiters).forEach(waiter -> waiter.completeExceptionally(error));

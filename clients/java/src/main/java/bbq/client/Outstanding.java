@@ -61,8 +61,7 @@ final class Outstanding {
       Client.awaitQuietly(deadline.left(), futures(publishers, Publisher::whenDrained));
       Client.awaitQuietly(deadline.left(), futures(settlers, Settler::flush));
     }
-    // Not the log: its own hook may have closed it.
-    losses().forEach(loss -> System.err.println("bbq: at exit, " + loss));
+    losses().forEach(loss -> Log.warn("at exit, " + loss));
   }
 
   private boolean isBusy() {

@@ -181,6 +181,9 @@ public record Profile(
   }
 
   private static String checkedCaFile(String path) {
+    if (!isPath(path)) {
+      throw new ProfileException("it must be the path of a file, not PEM text; write the text to a file");
+    }
     if (!pem(path).contains("-----BEGIN")) {
       throw new ProfileException(path + " contains no certificate in PEM format");
     }

@@ -8,8 +8,6 @@ import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.Status;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
@@ -30,7 +28,6 @@ import java.util.function.Consumer;
  * settled or the subscription is closed.
  */
 public final class Subscription implements Iterable<Delivery>, AutoCloseable {
-  private static final Logger LOGGER = System.getLogger("bbq.client");
   /** The server's default for {@code max_in_flight}. */
   private static final int IN_FLIGHT_DEFAULT = 100;
   /** How long the server waits for a session after it has seen its connection close. */
@@ -343,7 +340,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** Logs the first failure of an outage. */
   private void noteUnreachable(CallException cause) {
     if (!isUnreachable) {
-      LOGGER.log(Level.WARNING, "cannot subscribe to " + settler.queue() + " yet: " + cause.getMessage());
+      Log.warn("cannot subscribe to " + settler.queue() + " yet: " + cause.getMessage());
     }
     isUnreachable = true;
   }

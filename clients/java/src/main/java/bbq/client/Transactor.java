@@ -58,6 +58,10 @@ final class Transactor {
   PublishResponse transact(TransactRequest request, Tracing.Span span) {
     Transaction transaction =
         new Transaction(request, span, timeout.start(), new AtomicBoolean(), new CompletableFuture<>());
+    return connection.writing(() -> inBatchOrAlone(transaction));
+  }
+
+  private PublishResponse inBatchOrAlone(Transaction transaction) {
     try {
       return submit(transaction);
     } catch (CallException batchError) {

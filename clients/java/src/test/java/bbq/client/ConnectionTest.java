@@ -14,11 +14,15 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.function.Executable;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** Tests connection failures, failover, and the errors of calls that were never sent. */
 @Timeout(300)
@@ -112,13 +116,44 @@ class ConnectionTest {
     }
   }
 
+  @ParameterizedTest
+  @ValueSource(strings = {"publish", "ack"})
+  void closeEndsALongPollAndWaitsForAStartedWrite(String write) throws Exception {
+    try (Server server = Server.gated()) {
+      server.polled = new CountDownLatch(1);
+      Client client = server.client();
+      Client patient = client.withDeadline(Duration.ofMinutes(10));
+      Future<?> poll = started(() -> patient.receive("q", 1, Duration.ofMinutes(1)));
+      Future<?> written;
+      if (write.equals("publish")) {
+        written = started(() -> patient.publish("q", "x"));
+        server.arrived.await();
+      } else {
+        written = started(() -> patient.ack("q", List.of("r1")));
+        Server.takeNext(server.acks);
+      }
+      server.polled.await();
+      Future<?> closed = started(() -> client.close(Duration.ofMinutes(10)));
+      String said = assertThrows(ExecutionException.class, poll::get).getCause().getMessage();
+      assertTrue(said.startsWith("the client was closed"), said);
+      assertFalse(client.isClosed());
+      server.gate.countDown();
+      written.get();
+      closed.get();
+    }
+  }
+
+  private static Future<?> started(Runnable work) {
+    return CompletableFuture.runAsync(work, task -> new Thread(task).start());
+  }
+
   @Test
   void callsAfterCloseAreUnprocessedAndCancelledOnesAreUnknown() throws Exception {
     try (Server server = Server.gated()) {
       Client client = server.client();
       CompletableFuture<Long> cut = CompletableFuture.supplyAsync(() -> client.publish("q", "x"));
       assertTrue(server.arrived.await(60, TimeUnit.SECONDS), "nothing was published");
-      client.close();
+      client.close(Duration.ofMillis(100));
       CallException error = (CallException)
           assertThrows(ExecutionException.class, () -> cut.get(60, TimeUnit.SECONDS)).getCause();
       assertEquals(Status.Code.CANCELLED, error.code());
@@ -270,8 +305,10 @@ class ConnectionTest {
   }
 
   private static void refused(CallException error) {
-    assertTrue(error.getMessage().contains("the profile's `ca` did not sign this server's certificate"),
+    String first = error.getMessage().lines().findFirst().orElseThrow();
+    assertTrue(first.contains("the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate"),
         error.getMessage());
+    assertFalse(first.contains("io exception"), first);
     assertFalse(Connection.RetryPolicy.IDEMPOTENT.allows(error));
   }
 }

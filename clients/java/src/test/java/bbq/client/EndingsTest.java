@@ -15,6 +15,8 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.logging.Logger;
 import java.util.regex.Pattern;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
@@ -68,6 +70,22 @@ class EndingsTest {
     Handler givingUp = job -> Thread.currentThread().interrupt();
     assertEquals(Kind.NACKED, TestDelivery.of("x").run(givingUp).kind());
     assertFalse(Thread.interrupted());
+  }
+
+  @Test
+  void aFailureAfterAnAckIsNotLoggedAsADeadLetter() {
+    List<String> logged = new CopyOnWriteArrayList<>();
+    Logger logger = Logger.getLogger("bbq.client");
+    logger.setFilter(record -> logged.add(record.getMessage()));
+    try {
+      assertEquals(Kind.ACKED, TestDelivery.of("x").run(job -> {
+        job.ack();
+        throw new Permanent("late");
+      }).kind());
+    } finally {
+      logger.setFilter(null);
+    }
+    assertTrue(logged.stream().anyMatch(line -> line.contains("after its own ack")), logged.toString());
   }
 
   @Test

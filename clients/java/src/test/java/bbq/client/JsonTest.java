@@ -4,10 +4,12 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.fasterxml.jackson.core.type.TypeReference;
+import java.time.DayOfWeek;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import org.junit.jupiter.api.Test;
 
@@ -40,6 +42,26 @@ class JsonTest {
       assertThrows(Permanent.class, () -> Message.of(body).json(Order.class), body);
     }
     assertEquals(1, Message.of("{\"id\":1,\"new\":2}").json(Order.class).id());
+  }
+
+  record Line(String sku, int qty, Double price, Boolean gift, DayOfWeek day) {
+    Line {
+      Objects.requireNonNull(sku, "sku");
+    }
+  }
+
+  @Test
+  void aScalarOfTheWrongTypeAndAValueThatTheConstructorRejectsArePermanentFailures() {
+    for (String fields : List.of("'sku':'a','qty':'2'", "'sku':5,'qty':2", "'sku':1.5,'qty':2",
+        "'sku':true,'qty':2", "'sku':'a','qty':2,'price':'3'", "'sku':'a','qty':2,'gift':1",
+        "'sku':'a','qty':2,'day':1", "'qty':2")) {
+      assertThrows(Permanent.class, () -> line(fields), fields);
+    }
+    assertEquals(new Line("a", 2, 3.0, null, null), line("'sku':'a','qty':2,'price':3"));
+  }
+
+  private static Line line(String fields) {
+    return Message.of("{" + fields.replace('\'', '"') + "}").json(Line.class);
   }
 
   @Test

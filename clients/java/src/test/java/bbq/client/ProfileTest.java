@@ -59,6 +59,8 @@ class ProfileTest {
     wrong("BBQ_URL: ", () -> Profile.find(Map.of("BBQ_URL", "host:6789")));
     wrong("BBQ_PROFILE: ", () -> Profile.find(Map.of("BBQ_PROFILE", "/no/such/file")));
     wrong("BBQ_CA_FILE: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "pom.xml")));
+    wrong("BBQ_CA_FILE: it must be the path",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "-----BEGIN secret")));
     wrong("BBQ_TOKEN: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "a\nsecret")));
     wrong("BBQ_TOKEN and BBQ_TOKEN_FILE",
         () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "secret", "BBQ_TOKEN_FILE", "f")));

@@ -84,6 +84,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   final BlockingQueue<ExtendRequest> extensions = new LinkedBlockingQueue<>();
   /** The requests that ended a session. */
   final BlockingQueue<SubscribeRequest> leaves = new LinkedBlockingQueue<>();
+  /** If set, Receive calls get no response, and this opens when one arrives. */
+  volatile CountDownLatch polled;
   /** Whether Extend calls get no response. */
   volatile boolean ignoresExtensions;
   /** The failures in every response to Extend. */
@@ -308,6 +310,10 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void receive(ReceiveRequest request, StreamObserver<ReceiveResponse> answer) {
+    if (polled != null) {
+      polled.countDown();
+      return;
+    }
     answer(answer, ReceiveResponse.newBuilder().addDeliveries(delivery()).build());
   }
 

@@ -79,7 +79,7 @@ class SignalsTest {
   }
 
   @Test
-  void aHandlerThatCallsSystemExitIsNackedWithAReason() throws Exception {
+  void aHandlerThatCallsSystemExitIsLoggedAndNackedWithAReason() throws Exception {
     try (Server server = Server.scripted()) {
       Process process = start("""
           class Quitter {
@@ -93,6 +93,8 @@ class SignalsTest {
         String reason = Server.takeNext(server.nacks).getReason();
         assertTrue(reason.contains("called System.exit") && reason.contains("Quitter"), reason);
         assertEquals(3, process.waitFor());
+        String said = Files.readString(directory.resolve("stderr"));
+        assertTrue(said.contains("bbq: attempt 1") && said.contains("at Quitter"), said);
       } finally {
         process.destroyForcibly();
       }
@@ -126,7 +128,7 @@ class SignalsTest {
     ProcessBuilder builder =
         new ProcessBuilder(java, "-XX:TieredStopAtLevel=1", "-cp", classes, file.toString());
     builder.environment().put(Profile.VARIABLE, profile.toString());
-    return builder.redirectError(ProcessBuilder.Redirect.INHERIT).redirectInput(new File("/dev/null"))
+    return builder.redirectError(directory.resolve("stderr").toFile()).redirectInput(new File("/dev/null"))
         .start();
   }
 }

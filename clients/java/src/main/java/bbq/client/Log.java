@@ -1,0 +1,40 @@
+package bbq.client;
+
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+
+/**
+ * The client's log. While the JVM exits it writes to standard error instead, because the shutdown hook of the
+ * logging framework may already have closed its handlers.
+ */
+final class Log {
+  private static final Logger LOGGER = System.getLogger("bbq.client");
+
+  private Log() {}
+
+  static void warn(String message) {
+    warn(message, null);
+  }
+
+  /** Logs a warning, with the stack trace of {@code error} unless that is null. */
+  static void warn(String message, Throwable error) {
+    if (!isExiting()) {
+      LOGGER.log(Level.WARNING, message, error);
+      return;
+    }
+    System.err.println("bbq: " + message);
+    if (error != null) {
+      error.printStackTrace();
+    }
+  }
+
+  /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
+  private static boolean isExiting() {
+    try {
+      Runtime.getRuntime().removeShutdownHook(Thread.currentThread());
+      return false;
+    } catch (IllegalStateException exiting) {
+      return true;
+    }
+  }
+}
