@@ -298,11 +298,11 @@ impl OpenStream {
     fn record(&mut self, next: &Result<proto::SubscribeResponse, Error>) {
         match next {
             Ok(response) => {
-                self.may_lose_messages |= response.deliveries.iter().any(|it| it.receipt.is_empty())
+                self.may_lose_messages |= response.deliveries.iter().any(|it| it.receipt.is_empty());
             }
             // The server's own status follows all that it has sent.
             Err(error) => {
-                self.may_lose_messages &= !matches!(error, Error::Aborted(_)) && error.reason().is_none()
+                self.may_lose_messages &= !matches!(error, Error::Aborted(_)) && error.reason().is_none();
             }
         }
     }
