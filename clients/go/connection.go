@@ -261,7 +261,7 @@ func (c *connection) attempt(ctx context.Context, search *search) {
 	}
 	if c.current != nil {
 		// Its calls fail, and are retried on the new link.
-		go c.current.close()
+		go c.current.abandon()
 	}
 	c.setCurrent(link)
 }
@@ -302,7 +302,7 @@ func (c *connection) watch(link *link) {
 		switch isCurrent := c.current == link; {
 		case c.ctx.Err() != nil:
 		case isSilent && (!link.hasCalls() || (!isCurrent && c.current != nil)):
-			go link.close()
+			go link.abandon()
 		case isSilent && !isCurrent:
 			c.startSearch().isWanted = true
 		case isSilent && !c.isSuspect:
@@ -360,7 +360,7 @@ func (c *connection) supersede(old *link, route route) {
 		return
 	}
 	c.setCurrent(link)
-	close(old.superseded)
+	old.supersede()
 }
 
 func (c *connection) close() {

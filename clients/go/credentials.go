@@ -4,9 +4,11 @@ package bbq
 
 import (
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -20,6 +22,12 @@ const renewalWarningInterval = 10 * time.Second
 
 // How long a token from a file is used before the file is read again.
 const tokenAgeMax = time.Second
+
+// tokenPattern finds a token of `bbq token create`, or a JWT, where a file name should be.
+var tokenPattern = regexp.MustCompile(`(^|[/\\ "'])(bbq_[\w-]{32,}|eyJ[\w-]{8,})`)
+
+var errTokenAsPath = errors.New("the token file's name looks like a token, and there is no such file; " +
+	"pass a token in " + tokenVariable + ", or as `token` of the profile")
 
 // credentials holds a profile's token and certificates, and rereads their files while the client runs.
 //
@@ -120,10 +128,12 @@ func (c *credentials) awaitsRenewal(failure *Error) bool {
 
 func readToken(path string) (string, error) {
 	text, err := os.ReadFile(path)
-	if err != nil {
+	if err != nil && tokenPattern.MatchString(path) {
+		return "", errTokenAsPath
+	} else if err != nil {
 		return "", fmt.Errorf("cannot read the token file: %w", err)
 	}
-	token := strings.TrimSpace(string(text))
+	token := strings.TrimSpace(strings.TrimPrefix(string(text), "\uFEFF"))
 	if !isToken(token) {
 		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
 	}

@@ -191,3 +191,26 @@ func TestOnlyATokenFileThatWasOnceAcceptedIsWaitedFor(t *testing.T) {
 	writeFile(directory, "token", "new")
 	must(0, <-ended)
 }
+
+func TestAMisplacedSecretIsNotEchoed(t *testing.T) {
+	secret := strings.Repeat("s3cret", 8)
+	for _, misplaced := range [][2]string{
+		{tokenFileVariable, "bbq_0123456789ab_" + secret}, {tokenFileVariable, "eyJhbGciOiJ9.e30." + secret},
+		{urlVariable, "https://user:" + secret + "@host"}, {urlVariable, "https://user:" + secret + ",/@host"},
+	} {
+		t.Setenv(urlVariable, nowhere)
+		t.Setenv(tokenFileVariable, "")
+		t.Setenv(misplaced[0], misplaced[1])
+		_, err := FindProfile()
+		if err == nil || strings.Contains(err.Error(), secret) ||
+			!strings.Contains(err.Error(), "BBQ_TOKEN,") {
+			t.Fatal(misplaced, err)
+		}
+	}
+}
+
+func TestATokenFileMayStartWithAByteOrderMark(t *testing.T) {
+	if token, err := readToken(writeFile(t.TempDir(), "token", "\uFEFFt\r\n")); token != "t" {
+		t.Fatal(token, err)
+	}
+}

@@ -12,12 +12,16 @@ import (
 	"net/http"
 	"net/url"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 // watchInterval is how often a link's counters are sampled. Silence is counted in samples, not by the clock,
 // so the time that this process was frozen does not count.
 const watchInterval = 100 * time.Millisecond
+
+// backlogSamples is for how many samples a stream must yield nothing before its buffer counts as empty.
+const backlogSamples = 3
 
 // errUnusable means that a request was not sent because its connection is closed, going away or full.
 var errUnusable = errors.New("the connection accepts no more calls")
@@ -43,6 +47,12 @@ type link struct {
 	openedAt time.Time
 	// superseded is closed when subscriptions should move to a better link.
 	superseded chan struct{}
+	supersede  func()
+	// wasSilent is the latest sample, and isAbandoned is set once the link is about to be closed for that.
+	wasSilent, isAbandoned atomic.Bool
+	// paused counts the streams that are not being read. backlog counts down the samples since an
+	// at-most-once message was read. While either is positive, closing the link may discard such messages.
+	paused, backlog atomic.Int64
 
 	mutex sync.Mutex
 	calls int
@@ -59,7 +69,26 @@ type route struct {
 }
 
 func newLink(wire wire, route route) *link {
-	return &link{wire: wire, route: route, openedAt: time.Now(), superseded: make(chan struct{})}
+	l := &link{wire: wire, route: route, openedAt: time.Now(), superseded: make(chan struct{})}
+	l.supersede = sync.OnceFunc(func() { close(l.superseded) })
+	return l
+}
+
+// isFailing reports whether streams should read all that has arrived, because quic-go discards it when the
+// connection ends.
+func (l *link) isFailing() bool { return l.wasSilent.Load() || l.isAbandoned.Load() }
+
+// abandon closes a silent link, once its subscriptions have read the at-most-once messages that it holds.
+func (l *link) abandon() {
+	if l.isAbandoned.Swap(true) {
+		return
+	}
+	for (l.paused.Load() > 0 || l.backlog.Load() > 0) && !l.isClosed() {
+		// If the link speaks again, only a new stream stops the flow.
+		l.supersede()
+		waitAll(watchInterval, l.done())
+	}
+	l.close()
 }
 
 func (l *link) isClosed() bool {
@@ -143,7 +172,11 @@ func (l *link) watch(report func(isSilent bool)) {
 	for {
 		select {
 		case <-ticker.C:
-			report(l.isSilent())
+			if l.backlog.Load() > 0 {
+				l.backlog.Add(-1)
+			}
+			l.wasSilent.Store(l.isSilent())
+			report(l.wasSilent.Load())
 		case <-l.done():
 			return
 		}

@@ -49,6 +49,8 @@ const (
 var (
 	errTwoTokens       = errors.New("the profile has both `token` and `token_file`; remove one")
 	errTokenCharacters = errors.New("a token must be printable ASCII without spaces")
+	errUserInfo        = errors.New("a URL must not contain user:password@; pass a token in " + tokenVariable +
+		", or as `token` of the profile")
 )
 
 // LoadProfile reads a profile from a TOML file; paths in it are relative to the file. The environment does
@@ -166,6 +168,10 @@ func inline(pem string) bool { return strings.Contains(pem, "-----BEGIN") }
 
 // addresses parses the comma-separated URLs and fills in the default port.
 func (p *Profile) addresses() ([]*url.URL, error) {
+	// This comes before the split, because a password may contain a comma.
+	if strings.Contains(p.URL, "@") {
+		return nil, errUserInfo
+	}
 	var addresses []*url.URL
 	for one := range strings.SplitSeq(p.URL, ",") {
 		address, err := p.address(strings.TrimSpace(one))

@@ -64,6 +64,8 @@ type server struct {
 	// traces records the trace of each call, by method name.
 	traces   map[string]string
 	refusing error
+	// replace ends the latest stream of each session.
+	replace map[string]context.CancelFunc
 	// acceptsUDP filters the datagrams to the server. It may be nil.
 	acceptsUDP func(size int, from net.Addr) bool
 }
@@ -73,6 +75,7 @@ func newServer() *server {
 		admin:    bbqv1connect.UnimplementedAdminServiceHandler{},
 		outgoing: make(chan *bbqv1.SubscribeResponse, 1000),
 		traces:   map[string]string{},
+		replace:  map[string]context.CancelFunc{},
 	}
 }
 
@@ -103,6 +106,11 @@ func (s *server) Subscribe(
 	stream *connect.ServerStream[bbqv1.SubscribeResponse],
 ) error {
 	s.mutex.Lock()
+	if replace := s.replace[request.GetSession()]; replace != nil {
+		replace()
+	}
+	replaced, replace := context.WithCancel(context.Background())
+	s.replace[request.GetSession()] = replace
 	if request.GetClosing() && len(request.GetReceipts()) == 0 {
 		defer s.mutex.Unlock()
 		s.leaves = append(s.leaves, slices.Clone(s.settled))
@@ -134,6 +142,8 @@ func (s *server) Subscribe(
 			if err := stream.Send(response); err != nil {
 				return err
 			}
+		case <-replaced.Done():
+			return rejection(connect.CodeAborted, "SESSION_TAKEN")
 		case <-ctx.Done():
 			return ctx.Err()
 		}

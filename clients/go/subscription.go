@@ -34,6 +34,9 @@ type Subscription struct {
 	client  *Client
 	request *bbqv1.SubscribeRequest
 	leases  *leases
+	// closed ends with the application's context or on Close. From then on, nothing is passed on.
+	closed     context.Context
+	markClosed context.CancelFunc
 	// Cancelling ctx makes the subscription leave its session.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -50,11 +53,17 @@ type Subscription struct {
 	drain context.CancelFunc
 	// ended is closed when the session is over and all goroutines have ended.
 	ended chan struct{}
+	// hasLeased and hasAtMostOnce are set once such a message has arrived.
+	hasLeased, hasAtMostOnce atomic.Bool
+	// streamsRead is closed when all streams so far have been read to their end. Only open replaces it.
+	streamsRead chan struct{}
 
 	mutex sync.Mutex
 	ready []*Delivery
 	// generation counts the streams. Only the latest one may add leases.
 	generation int
+	// confirmed is the latest generation known to have taken over the session, which ends the earlier ones.
+	confirmed int
 	// readable is signalled when a delivery may be available, and writable when ready may have space again.
 	readable, writable chan struct{}
 }
@@ -82,7 +91,10 @@ func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptio
 	if opts.inFlight > 0 {
 		s.readyMax = int(opts.inFlight)
 	}
-	s.ctx, s.cancel = context.WithCancel(ctx)
+	s.streamsRead = make(chan struct{})
+	close(s.streamsRead)
+	s.closed, s.markClosed = context.WithCancel(ctx)
+	s.ctx, s.cancel = context.WithCancel(s.closed)
 	s.stopping, s.drain = context.WithCancel(s.ctx)
 	c.subscriptions.Store(s, nil)
 	go s.run()
@@ -101,17 +113,22 @@ func (s *Subscription) Next(ctx context.Context) (*Delivery, error) {
 }
 
 func (s *Subscription) next(ctx context.Context) (*Delivery, error) {
-	for {
+	for stop, isOver := s.stopping.Done(), false; ; {
 		if delivery := s.pop(); delivery != nil {
 			return delivery, nil
 		}
-		select {
-		case <-s.readable:
-		case <-s.stopping.Done():
+		if isOver {
 			if failure := s.failure.Load(); failure != nil {
 				return nil, failure
 			}
 			return nil, errSubscriptionClosed
+		}
+		select {
+		case <-s.readable:
+		case <-stop:
+			// After a drain, at-most-once messages may arrive until the session is over.
+			isOver = stop == s.ended || s.hasLeased.Load() || s.closed.Err() != nil || s.failure.Load() != nil
+			stop = s.ended
 		case <-ctx.Done():
 			return nil, toError(ctx, ctx.Err())
 		}
@@ -119,11 +136,11 @@ func (s *Subscription) next(ctx context.Context) (*Delivery, error) {
 }
 
 // pop returns the next buffered delivery that may be started, or nil. Those of an [AtMostOnce] queue cannot
-// be returned to it, so they stay available after a stop.
+// be returned to it, so they stay available after a drain or a failure.
 func (s *Subscription) pop() *Delivery {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	for len(s.ready) > 0 {
+	for len(s.ready) > 0 && s.closed.Err() == nil {
 		delivery := s.ready[0]
 		taken, stale := delivery.Receipt == "", false
 		if !taken && s.stopping.Err() == nil {
@@ -160,7 +177,8 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 }
 
 // Close sends the pending acks and nacks, and then returns all unsettled messages to the queue without
-// counting their attempt. It waits up to 2 s for each of the two steps.
+// counting their attempt. It waits up to 2 s for each of the two steps. Messages of an [AtMostOnce] queue
+// that have arrived but were not taken are discarded, and their count is logged.
 //
 // If a panic runs it, as in `defer subscription.Close()`, it first nacks the unsettled messages that the
 // application has taken, so that a poison message uses up its attempts. The panic then continues.
@@ -169,8 +187,21 @@ func (s *Subscription) Close() {
 		defer panic(value)
 		s.nackTaken(newPanicError(value))
 	}
-	s.cancel()
+	s.markClosed()
 	<-s.ended
+	s.discard()
+}
+
+// discard empties the buffer, and warns of the messages that the queue no longer has.
+func (s *Subscription) discard() {
+	s.mutex.Lock()
+	discarded := slices.DeleteFunc(s.ready, func(delivery *Delivery) bool { return delivery.Receipt != "" })
+	s.ready = nil
+	s.mutex.Unlock()
+	if len(discarded) > 0 {
+		slog.Warn("bbq: at-most-once messages were received but not handled before the stop, and are lost",
+			"queue", s.request.GetQueue(), "count", len(discarded))
+	}
 }
 
 func (s *Subscription) nackTaken(panicked *PanicError) {
@@ -205,13 +236,23 @@ func (s *Subscription) run() {
 		delivery.markLost(errLeft)
 	}
 	if !s.unreachable.Load() {
-		defer time.AfterFunc(closeTimeout, cancelCalls).Stop()
+		timeout := time.AfterFunc(closeTimeout, cancelCalls)
 		// A stream that is still being opened could overtake the last one, and get new messages.
 		<-loopEnded
-		s.leave(calls)
+		if s.leave(calls) && !s.hasLeased.Load() {
+			// Read the earlier streams to their end. A stopping worker has its grace period for that.
+			if s.hasAtMostOnce.Load() && s.closed.Err() == nil && timeout.Stop() {
+				defer context.AfterFunc(s.closed, func() { timeout.Reset(closeTimeout) })()
+			}
+			<-s.streamsRead
+		}
+		timeout.Stop()
 	}
 	cancelCalls()
 	s.tasks.Wait()
+	if s.closed.Err() != nil {
+		s.discard()
+	}
 	s.client.subscriptions.Delete(s)
 	close(s.ended)
 }
@@ -224,15 +265,19 @@ func (s *Subscription) takenAtStop() []*Delivery {
 	return s.leases.releaseBuffered()
 }
 
-// leave ends the session. It tries twice, because the first call may only find that the connection is lost.
-func (s *Subscription) leave(ctx context.Context) {
+// leave ends the session, and reports whether it did. It tries twice, because the first call may only find
+// that the connection is lost.
+func (s *Subscription) leave(ctx context.Context) bool {
 	request := proto.CloneOf(s.request)
 	request.Closing = true
 	for range 2 {
-		if errors.Is(<-s.open(ctx, request, 0).ended, errStreamEnded) {
-			return
+		generation := s.nextGeneration()
+		if errors.Is(<-s.open(ctx, request, generation).ended, errStreamEnded) {
+			s.confirm(generation)
+			return true
 		}
 	}
+	return false
 }
 
 // streamLoop keeps a stream open until the subscription stops and needs none, or returns a permanent error.
@@ -294,9 +339,22 @@ func (s *Subscription) nextGeneration() int {
 	return s.generation
 }
 
+// confirm records that the server has ended the streams before this generation.
+func (s *Subscription) confirm(generation int) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if generation > s.confirmed {
+		s.confirmed = generation
+		notify(s.writable)
+	}
+}
+
 // subscribeCall is one stream of a subscription.
 type subscribeCall struct {
-	attempt *attempt
+	attempt    *attempt
+	generation int
+	// earlierRead is closed when the earlier streams have been read to their end.
+	earlierRead <-chan struct{}
 	// isOpen is set if the server has accepted the stream.
 	isOpen bool
 	// ended receives the error that ends it.
@@ -333,7 +391,8 @@ func (s *Subscription) open(
 	ctx context.Context, request *bbqv1.SubscribeRequest, generation int,
 ) subscribeCall {
 	ctx, attempt := withAttempt(ctx)
-	call := subscribeCall{attempt: attempt, ended: make(chan error, 1)}
+	call := subscribeCall{attempt: attempt, generation: generation, earlierRead: s.streamsRead,
+		ended: make(chan error, 1)}
 	stream, err := s.client.Queues.Subscribe(ctx, request)
 	if err != nil {
 		call.ended <- err
@@ -343,40 +402,75 @@ func (s *Subscription) open(
 	// response, whose status is among the headers.
 	header := stream.ResponseHeader()
 	if call.isOpen = len(header) > 0 && header.Get("Grpc-Status") == ""; !call.isOpen {
-		call.ended <- s.read(ctx, stream, generation)
+		call.ended <- s.read(ctx, stream, call)
 		return call
 	}
 	credentials := s.client.connection.credentials
 	credentials.openStreams.Add(1)
+	read := make(chan struct{})
+	s.streamsRead = read
 	s.tasks.Go(func() {
-		err := s.read(ctx, stream, generation)
+		defer close(read)
+		err := s.read(ctx, stream, call)
 		if CodeOf(err) != connect.CodeUnauthenticated {
 			credentials.observe(nil)
 		}
 		credentials.openStreams.Add(-1)
 		call.ended <- err
+		<-call.earlierRead
 	})
 	return call
 }
 
 // read buffers deliveries until the stream ends, and returns the reason.
 func (s *Subscription) read(
-	ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse], generation int,
+	ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse], call subscribeCall,
 ) error {
 	defer func() { _ = stream.Close() }()
 	for stream.Receive() {
-		s.buffer(stream.Msg(), generation)
-		for s.waiting() > s.readyMax && ctx.Err() == nil {
-			select {
-			case <-s.writable:
-			case <-ctx.Done():
-			}
+		s.confirm(call.generation)
+		if s.hasAtMostOnce.Load() {
+			// The messages of earlier streams are not sent again, and come first.
+			<-call.earlierRead
+		}
+		if s.buffer(stream.Msg(), call.generation); s.hasAtMostOnce.Load() {
+			call.attempt.link.Load().backlog.Store(backlogSamples)
+		}
+		s.awaitSpace(ctx, call)
+	}
+	err := stream.Err()
+	if err == nil {
+		return errStreamEnded
+	}
+	if failure := toError(ctx, err); call.isOpen && failure.Reason == "" && s.hasAtMostOnce.Load() {
+		slog.Warn("bbq: a stream broke, so any at-most-once messages that were in transit are lost",
+			"queue", s.request.GetQueue(), "error", failure)
+	}
+	return err
+}
+
+// awaitSpace pauses a stream while the buffer is full. The rest of a replaced stream, or of one on a failing
+// link, is read at once: flow control bounds it, and it would be lost with the link.
+func (s *Subscription) awaitSpace(ctx context.Context, call subscribeCall) {
+	link := call.attempt.link.Load()
+	mustWait := func() bool {
+		s.mutex.Lock()
+		defer s.mutex.Unlock()
+		return len(s.ready) > s.readyMax && call.generation >= s.confirmed && !link.isFailing()
+	}
+	if !mustWait() {
+		return
+	}
+	link.paused.Add(1)
+	defer link.paused.Add(-1)
+	defer link.backlog.Store(backlogSamples)
+	for ctx.Err() == nil && mustWait() {
+		select {
+		case <-s.writable:
+		case <-time.After(watchInterval):
+		case <-ctx.Done():
 		}
 	}
-	if err := stream.Err(); err != nil {
-		return err
-	}
-	return errStreamEnded
 }
 
 func (s *Subscription) buffer(response *bbqv1.SubscribeResponse, generation int) {
@@ -384,7 +478,10 @@ func (s *Subscription) buffer(response *bbqv1.SubscribeResponse, generation int)
 	defer s.mutex.Unlock()
 	for _, wire := range response.GetDeliveries() {
 		delivery := s.client.delivery(s.request.GetQueue(), wire, s.leases)
-		if delivery.Receipt != "" {
+		if delivery.Receipt == "" {
+			s.hasAtMostOnce.Store(true)
+		} else {
+			s.hasLeased.Store(true)
 			if s.stopping.Err() != nil || generation != s.generation {
 				continue
 			}
@@ -399,10 +496,4 @@ func (s *Subscription) buffer(response *bbqv1.SubscribeResponse, generation int)
 		s.ready = slices.DeleteFunc(s.ready, (*Delivery).Lost)
 	}
 	notify(s.readable)
-}
-
-func (s *Subscription) waiting() int {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return len(s.ready)
 }

@@ -34,7 +34,8 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 //
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
 // started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, their messages
-// are returned too, and Work returns nil. No returned message loses an attempt.
+// are returned too, and Work returns nil. No returned message loses an attempt. Messages of an [AtMostOnce]
+// queue cannot be returned, so Work goes on handling them for the GraceTime, and logs how many were left.
 //
 // Work survives lost connections and server restarts. It returns an error if the handler is nil, the queue
 // does not exist, or the token may not consume from it.
@@ -101,8 +102,10 @@ func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	for slots := make(chan struct{}, concurrency); ; {
-		slots <- struct{}{}
-		job, err := w.subscription.next(context.Background())
+		if slots <- struct{}{}; w.ctx.Err() != nil {
+			return
+		}
+		job, err := w.subscription.next(w.ctx)
 		if err != nil {
 			return
 		}
