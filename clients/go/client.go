@@ -19,13 +19,13 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// closeTimeout is how long Close waits for pending acks and nacks, and then for a session to end. Abandoning
-// either only causes a redelivery. It is a variable so that tests do not depend on speed.
+// closeTimeout is how long a subscription waits for pending acks and nacks, and then for its session to end.
+// Abandoning either only causes a redelivery. It is a variable so that tests do not depend on speed.
 var closeTimeout = 2 * time.Second
 
-// closePublishers is how long Close waits for unconfirmed publishes. Abandoning one can lose a message. It is
-// a variable so that a test can shorten it.
-var closePublishers = 10 * time.Second
+// closeWrites is how long Close waits for unconfirmed publishes, settlements and transactions. Abandoning one
+// can lose a message. It is a variable so that a test can shorten it.
+var closeWrites = 10 * time.Second
 
 // Client is a client of one server or cluster. It is safe for concurrent use.
 //
@@ -43,6 +43,9 @@ type Client struct {
 	producer   *producer
 	ctx        context.Context
 	cancel     context.CancelCauseFunc
+	// cancelPolls ends long polls and all streams but those of subscriptions.
+	cancelPolls context.CancelFunc
+	writes      writes
 	// closing is closed when Close begins.
 	closing       chan struct{}
 	subscriptions sync.Map
@@ -84,8 +87,10 @@ func newClient(connection *connection) *Client {
 		settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
 	client.ctx, client.cancel = context.WithCancelCause(context.Background())
 	client.producer = newProducer(client.ctx.Done())
-	interceptor := interceptor{ctx: client.ctx, credentials: connection.credentials,
-		retire: connection.retire}
+	polls, cancelPolls := context.WithCancel(client.ctx)
+	client.cancelPolls = cancelPolls
+	interceptor := interceptor{ctx: client.ctx, polls: polls, writes: &client.writes,
+		credentials: connection.credentials, retire: connection.retire}
 	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor),
 		connect.WithAcceptCompression("gzip", nil, nil)}
 	transport := &http.Client{Transport: connection}
@@ -96,9 +101,10 @@ func newClient(connection *connection) *Client {
 	return client
 }
 
-// Close stops all workers gracefully and waits for them. It then waits up to 10 s for unconfirmed publishes,
-// and closes all subscriptions like [Subscription.Close], also in a panic. Finally it cancels all calls and
-// closes the connection. Later calls fail with an error that wraps [ErrClosed].
+// Close stops all workers gracefully and waits for them, and ends long polls and streams. It then waits up to
+// 10 s for the publishes, acks, nacks and transactions that any goroutine has started, and closes all
+// subscriptions like [Subscription.Close], also in a panic. Finally it cancels all calls and closes the
+// connection. Later calls fail with an error that wraps [ErrClosed].
 //
 // Close returns the first error of a [Publisher]'s message that was still unconfirmed, and logs how many
 // there were.
@@ -116,12 +122,14 @@ func (c *Client) Close() error {
 	c.mutex.Unlock()
 	c.workers.Wait()
 	publishers := c.stopPublishers()
-	var published []<-chan struct{}
+	c.drainSubscriptions(panicked)
+	pending := append(c.writes.running(), c.settlements()...)
 	for _, publisher := range publishers {
-		published = append(published, publisher.batcher.flushed())
+		pending = append(pending, publisher.batcher.flushed())
 	}
-	waitAll(closePublishers, published...)
-	c.closeSubscriptions(panicked)
+	c.cancelPolls()
+	waitAll(closeWrites, pending...)
+	c.closeSubscriptions()
 	c.cancel(errClientClosed)
 	var failed error
 	for _, publisher := range publishers {
@@ -153,18 +161,47 @@ func (c *Client) stopPublishers() []*Publisher {
 	return publishers
 }
 
-// closeSubscriptions closes all subscriptions in parallel, and waits for pending settlements.
-func (c *Client) closeSubscriptions(panicked *PanicError) {
-	var closing sync.WaitGroup
+// drainSubscriptions stops all deliveries, but keeps the leases that pending acks and transactions need.
+func (c *Client) drainSubscriptions(panicked *PanicError) {
 	for each := range c.subscriptions.Range {
 		subscription, _ := each.(*Subscription)
 		if panicked != nil {
 			subscription.nackTaken(panicked)
 		}
+		subscription.drain()
+	}
+}
+
+// closeSubscriptions closes all subscriptions in parallel.
+func (c *Client) closeSubscriptions() {
+	var closing sync.WaitGroup
+	for each := range c.subscriptions.Range {
+		subscription, _ := each.(*Subscription)
 		closing.Go(subscription.Close)
 	}
-	waitAll(closeTimeout, c.settlements()...)
 	closing.Wait()
+}
+
+// writes is the set of running publishes, acks, nacks and transactions.
+type writes struct{ all sync.Map }
+
+// begin adds a write, and returns the function that ends it.
+func (w *writes) begin() (end func()) {
+	done := make(chan struct{})
+	w.all.Store(done, nil)
+	return func() {
+		w.all.Delete(done)
+		close(done)
+	}
+}
+
+// running returns channels that are closed when the writes that run now have ended.
+func (w *writes) running() (ended []<-chan struct{}) {
+	for each := range w.all.Range {
+		done, _ := each.(chan struct{})
+		ended = append(ended, done)
+	}
+	return ended
 }
 
 // settlements returns channels that are closed when the pending acks and nacks have an outcome.

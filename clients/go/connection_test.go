@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -257,5 +258,15 @@ func TestACancelledCallerDoesNotEndTheSharedAttempt(t *testing.T) {
 	link, err := connection.connect(t.Context())
 	if left == nil || err != nil || link.protocol != overHTTP2 {
 		t.Fatal(left, err)
+	}
+}
+
+func TestOnlyAProfileThatForcesHTTP3IsAdvisedToUseAuto(t *testing.T) {
+	route := route{to: &url.URL{Host: "a"}, protocol: overHTTP3}
+	for transport, isAdvised := range map[string]bool{"": false, "auto": false, "http3": true} {
+		message := (&dialer{transport: transport}).unreachable(route, context.DeadlineExceeded).Message
+		if strings.Contains(message, "auto") != isAdvised {
+			t.Error(transport, message)
+		}
 	}
 }

@@ -143,6 +143,7 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 		"BBQ_PROFILE=broken.toml":                  "BBQ_PROFILE: broken.toml: line 1",
 		"BBQ_URL=a":                                "BBQ_URL: ",
 		"BBQ_CA_FILE=missing":                      "BBQ_CA_FILE: ",
+		"BBQ_CA_FILE=-----BEGIN secret":            "BBQ_CA_FILE: it must be the path",
 		"BBQ_TOKEN=secret two":                     "BBQ_TOKEN: ",
 		"BBQ_TOKEN=secret;BBQ_TOKEN_FILE=f":        "both BBQ_TOKEN and BBQ_TOKEN_FILE",
 	} {

@@ -89,8 +89,8 @@ func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, disposi
 // many times faster.
 //
 // A failure is logged with [log/slog], and the message may be redelivered. It is also redelivered if the
-// process exits before the ack is sent. Closing the subscription or the client waits up to 2 s for pending
-// acks.
+// process exits before the ack is sent. Closing the subscription waits up to 2 s for pending acks, and closing
+// the client up to 10 s.
 func (d *Delivery) AckLater(ctx context.Context) {
 	if d.Receipt != "" {
 		d.startSettlement(ctx, disposition{ack: true}, func(err error) { d.logUnsettled(ctx, err) })

@@ -70,12 +70,12 @@ func (d *dialer) dialAny(ctx context.Context, nodes []*url.URL, isCluster bool, 
 func (d *dialer) dial(ctx context.Context, route route, failed func(*Error)) *link {
 	addresses, err := d.addresses(ctx, route.to)
 	if err != nil && ctx.Err() == nil {
-		failed(unreachable(route, err))
+		failed(d.unreachable(route, err))
 	}
 	return race(ctx, d.headStart, addresses, func(ctx context.Context, address netip.AddrPort) *link {
 		link, err := d.dialAddress(ctx, route, address)
 		if err != nil && ctx.Err() == nil {
-			failed(unreachable(route, err))
+			failed(d.unreachable(route, err))
 		}
 		return link
 	})
@@ -191,7 +191,7 @@ const (
 )
 
 // unreachable converts a failure to connect to an *Error with a remedy.
-func unreachable(route route, cause error) *Error {
+func (d *dialer) unreachable(route route, cause error) *Error {
 	problem, hint, insight := cause.Error(), "", answered
 	_, isDNS := errors.AsType[*net.DNSError](cause)
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
@@ -207,9 +207,12 @@ func unreachable(route route, cause error) *Error {
 		hint = "; is the server running? start it with `bbq serve`"
 	case isTimeout(cause) && route.protocol == overHTTP3:
 		problem, insight = "no answer over UDP within "+connectTimeout.String(), timedOutOverUDP
-		hint = "; is UDP blocked? transport = \"auto\" in the profile falls back to HTTP/2"
+		if hint = silenceHint; d.transport == "http3" {
+			hint += " if UDP is blocked, transport = \"auto\" in the profile falls back to HTTP/2"
+		}
 	case isTimeout(cause):
 		problem, insight = "no answer over TCP within "+connectTimeout.String(), timedOutOverTCP
+		hint = silenceHint
 	case errors.Is(cause, syscall.ENETUNREACH), errors.Is(cause, syscall.EADDRNOTAVAIL),
 		errors.Is(cause, syscall.EAFNOSUPPORT):
 		insight = noRoute
@@ -223,6 +226,8 @@ func unreachable(route route, cause error) *Error {
 		cause:       cause,
 	}
 }
+
+const silenceHint = "; is the server running and reachable?"
 
 const clientCertificateHint = "; the server refused the profile's `client_certificate`: " +
 	"it may be missing, expired, revoked or from another authority"

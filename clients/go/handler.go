@@ -32,7 +32,8 @@ type Handler func(ctx context.Context, job *Delivery) error
 
 // Middleware wraps a handler, for logging or error reporting. It is an option of [Client.Work] that may be
 // given several times; the first is the outermost. Its result settles the message in place of the handler's.
-// If the handler panics or calls [runtime.Goexit], next returns a *[PanicError].
+// If the handler panics or calls [runtime.Goexit], next returns a *[PanicError]. Returning nil without
+// calling next acks the message.
 type Middleware func(ctx context.Context, job *Delivery, next Handler) error
 
 func (m Middleware) apply(opts *consumerOptions) { opts.middleware = append(opts.middleware, m) }

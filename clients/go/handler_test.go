@@ -98,3 +98,45 @@ func TestWhatIsNotJSONFailsEveryWayOfPublishing(t *testing.T) {
 		}
 	}
 }
+
+type order struct{ Quantity int }
+
+func (o *order) Validate() error {
+	if o.Quantity == 0 {
+		return errors.New("no quantity")
+	}
+	return nil
+}
+
+func decodeError[T any](body string) error {
+	_, err := DecodeJSON[T](&Delivery{Message: Message{Body: []byte(body)}})
+	return err
+}
+
+func TestNullAndInvalidValuesArePermanentFailures(t *testing.T) {
+	for i, err := range []error{
+		decodeError[struct{}](" null\n"), decodeError[int]("null"), decodeError[order]("{}"),
+		decodeError[*order]("{}"),
+	} {
+		if err == nil || !newReport(err).isPermanent {
+			t.Error(i, err)
+		}
+	}
+	if err := errors.Join(decodeError[*order]("null"), decodeError[[]int]("null"), decodeError[any]("null"),
+		decodeError[order](`{"Quantity":1}`), decodeError[string](`"null"`)); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestAFailureAfterAnAckPromisesNoRetry(t *testing.T) {
+	server, logs := newServer(), logged(t)
+	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
+		return errors.Join(job.Ack(ctx), errors.New("late"))
+	})
+	server.deliver("a")
+	server.hasOnly(t, "ack a")
+	working.end(t)
+	if logs.lines("after its own ack") != 1 || logs.lines("retried") != 0 {
+		t.Fatal(logs.text.String())
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
+	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
 const (
@@ -35,12 +36,25 @@ type interceptor struct {
 	retire func(*link)
 	// ctx is the client's context. Cancelling it cancels all calls.
 	ctx context.Context
+	// polls ends before ctx, for the calls that Close does not wait for.
+	polls  context.Context
+	writes *writes
+}
+
+// lifetime returns the context whose end cancels a call. A subscription ends its streams by itself.
+func (c interceptor) lifetime(spec connect.Spec) context.Context {
+	isStream := spec.StreamType != connect.StreamTypeUnary
+	if spec.Procedure == bbqv1connect.QueueServiceReceiveProcedure ||
+		(isStream && spec.Procedure != bbqv1connect.QueueServiceSubscribeProcedure) {
+		return c.polls
+	}
+	return c.ctx
 }
 
 // callContext derives a context that is also cancelled when the client closes.
-func (c interceptor) callContext(ctx context.Context) (context.Context, func()) {
+func (c interceptor) callContext(ctx context.Context, spec connect.Spec) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	stop := context.AfterFunc(c.ctx, func() { cancel(errClientClosed) })
+	stop := context.AfterFunc(c.lifetime(spec), func() { cancel(errClientClosed) })
 	return ctx, func() {
 		stop()
 		cancel(nil)
@@ -56,15 +70,18 @@ func (c interceptor) authorize(header http.Header) {
 func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
 		limit := Deadline
-		if receive, ok := request.Any().(*bbqv1.ReceiveRequest); ok {
-			limit += receive.GetWait().AsDuration()
+		switch message := request.Any().(type) {
+		case *bbqv1.ReceiveRequest:
+			limit += message.GetWait().AsDuration()
+		case *bbqv1.PublishRequest, *bbqv1.AckRequest, *bbqv1.NackRequest, *bbqv1.TransactRequest:
+			defer c.writes.begin()()
 		}
 		ctx, cancel := withDeadline(ctx, limit)
 		defer cancel()
-		if c.ctx.Err() != nil {
+		if c.lifetime(request.Spec()).Err() != nil {
 			return nil, errClientClosed
 		}
-		ctx, done := c.callContext(ctx)
+		ctx, done := c.callContext(ctx, request.Spec())
 		defer done()
 		otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
 		response, err := c.retry(ctx, request, next)
@@ -166,7 +183,7 @@ func stores(request connect.AnyRequest) bool {
 
 func (c interceptor) WrapStreamingClient(next connect.StreamingClientFunc) connect.StreamingClientFunc {
 	return func(ctx context.Context, spec connect.Spec) connect.StreamingClientConn {
-		ctx, done := c.callContext(ctx)
+		ctx, done := c.callContext(ctx, spec)
 		conn := next(ctx, spec)
 		c.authorize(conn.RequestHeader())
 		return &stream{StreamingClientConn: conn, interceptor: c, ctx: ctx, attempt: attemptOf(ctx),

@@ -1,7 +1,9 @@
 package bbq
 
 import (
+	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"time"
@@ -45,15 +47,45 @@ func JSON(value any) Message {
 		invalid: err}
 }
 
-// DecodeJSON decodes a delivery's body with [encoding/json], whatever its content-type. The error wraps the
-// decoder's and a [Permanent], so a handler that returns it dead-letters the message.
+// DecodeJSON decodes a delivery's body with [encoding/json], whatever its content-type. Missing fields are
+// zero values, and null is an error unless T can be nil. If T or *T has a method Validate() error, it then
+// checks the value, unless that is a nil pointer.
+//
+// The error wraps its cause and a [Permanent], so a handler that returns it dead-letters the message.
 func DecodeJSON[T any](job *Delivery) (T, error) {
 	var value T
-	if err := json.Unmarshal(job.Body, &value); err != nil {
+	err := json.Unmarshal(job.Body, &value)
+	if err == nil {
+		err = validate(job.Body, &value)
+	}
+	if err != nil {
 		what := Permanent(fmt.Sprintf("cannot decode the body as JSON of %v", reflect.TypeFor[T]()))
 		return *new(T), fmt.Errorf("%w: %w", what, err)
 	}
 	return value, nil
+}
+
+var errNull = errors.New("the body is null; decode into a pointer to allow that")
+
+// validate checks a value that was decoded from body.
+func validate[T any](body []byte, value *T) error {
+	switch reflect.TypeFor[T]().Kind() {
+	case reflect.Pointer, reflect.Interface:
+		if reflect.ValueOf(value).Elem().IsNil() {
+			return nil
+		}
+	case reflect.Map, reflect.Slice:
+	default:
+		if string(bytes.TrimSpace(body)) == "null" {
+			return errNull
+		}
+	}
+	for _, receiver := range []any{value, *value} {
+		if validator, ok := receiver.(interface{ Validate() error }); ok {
+			return validator.Validate()
+		}
+	}
+	return nil
 }
 
 func (m Message) wire() *bbqv1.Message {

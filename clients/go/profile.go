@@ -142,6 +142,9 @@ func (p *Profile) setURL(url string) error {
 }
 
 func (p *Profile) setCAFile(path string) (err error) {
+	if inline(path) {
+		return errors.New("it must be the path of a file, not PEM text; write the text to a file")
+	}
 	if p.CA, err = filepath.Abs(path); err == nil {
 		_, err = p.roots()
 	}

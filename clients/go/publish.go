@@ -70,6 +70,8 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 	if len(request.GetMessages()) == 0 {
 		return nil, nil
 	}
+	// Close must also wait for a call that has no sequence number yet.
+	defer c.writes.begin()()
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
 	sequence, first, err := c.producer.begin(ctx)

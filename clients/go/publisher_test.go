@@ -128,16 +128,16 @@ func TestAnUnencodableMessageFailsLocallyAndAlone(t *testing.T) {
 	}
 }
 
-// waitForPublishers sets closePublishers for the duration of this test.
-func waitForPublishers(t *testing.T, bound time.Duration) {
+// waitForWrites sets closeWrites for the duration of this test.
+func waitForWrites(t *testing.T, bound time.Duration) {
 	t.Helper()
-	before := closePublishers
-	closePublishers = bound
-	t.Cleanup(func() { closePublishers = before })
+	before := closeWrites
+	closeWrites = bound
+	t.Cleanup(func() { closeWrites = before })
 }
 
 func TestClosingTheClientFlushesPublishers(t *testing.T) {
-	waitForPublishers(t, bound)
+	waitForWrites(t, bound)
 	server := newServer()
 	client := server.serve(t)
 	publisher := client.Publisher("q", MaxCallMessages(10))
@@ -205,7 +205,7 @@ func TestSeveralCallsMayBeInFlight(t *testing.T) {
 }
 
 func TestClosingTheClientWaitsNoLongerThanItsTimeout(t *testing.T) {
-	waitForPublishers(t, 100*time.Millisecond)
+	waitForWrites(t, 100*time.Millisecond)
 	server := newServer()
 	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
 		<-ctx.Done()

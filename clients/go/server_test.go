@@ -56,6 +56,7 @@ type server struct {
 	// subscribed records the other Subscribe requests, in order.
 	subscribed []*bbqv1.SubscribeRequest
 	onPublish  func(context.Context, []*bbqv1.Message) error
+	onReceive  func(context.Context)
 	onSettle   func(context.Context) error
 	onTransact func(*bbqv1.TransactRequest) error
 	received   *bbqv1.ReceiveRequest
@@ -176,7 +177,10 @@ func (s *server) extensions() []string {
 	return slices.Clone(s.extended)
 }
 
-func (s *server) Receive(_ context.Context, request *bbqv1.ReceiveRequest) (*bbqv1.ReceiveResponse, error) {
+func (s *server) Receive(ctx context.Context, request *bbqv1.ReceiveRequest) (*bbqv1.ReceiveResponse, error) {
+	if s.onReceive != nil {
+		s.onReceive(ctx)
+	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.received = request

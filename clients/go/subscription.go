@@ -287,13 +287,14 @@ func (s *Subscription) streamLoop(ctx context.Context) *Error {
 	for s.ctx.Err() == nil {
 		request, stop := proto.CloneOf(s.request), s.stopping.Done()
 		if s.stopping.Err() != nil {
-			if len(s.takenAtStop()) == 0 {
-				return nil
-			}
+			s.takenAtStop()
 			request.Closing, stop = true, s.ctx.Done()
 		}
 		generation, sent := s.nextGeneration(), time.Now()
 		request.Receipts = s.leases.receipts()
+		if request.GetClosing() && len(request.GetReceipts()) == 0 {
+			return nil
+		}
 		stream := s.open(ctx, request, generation)
 		s.unreachable.Store(!stream.isOpen)
 		// Over HTTP/3, another rejection of the credentials would look open at first.

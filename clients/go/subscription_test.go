@@ -198,7 +198,46 @@ func TestCallsAfterCloseFail(t *testing.T) {
 	}
 }
 
-func TestCloseCancelsCallsInFlight(t *testing.T) {
+func TestCloseEndsLongPollsAndWaitsForStartedWrites(t *testing.T) {
+	waitForWrites(t, bound)
+	ctx := t.Context()
+	for name, write := range map[string]func(*Client) error{
+		"publish": func(c *Client) error { _, err := c.Publish(ctx, "q", Message{}); return err },
+		"ack":     func(c *Client) error { _, err := c.Ack(ctx, "q", []string{"a"}); return err },
+		"nack":    func(c *Client) error { _, err := c.Nack(ctx, "q", []string{"a"}); return err },
+		"transaction": func(c *Client) error {
+			return (&Delivery{client: c, Receipt: "a"}).AckAndPublish(ctx, "q", Message{})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			server, arrived, pollEnded := newServer(), make(chan struct{}, 2), make(chan struct{})
+			server.onReceive = func(ctx context.Context) {
+				arrived <- struct{}{}
+				<-ctx.Done()
+				close(pollEnded)
+			}
+			server.onSettle = func(ctx context.Context) error {
+				arrived <- struct{}{}
+				<-pollEnded
+				return ctx.Err()
+			}
+			server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
+				return server.onSettle(ctx)
+			}
+			client, polled, written := server.serve(t), make(chan error, 1), make(chan error, 1)
+			go func() { _, err := client.Receive(ctx, "q", 1, time.Minute); polled <- err }()
+			go func() { written <- write(client) }()
+			soon(t, "both calls", func() { _, _ = <-arrived, <-arrived })
+			soon(t, "the end", func() { _ = client.Close() })
+			if poll, err := <-polled, <-written; !errors.Is(poll, ErrClosed) || err != nil {
+				t.Fatal(poll, err)
+			}
+		})
+	}
+}
+
+func TestCloseCancelsCallsThatOutlastItsTimeout(t *testing.T) {
+	waitForWrites(t, 100*time.Millisecond)
 	server := newServer()
 	waiting := make(chan struct{})
 	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
@@ -222,6 +261,7 @@ func TestCloseCancelsCallsInFlight(t *testing.T) {
 }
 
 func TestClosingTheClientWaitsForSettlements(t *testing.T) {
+	waitForWrites(t, bound)
 	server := newServer()
 	goOn := make(chan struct{})
 	server.onSettle = func(context.Context) error {

@@ -160,6 +160,9 @@ func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
 func handleFailure(ctx context.Context, job *Delivery, err *report) disposition {
 	nack := disposition{reason: err.reason(), deadLetter: err.isPermanent}
 	switch {
+	case job.Settled():
+		log(ctx, slog.LevelError, "bbq: a handler failed after its own ack or nack, so no nack follows", job,
+			err)
 	case nack.deadLetter:
 		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
 	case job.Receipt == "":

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
+	"time"
 
 	bbq "bbq.internal/client"
 )
@@ -31,12 +32,14 @@ func run() (err error) {
 
 	http.HandleFunc("GET /healthz", func(http.ResponseWriter, *http.Request) {})
 	http.HandleFunc("POST /orders", func(w http.ResponseWriter, r *http.Request) {
+		ctx, cancel := context.WithTimeout(r.Context(), 5*time.Second)
+		defer cancel()
 		var order struct {
 			ID int64 `json:"id"`
 		}
 		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, 1<<20)).Decode(&order); err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
-		} else if _, err := client.Publish(r.Context(), "orders", bbq.JSON(order)); err != nil {
+		} else if _, err := client.Publish(ctx, "orders", bbq.JSON(order)); err != nil {
 			log.Print(err)
 			http.Error(w, "the order was not confirmed", http.StatusServiceUnavailable)
 		} else {
