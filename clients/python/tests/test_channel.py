@@ -204,6 +204,11 @@ class OverHttp3(IsolatedAsyncioTestCase):
             while not condition():
                 await asyncio.sleep(0.001)
 
+    async def test_a_full_buffer_on_the_path_does_not_lengthen_the_tolerated_silence(self) -> None:
+        recovery = self.http3._quic._loss
+        recovery._rtt_min, recovery._rtt_smoothed = 0.01, 1.0
+        self.assertEqual(self.http3._round_trip(), 0.01)
+
     async def test_an_unread_stream_applies_backpressure(self) -> None:
         message = b"\0" + (16_000).to_bytes(4, "big") + bytes(16_000)
         total = 12 * UNREAD_MAX // len(message)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import traceback
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from bbq_client import Profile, ProfileError
+from bbq_client._credentials import Credentials
 
 LOCAL = Profile("https://local", token="admin")
 
@@ -54,6 +56,7 @@ def test_an_explicit_path_wins_over_all_variables_but_the_token_file() -> None:
         {"BBQ_URL": "https://a:port"},
         {"BBQ_URL": "https://[::1"},
         {"BBQ_URL": "https://user:secret@a"},
+        {"BBQ_URL": "https://user:secret,1@a"},
         {"BBQ_CA_FILE": "missing.pem"},
         {"BBQ_CA_FILE": "other.toml"},
         {"BBQ_CA_FILE": "-----BEGIN CERTIFICATE-----\nsecret"},
@@ -66,3 +69,15 @@ def test_an_error_names_the_variable_and_no_token(variables: dict[str, str]) -> 
         find(None, **variables)
     assert all(name in str(raised.value) for name in variables)
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("token", ["bbq_0123_" + "A" * 43, "eyJ" + "A" * 300 + ".e30.c2ln"])
+def test_a_token_in_place_of_its_file_is_not_echoed(token: str) -> None:
+    with pytest.raises(ProfileError, match="use `token` or BBQ_TOKEN$") as raised:
+        Credentials(find(BBQ_TOKEN_FILE=token))
+    assert "AAAA" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_the_byte_order_mark_of_a_token_file_is_ignored() -> None:
+    Path("token").write_text("secret\r\n", "utf-8-sig")
+    assert Credentials(find(BBQ_TOKEN_FILE="token")).headers() == (("authorization", "Bearer secret"),)

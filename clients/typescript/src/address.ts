@@ -22,6 +22,8 @@ export interface Address {
 /** Parses comma-separated URLs. Throws PROFILE if one is unusable. */
 export function parseAddresses(urls: string): [Address, ...Address[]] {
   const [first = "", ...others] = urls.split(",").map((url) => url.trim());
+  // First, because a password may contain a comma.
+  for (const url of others) refuseCredentials(url);
   return [parseAddress(first), ...others.map(parseAddress)];
 }
 
@@ -32,8 +34,7 @@ export function parseAddress(url: string): Address {
     const path = url.replace(/^unix:(\/\/)?/, "");
     return { url, authority: "localhost", isSecure: false, socket: { path } };
   }
-  // Not quoted, because it may hold a secret.
-  if (url.includes("@")) throw new BbqError("PROFILE", "a URL cannot carry credentials; set a token instead");
+  refuseCredentials(url);
   const parsed = URL.canParse(url) ? new URL(url) : undefined;
   if (parsed === undefined || !["https:", "http:"].includes(parsed.protocol))
     throw invalid("`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
@@ -44,6 +45,12 @@ export function parseAddress(url: string): Address {
   const port = parsed.port || (/:(80|443)\/?$/.exec(url)?.[1] ?? DEFAULT_PORT);
   const socket = { host: parsed.hostname.replace(/^\[|\]$/g, ""), port: Number(port) };
   return { url, authority: `${parsed.hostname}:${port}`, isSecure, socket };
+}
+
+/** The error does not quote the URL, because it may hold a secret. */
+function refuseCredentials(url: string): void {
+  if (url.includes("@") && !url.startsWith("unix:"))
+    throw new BbqError("PROFILE", "a URL cannot carry credentials; set a token instead");
 }
 
 /** Running lookups are shared, because each one occupies a thread of Node's small pool. */

@@ -34,6 +34,7 @@ import {
 import { HANDSHAKE_TIMEOUT_MS, type Http2Connection } from "./http2.js";
 import { Nodes } from "./nodes.js";
 import { checkProfile, type Profile } from "./profile.js";
+import { openStream } from "./stream.js";
 import { Backoff, TIMER_MAX_MS } from "./time.js";
 import { injectHeaders } from "./tracing.js";
 import { RESPONSE_MAX, UnaryCall } from "./unary.js";
@@ -52,7 +53,7 @@ const GRPC_TIMEOUT_MAX = 99_999_999;
 /** A client's connection to a server or cluster. It reconnects on demand. */
 export class Connection {
   readonly url: string;
-  /** Used for streams only; see unary.ts. */
+  /** Used only for the streams of generated clients; see unary.ts and stream.ts. */
   readonly transport: Transport;
   readonly #nodes: Nodes;
   readonly #credentials: Credentials;
@@ -209,9 +210,11 @@ export class Connection {
     const combined = AbortSignal.any([signal, this.#closing.signal, timeout.signal]);
     try {
       await this.#connect(new Deadline({ ms: deadlineMs, limits: "total" }), () => false);
-      const response = await this.transport.stream(method, combined, undefined, undefined, only(request));
+      const token = this.#credentials.token();
+      const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token}` };
+      const responses = await openStream(this.#nodes, method, request, headers, combined);
       this.#credentials.accepted();
-      return this.#convertErrors(response.message);
+      return this.#convertErrors(responses);
     } catch (reason) {
       const error = this.#convertError(reason, method.input, request);
       throw timeout.signal.aborted && !error.unprocessed ? deadlineExceeded(reason) : error;
@@ -274,8 +277,4 @@ function encodingError<I extends DescMessage>(input: I, request: MessageInitShap
   } catch (error) {
     return invalidArgument(error);
   }
-}
-
-async function* only<T>(item: T): AsyncIterable<T> {
-  yield item;
 }

@@ -6,7 +6,7 @@
 //   is a token that the server has never accepted, which is more likely wrong than late.
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 
 import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
@@ -15,6 +15,8 @@ import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
 const TOKEN_AGE_MAX_MS = 1_000;
 /** The minimum time between two warnings about a refused credential. */
 const WARNING_INTERVAL_MS = 30_000;
+/** Matches a token of the server, or a JWT. */
+const TOKEN_PATTERN = /bbq_[\w-]{40}|eyJ[\w.-]{20}/;
 
 /** The fields of a profile that hold credentials. */
 interface Sources {
@@ -132,10 +134,15 @@ export function checkToken(token: string): void {
 
 export function readToken(path: string): string {
   try {
+    // `trim` also removes a byte order mark.
     const token = readFileSync(path, "utf8").trim();
     checkToken(token);
     return token;
   } catch (error) {
+    if (TOKEN_PATTERN.test(path) && !existsSync(path)) {
+      const problem = "the token file does not exist, and its name looks like a token";
+      throw new BbqError("PROFILE", `${problem}; use \`token\` or BBQ_TOKEN`);
+    }
     throw new BbqError("PROFILE", `cannot use the token file ${path}: ${rootMessage(error)}`);
   }
 }

@@ -4,10 +4,12 @@
 // are searched in turn. Work that cannot be awaited is an error. Instances of other classes are data.
 // Below a plain object, functions and streams are data too: HTTP clients return such objects as responses.
 
+import { ChildProcess } from "node:child_process";
 import { IncomingMessage } from "node:http";
 import { Socket } from "node:net";
 import { isErrored, isReadable, Readable } from "node:stream";
 import { types } from "node:util";
+import { Worker } from "node:worker_threads";
 
 import type { Delivery } from "./delivery.js";
 import { invalidArgument } from "./error.js";
@@ -114,6 +116,8 @@ async function search(root: Entry, seen: Set<unknown>): Promise<void> {
     }
   }
   await Promise.all(pending);
+  // Only now, because one of the promises may have waited for its end.
+  unfinished ??= entries.map(({ value }) => runningKind(value)).find((kind) => kind !== undefined);
   if (unfinished !== undefined)
     throw new TypeError(`the handler returned ${unfinished}, which has not run to its end; finish it first`);
 }
@@ -145,6 +149,13 @@ function unfinishedKind(value: object, inObject: boolean): string | undefined {
   if (inObject) return undefined;
   if (typeof value === "function") return "a function";
   return isUnfinishedStream(value) ? "a stream" : undefined;
+}
+
+/** Describes a process or thread that is still running; undefined for any other value. */
+function runningKind(value: unknown): string | undefined {
+  if (value instanceof ChildProcess && value.exitCode === null && value.signalCode === null)
+    return "a child process";
+  return value instanceof Worker && value.threadId !== -1 ? "a worker thread" : undefined;
 }
 
 /** Matches built-in and literal iterators. A database cursor has `next` too, but is of its own class. */

@@ -86,7 +86,7 @@ export class Nodes implements SessionManager {
     });
   }
 
-  /** Opens a stream for Connect's transport. */
+  /** Opens a server stream, which keeps the process running. */
   async request(_method: string, path: string, headers: OutgoingHttpHeaders): Promise<ClientHttp2Stream> {
     const connection = this.current;
     const stream = this.open(connection, path, headers);

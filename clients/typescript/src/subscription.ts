@@ -3,6 +3,7 @@
 // Invariants:
 // - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
 // - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
+// - An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
@@ -12,7 +13,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Delivery } from "./delivery.js";
 import { BbqError, leaseLost, invalidArgument, type ReceiptFailure } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
-import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { QueueService, type SubscribeResponse } from "./gen/bbq/v1/queue_service_pb.js";
 import { Leases } from "./leases.js";
 import type { Settler } from "./settler.js";
 import { failures, RECEIPTS_MAX } from "./stub.js";
@@ -80,6 +81,14 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   #buffer: Delivery[] = [];
   /** Set once no more leased messages are taken or yielded. */
   #isClosing = false;
+  /** Set once at-most-once messages are not yielded either. */
+  #isStopped = false;
+  /** Whether an at-most-once message has arrived. */
+  #isAtMostOnce = false;
+  /** The number of open streams that may carry deliveries. */
+  #delivering = 0;
+  /** Set once the server has accepted a closing stream. What is left of the others is then bounded. */
+  #isFlowStopped = false;
   #closed: Promise<void> | undefined;
   #error: BbqError | undefined;
   #waiters: (() => void)[] = [];
@@ -87,6 +96,9 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /** @internal Called once per outage of the server. */
   onOutage: (error: BbqError) => void = () => {};
+
+  /** @internal If set, at-most-once messages are yielded after `close` too, until the owner discards them. */
+  outlivesClose = false;
 
   /** @internal The subscription is in `active` until it is closed. */
   constructor(settler: Settler, active: Set<Subscription>, options: SubscribeOptions) {
@@ -117,7 +129,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /** @internal Like `next`, without the receive span: a worker records its own. */
   async take(): Promise<IteratorResult<Delivery>> {
-    for (;;) {
+    while (!this.#isStopped) {
       const [delivery] = this.#buffer;
       // An at-most-once delivery has no receipt and no lease.
       if (delivery !== undefined && (delivery.receipt === "" || this.#leases.confirm(delivery.receipt))) {
@@ -126,10 +138,11 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
         this.#notify();
         return { done: false, value: delivery };
       }
-      if (this.#error !== undefined) throw this.#error;
-      if (this.#isClosing) return { done: true, value: undefined };
+      if (this.#error !== undefined || (this.#isClosing && !this.#awaitsAtMostOnce)) break;
       await this.#nextChange();
     }
+    if (this.#error !== undefined) throw this.#error;
+    return { done: true, value: undefined };
   }
 
   /** Closes the subscription. `for await` calls this when the loop is left. */
@@ -143,15 +156,17 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /**
    * Sends the pending acks and nacks, then returns all other messages without counting an attempt, including
-   * those that were yielded. Each of the two steps takes at most 2 s.
+   * those that were yielded. Each of the two steps takes at most 2 s. At-most-once messages cannot be
+   * returned: they are yielded until then, and a warning gives the number of those that are left.
    */
   close(): Promise<void> {
-    return (this.#closed ??= this.#leave());
+    return this.closeAfter();
   }
 
   /** @internal Like `close`, but keeps the leases until `settled` resolves. */
-  closeAfter(settled: Promise<unknown>): Promise<void> {
-    return (this.#closed ??= this.#leave(settled));
+  async closeAfter(settled?: Promise<unknown>): Promise<void> {
+    await (this.#closed ??= this.#leave(settled));
+    if (!this.outlivesClose) this.discard();
   }
 
   [Symbol.asyncIterator](): this {
@@ -175,11 +190,30 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   /** @internal Returns the buffered messages and takes no new ones, but keeps the leases of those yielded. */
   drain(): void {
     if (this.#isClosing) return;
-    this.#stopYielding();
+    this.#stopLeasing();
     void this.#read();
   }
 
-  #stopYielding(): void {
+  /** @internal Yields nothing more. */
+  stop(): void {
+    this.#isStopped = true;
+    this.#notify();
+  }
+
+  /** @internal Drops and reports the at-most-once messages that a closed subscription has left. */
+  discard(): void {
+    this.stop();
+    const { length } = this.#buffer.splice(0);
+    if (length === 0) return;
+    const loss = `${length} at-most-once messages that were received but not handled`;
+    console.error(`bbq: closing the subscription of ${this.#settler.queue} discarded ${loss}`);
+  }
+
+  get #awaitsAtMostOnce(): boolean {
+    return this.#isAtMostOnce && this.#delivering > 0;
+  }
+
+  #stopLeasing(): void {
     this.#isClosing = true;
     for (const { receipt } of this.#buffer) this.#leases.held.delete(receipt);
     this.#buffer = this.#buffer.filter((delivery) => delivery.receipt === "");
@@ -188,7 +222,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /** Ends the session, with a closing stream that lists no receipts. */
   async #leave(settled?: Promise<unknown>): Promise<void> {
-    this.#stopYielding();
+    this.#stopLeasing();
     this.#options.signal?.removeEventListener("abort", this.#onAbort);
     // The timer is the turn of the event loop that `return` relies on.
     const flushed = sleep(0).then(() => this.#settler.flush());
@@ -196,9 +230,20 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     const reason = this.#error ?? new BbqError("CANCELLED", "the subscription was closed");
     for (const { item } of this.#leases.held.values()) item.lose(reason);
     this.#leases.held.clear();
-    if (!this.#isUnreachable) await waitUpTo(this.#read(), CLOSE_TIMEOUT_MS);
+    if (!this.#isUnreachable) await waitUpTo(this.#endSession(), CLOSE_TIMEOUT_MS);
+    if (this.#awaitsAtMostOnce) this.#warnOfTransit("the stream did not end in time");
     for (const stream of this.#streams) stream.abort();
     this.#active.delete(this);
+    this.#notify();
+  }
+
+  async #endSession(): Promise<void> {
+    await this.#read();
+    while (this.#awaitsAtMostOnce) await this.#nextChange();
+  }
+
+  #warnOfTransit(why: string): void {
+    console.error(`bbq: at-most-once messages of ${this.#settler.queue} in transit may be lost: ${why}`);
   }
 
   /** Reads and reopens the stream, until the session has ended or another reader has taken over. */
@@ -222,7 +267,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       this.#isUnreachable = error.unprocessed && error.reason === undefined;
       if (!shouldReopen(error)) {
         if (!this.#isClosing) this.#error = error;
-        return void this.close();
+        // Not `close`, because buffered at-most-once messages are yielded before the error.
+        return void (this.#closed ??= this.#leave());
       }
       const isAwaited = now < outage.since + SESSION_WAIT_MS;
       if (!isAwaited && !outage.isReported && !error.awaitsCredential) this.onOutage(error);
@@ -241,13 +287,33 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     for (const receipt of request.receipts) this.#leases.renew(receipt, sentAt);
     // The server has renewed them by the queue's current setting, which may be shorter.
     if (request.receipts.length > 0) this.#leases.extendBy(sentAt);
+    if (request.closing) {
+      this.#isFlowStopped = true;
+      this.#notify();
+      return void (await this.#readResponses(responses, signal));
+    }
+    this.#delivering += 1;
+    try {
+      await this.#readResponses(responses, signal);
+    } catch (reason) {
+      const error = BbqError.from(reason);
+      // An error with a reason is the server's own, and follows all of its messages.
+      if (this.#isAtMostOnce && !error.reason && !signal.aborted) this.#warnOfTransit(error.message);
+      throw error;
+    } finally {
+      this.#delivering -= 1;
+      this.#notify();
+    }
+  }
+
+  async #readResponses(responses: AsyncIterable<SubscribeResponse>, signal: AbortSignal): Promise<void> {
     for await (const { deliveries, lost } of responses) {
       this.#leases.heardAt = performance.now();
-      if (!this.#isClosing) for (const wire of deliveries) this.#receive(wire);
+      for (const wire of deliveries) if (wire.receipt === "" || !this.#isClosing) this.#receive(wire);
       this.#onAnswer(failures(lost));
       // Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead.
       const limit = this.#options.maxInFlight || IN_FLIGHT_DEFAULT;
-      while (this.#buffer.length > limit && !this.#isClosing) await this.#nextChange();
+      while (this.#buffer.length > limit && !this.#isFlowStopped && !signal.aborted) await this.#nextChange();
     }
   }
 
@@ -270,8 +336,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     const { receipt, leaseDuration: length, leaseRemaining: remaining } = wire;
     const delivery = new Delivery(wire, this.#settler, this.#leases);
     const expiry = delivery.leaseExpiresAt;
-    if (receipt !== "")
-      this.#leases.hold(receipt, delivery, durationMs(length), durationMs(remaining), expiry);
+    if (receipt === "") this.#isAtMostOnce = true;
+    else this.#leases.hold(receipt, delivery, durationMs(length), durationMs(remaining), expiry);
     this.#buffer.push(delivery);
   }
 

@@ -27,7 +27,9 @@ import type { Nodes } from "./nodes.js";
 /** The largest accepted response. The server's stay below 4 MiB unless a single message is larger. */
 export const RESPONSE_MAX = 64 * 1024 * 1024;
 /** gRPC's message prefix: a compression flag and a 4-byte length. */
-const PREFIX = 5;
+export const PREFIX = 5;
+/** The headers of every request. */
+export const GRPC_HEADERS = { "content-type": "application/grpc+proto", te: "trailers" };
 
 /** The calls that carry messages. The others are small or urgent, and overtake them. */
 const PACED = new Set<unknown>([QueueService.method.publish, QueueService.method.transact]);
@@ -57,7 +59,7 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> implements 
   async send(request: MessageInitShape<I>, headers: Record<string, string>): Promise<MessageShape<O>> {
     const { input, output, parent, name } = this.method;
     const body = framed(toBinary(input, create(input, request)));
-    const all = { "content-type": "application/grpc+proto", te: "trailers", ...headers };
+    const all = { ...GRPC_HEADERS, ...headers };
     const response = await new Promise<RawResponse>((resolve, reject) => {
       const open = () => {
         try {
@@ -151,7 +153,7 @@ interface RawResponse {
   length: number;
 }
 
-function framed(message: Uint8Array): Buffer {
+export function framed(message: Uint8Array): Buffer {
   const frame = Buffer.allocUnsafe(PREFIX + message.length);
   frame[0] = 0;
   frame.writeUInt32BE(message.length, 1);
@@ -175,12 +177,12 @@ function onlyMessage({ headers, trailers, chunks, length }: RawResponse): Uint8A
   return new Uint8Array(frame.buffer, PREFIX);
 }
 
-function webHeaders(headers: IncomingHttpHeaders): Headers {
+export function webHeaders(headers: IncomingHttpHeaders): Headers {
   return new Headers(
     Object.entries(headers).flatMap(([name, value]) => (name.startsWith(":") ? [] : [[name, String(value)]])),
   );
 }
 
-function unavailable(reason: unknown): ConnectError {
+export function unavailable(reason: unknown): ConnectError {
   return ConnectError.from(reason, Code.Unavailable);
 }

@@ -63,6 +63,7 @@ export async function work(
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
   const maxInFlight = options.maxInFlight ?? Math.min(concurrency + (concurrency >> 2), IN_FLIGHT_MAX);
   const subscription = subscribe({ ...rest, concurrency, maxInFlight });
+  subscription.outlivesClose = true;
   subscription.onOutage = (error) =>
     console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
   const unfinished = {
@@ -75,11 +76,13 @@ export async function work(
   stopListening();
   const end = performance.now() + graceMs;
   if (!(await waitUpTo(finished, graceMs))) {
+    subscription.stop();
     jobs.cancel();
     await waitUpTo(finished, CLEANUP_TIMEOUT_MS);
   }
   await waitUpTo(jobs.settled(), end - performance.now());
   await subscription.close();
+  subscription.discard();
   forgetAtExit(unfinished);
   if (subscription.error !== undefined) throw subscription.error;
 }

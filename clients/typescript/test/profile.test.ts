@@ -5,7 +5,9 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
+import { inspect } from "node:util";
 
+import { readToken } from "../src/credentials.js";
 import { Client, findProfile, loadProfile } from "../src/index.js";
 
 function writeProfile(text: string): string {
@@ -54,4 +56,16 @@ test("PEM text in BBQ_CA_FILE is refused, and not quoted", (context) => {
   context.after(() => void (process.env = environment));
   process.env = { BBQ_URL: "https://a", BBQ_CA_FILE: "-----BEGIN CERTIFICATE-----\nsecret" };
   assert.throws(() => findProfile(), { message: /^BBQ_CA_FILE: expected a path(?![^]*secret)/ });
+});
+
+test("a secret in the wrong place is not echoed", () => {
+  const hides = (text: RegExp) => (error: unknown) => text.test(`${error}`) && !/AAAA/.test(inspect(error));
+  for (const tokenFile of [`bbq_0123_${"A".repeat(43)}`, `eyJ${"A".repeat(300)}.e30.c2ln`])
+    assert.throws(() => Client.connectLazily({ url: "https://a", tokenFile }), hides(/or BBQ_TOKEN$/));
+  for (const url of ["https://user:AAAA@a", "https://user:AAAA,1@a"])
+    assert.throws(() => Client.connectLazily(url), hides(/cannot carry credentials/));
+});
+
+test("the byte order mark of a token file is ignored", () => {
+  assert.equal(readToken(writeProfile("\uFEFFsecret\r\n")), "secret");
 });

@@ -154,6 +154,7 @@ test("buffered at-most-once messages are yielded even after closing", TIMEOUT, a
   assert.equal((await take(subscription)).sequence, 2n);
   void subscription.close();
   assert.equal((await take(subscription)).sequence, 3n);
+  stream.send(statusError(Code.Aborted, "SESSION_TAKEN"));
   assert((await subscription.next()).done);
 });
 

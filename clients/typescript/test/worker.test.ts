@@ -1,6 +1,7 @@
 // Workers: how messages are settled when handlers fail, leases are lost, or the worker stops.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { IncomingMessage } from "node:http";
 import { Socket } from "node:net";
@@ -156,6 +157,8 @@ test("work is found inside containers, and data is acked", TIMEOUT, async (conte
   };
   const cycle: unknown[] = [];
   cycle.push(cycle, Promise.resolve(cycle));
+  const running = spawn("cat");
+  context.after(() => running.kill());
   const unfinished: Record<string, Handler> = {
     functions: () => [async () => {}],
     generators: () => [(function* () {})()],
@@ -169,9 +172,15 @@ test("work is found inside containers, and data is acked", TIMEOUT, async (conte
     iterator: () => [1].values(),
     readable: () => Readable.from([1]),
     webStream: () => new ReadableStream(),
+    child: () => running,
+    nestedChild: () => ({ running }),
   };
   const data: Record<string, Handler> = {
     cycle: () => cycle,
+    awaitedChild: () => {
+      const child = spawn("true");
+      return [child, once(child, "exit")];
+    },
     rows: () => Array.from({ length: 200_000 }, (_, id) => ({ id })),
     fetchResponse: () => new Response("x"),
     httpResponse: () => new IncomingMessage(new Socket()),

@@ -442,7 +442,7 @@ class Connection(ABC):
 
     @abstractmethod
     def _round_trip(self) -> float:
-        """The smoothed round-trip time."""
+        """The round-trip time that sets how long a silence is tolerated."""
 
     @abstractmethod
     def _flush(self) -> None:

@@ -5,6 +5,7 @@ Invariant: an unusable file is an error at startup. Later, the client keeps the 
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import secrets
@@ -25,6 +26,8 @@ from .profile import Profile, pem
 
 # How long a token is cached before its file is read again, in seconds.
 TOKEN_AGE_MAX = 1.0
+# Matches a token of the server, or a JWT.
+TOKEN_PATTERN = r"bbq_[\w-]{40}|eyJ[\w.-]{20}"
 
 
 class Certificates:
@@ -125,8 +128,13 @@ class Credentials:
 def _read_token(path: str) -> str:
     remedy = "check `token_file` or BBQ_TOKEN_FILE"
     try:
-        token = Path(path).read_bytes().strip()
+        token = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).strip()
     except OSError as error:
+        if re.search(TOKEN_PATTERN, str(path)):
+            raise ProfileError(
+                "`token_file` or BBQ_TOKEN_FILE names no file, and looks like a token; "
+                "use `token` or BBQ_TOKEN"
+            ) from None
         raise ProfileError(f"cannot read the token file {path}: {error.strerror}; {remedy}") from error
     if not re.fullmatch(rb"[!-~]+", token):
         raise ProfileError(f"the token file {path} is empty, or is not printable ASCII; {remedy}")

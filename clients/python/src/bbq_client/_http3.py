@@ -223,7 +223,9 @@ class Http3(Connection, asyncio.DatagramProtocol):
         self._quic._probe_pending = True
 
     def _round_trip(self) -> float:
-        return self._quic._loss._rtt_smoothed
+        # The path's minimum, because a full buffer on the way would delay the fallback by seconds. It is
+        # infinite before the first sample.
+        return min(self._quic._loss._rtt_min, self._quic._loss._rtt_smoothed)
 
     def _flush(self) -> None:
         if self._ack_timer is not None:

@@ -47,12 +47,13 @@ class Profile:
     def __post_init__(self) -> None:
         if self.token is not None and self.token_file is not None:
             raise ProfileError("the profile has both `token` and `token_file`; remove one")
+        # Before it is split, because a password may contain a comma.
+        if "@" in self.url:
+            raise ProfileError("url must not contain a user or password; use `token` or BBQ_TOKEN")
         for url in self._urls:
             self._check(url)
 
     def _check(self, url: str) -> None:
-        if "@" in url:
-            raise ProfileError("url must not contain a user or password; use `token` or BBQ_TOKEN")
         try:
             parts = urlsplit(url)
             _ = parts.port

@@ -4,6 +4,7 @@ Invariants:
 - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
 - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 - At most `max_in_flight` deliveries are buffered, plus those of one response.
+- An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
 """
 
 from __future__ import annotations
@@ -206,7 +207,7 @@ class AsyncSubscription:
         check_options(options, SubscribeOptions.__annotations__)
         self._stub, self._queue, self._on_end = stub, queue, on_end
         self._loop = asyncio.get_running_loop()
-        # Its `closing` is set once the subscription yields no more.
+        # Its `closing` is set once the subscription yields no more leased messages.
         self._request = proto.SubscribeRequest(
             queue=queue,
             max_in_flight=options.get("max_in_flight", 0),
@@ -225,6 +226,12 @@ class AsyncSubscription:
         self._busy_until = 0.0
         self._error: BaseException | None = None
         self._is_open = self._is_unreachable = False
+        # Whether an at-most-once message has arrived, and whether not even those are yielded any more.
+        self._is_at_most_once = self._is_stopped = False
+        # The number of at-most-once messages that will never be yielded.
+        self._discarded = 0
+        # Set once the server has accepted a closing stream. What is left of the others is then bounded.
+        self._flow_stopped = asyncio.Event()
         self._leaving: asyncio.Task[None] | None = None
         # The last one is current. Earlier ones end when the server hands the session to its stream.
         self._readers: list[asyncio.Task[None]] = []
@@ -243,18 +250,22 @@ class AsyncSubscription:
         return delivery
 
     async def _take_next(self) -> AsyncDelivery | None:
-        """Waits for the next delivery. Returns None once the subscription is closing."""
+        """Waits for the next delivery. Returns None once the subscription is closed or drained."""
         if self._ready and self._loop.time() > self._busy_until:
             for _ in range(YIELD_ITERATIONS):
                 await asyncio.sleep(0)
             self._busy_until = self._loop.time() + BUSY_MAX
-        while not self._request.closing:
+        while not self._is_stopped:
             if self._ready and (not self._ready[0].receipt or self._leases.confirm(self._ready[0])):
                 delivery = self._ready.popleft()
                 delivery._is_started = True
                 self._buffer_has_space.set()
                 return delivery
-            if self._error is not None:
+            if self._request.closing:
+                if not self._readers_before(self._readers[-1]):
+                    self._stop_yielding()
+                    break
+            elif self._error is not None:
                 raise self._error
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._waiters.append(waiter)
@@ -277,6 +288,7 @@ class AsyncSubscription:
         """Sends the pending acks and nacks, then returns all other messages without counting an attempt.
 
         If it is called because of an exception, the unsettled messages that were yielded are nacked instead.
+        At-most-once messages cannot be returned: a warning gives the number of those that are discarded.
         """
         await self._close(sys.exception())
 
@@ -294,15 +306,33 @@ class AsyncSubscription:
         await asyncio.shield(self._leaving)
 
     def _stop_yielding(self) -> None:
+        self._is_stopped = True
+        self._stop_leasing()
+        self._discarded += len(self._ready)
+        self._ready.clear()
+
+    def _stop_leasing(self) -> None:
         self._request.closing = True
-        while self._ready:
-            self._leases.release(self._ready.pop())
+        for delivery in self._ready:
+            self._leases.release(delivery)
+        self._ready = deque(delivery for delivery in self._ready if not delivery.receipt)
+        self._buffer_has_space.set()
         self._wake(len(self._waiters))
 
     def _drain(self) -> None:
-        """Returns the buffered messages and takes no new ones, but keeps the leases of those yielded."""
-        self._stop_yielding()
+        """Returns the buffered messages and takes no new ones, but keeps the leases of those yielded.
+
+        At-most-once messages are still yielded, until the server has ended the stream that carries them.
+        """
+        if self._is_at_most_once:
+            self._stop_leasing()
+        else:
+            self._stop_yielding()
         self._replace_stream()
+
+    @property
+    def _yields_after_drain(self) -> bool:
+        return self._is_at_most_once and not self._is_stopped
 
     async def _leave(self, flush_timeout: float | None) -> None:
         """Ends the session, with a closing stream that lists no receipts."""
@@ -310,11 +340,19 @@ class AsyncSubscription:
         self._leases.clear()
         if not self._is_unreachable:
             self._replace_stream()
-            await asyncio.wait(self._readers[-1:], timeout=CLOSE_TIMEOUT)
+            awaited = self._readers if self._is_at_most_once else self._readers[-1:]
+            await asyncio.wait(awaited, timeout=CLOSE_TIMEOUT)
+        self._report_discarded()
         for reader in self._readers:
             reader.cancel()
         await asyncio.wait(self._readers)
         self._on_end(self)
+
+    def _report_discarded(self) -> None:
+        is_partial = self._is_at_most_once and bool(self._readers_before(self._readers[-1]))
+        if self._discarded or is_partial:
+            line = "%s: closing discarded %s%d at-most-once messages that were received but not handled"
+            _log.warning(line, self._queue, "at least " if is_partial else "", self._discarded)
 
     async def __aenter__(self) -> AsyncSubscription:
         return self
@@ -329,6 +367,7 @@ class AsyncSubscription:
         self._is_open = False
         self._readers = [reader for reader in self._readers if not reader.done()]
         self._readers.append(asyncio.create_task(self._read()))
+        self._readers[-1].add_done_callback(lambda _: self._wake(len(self._waiters)))
 
     def _move(self, reader: object) -> None:
         """Resumes on the client's new connection, unless `reader` has been replaced already."""
@@ -376,6 +415,8 @@ class AsyncSubscription:
         stream = await self._stub.rpc.open(request)
         try:
             self._is_open, self._is_unreachable = True, False
+            if request.closing:
+                self._flow_stopped.set()
             for delivery in listed:
                 leases.renew(delivery, sent_at, leases.length)
                 # The server has renewed it by the queue's current setting, which may be shorter.
@@ -388,12 +429,22 @@ class AsyncSubscription:
                     await asyncio.wait(earlier)
                 leases.heard_at = self._loop.time()
                 # The server takes back the leases that a newer stream has not listed.
-                if not self._request.closing and (reader is self._readers[-1] or not is_leased):
-                    self._ready.extend(map(self._hold, response.deliveries))
+                takes_leases = not self._request.closing and reader is self._readers[-1]
+                for wire in response.deliveries:
+                    if takes_leases or not wire.receipt:
+                        self._receive(wire)
                 self._on_answer(map(ReceiptError.of, response.lost))
                 while len(self._ready) > self._ready_max:
                     self._buffer_has_space.clear()
                     await self._buffer_has_space.wait()
+                if self._discarded:
+                    # Reading on would make the server send more.
+                    await self._flow_stopped.wait()
+        except BbqError as error:
+            # An error with a reason is the server's own, and follows all of its messages.
+            if self._is_at_most_once and not error.reason and not request.closing:
+                _log.warning("%s: at-most-once messages in transit may be lost: %s", self._queue, error)
+            raise
         finally:
             await stream.aclose()
 
@@ -401,11 +452,15 @@ class AsyncSubscription:
         earlier = takewhile(lambda other: other is not reader, self._readers)
         return [other for other in earlier if not other.done()]
 
-    def _hold(self, wire: proto.Delivery) -> AsyncDelivery:
+    def _receive(self, wire: proto.Delivery) -> None:
+        self._is_at_most_once |= not wire.receipt
+        if self._is_stopped:
+            self._discarded += 1
+            return
         delivery = AsyncDelivery(self._queue, wire, self._stub, self._leases)
         if wire.receipt:
             self._leases.hold(delivery)
-        return delivery
+        self._ready.append(delivery)
 
     def _on_answer(self, lost: Iterable[ReceiptError]) -> None:
         """Drops the deliveries whose leases the server reports as lost, and lets the others be yielded."""

@@ -102,8 +102,11 @@ class Worker:
             self._ended.set()
 
     async def _wait_for_slots(self, timeout: float) -> None:
-        if slots := self._slots | self._replaced:
-            await asyncio.wait(slots, timeout=timeout)
+        """Also waits for the slots that are added meanwhile."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + timeout
+        while (slots := self._slots | self._replaced) and loop.time() < end:
+            await asyncio.wait(slots, timeout=end - loop.time())
 
     def stop(self) -> None:
         """Starts a graceful shutdown."""
@@ -114,7 +117,8 @@ class Worker:
         await self._ended.wait()
 
     def _add_slot(self) -> None:
-        if not self._stopping.is_set() and not self._is_aborted():
+        is_needed = not self._stopping.is_set() or self._subscription._yields_after_drain
+        if is_needed and not self._is_aborted():
             slot = self._threads.bridge.loop.create_task(self._work(), context=self._context.copy())
             slot.add_done_callback(self._on_slot_done)
             self._slots.add(slot)
