@@ -15,6 +15,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.EnumSet;
 import java.util.Set;
+import java.util.regex.Pattern;
 
 /**
  * Adds the profile's bearer token to each call, and decides whether a refused credential is worth waiting
@@ -32,6 +33,8 @@ final class Authorization implements ClientInterceptor {
   private static final Set<Status.Code> AUTHENTICATED = EnumSet.of(
       Status.Code.NOT_FOUND, Status.Code.ALREADY_EXISTS, Status.Code.PERMISSION_DENIED,
       Status.Code.FAILED_PRECONDITION);
+  /** One of the server's own tokens, or a JWT. */
+  private static final Pattern TOKEN = Pattern.compile("bbq_[\\w-]{40,}|(?<![\\w-])eyJ[\\w-]{8,}");
 
   private final String file;
   /** Null unless the client certificate comes from a file. */
@@ -136,12 +139,16 @@ final class Authorization implements ClientInterceptor {
   private String read() {
     String name = "the token file " + file + " (`token_file` or BBQ_TOKEN_FILE)";
     try {
-      String text = Files.readString(Path.of(file)).strip();
+      String text = Files.readString(Path.of(file)).replaceFirst("^\\uFEFF", "").strip();
       if (!text.matches("[!-~]+")) {
         throw new ProfileException(name + " is empty or contains invalid characters");
       }
       return text;
     } catch (IOException error) {
+      if (TOKEN.matcher(file).find()) {
+        throw new ProfileException("BBQ_TOKEN_FILE or `token_file` names no readable file, and looks like a "
+            + "token; put a token into BBQ_TOKEN or `token`");
+      }
       throw new ProfileException("cannot read " + name + ": " + error);
     }
   }

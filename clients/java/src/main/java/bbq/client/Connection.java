@@ -112,6 +112,7 @@ final class Connection {
 
   Connection(Profile profile) {
     url = profile.url();
+    List<Endpoint> endpoints = Endpoint.parseAll(url);
     if ("http3".equals(profile.transport())) {
       throw Endpoint.invalid(url, "grpc-java has no HTTP/3; use transport = \"auto\" or \"http2\"");
     }
@@ -119,7 +120,6 @@ final class Connection {
       throw Endpoint.invalid(url, "`client_certificate` and `client_key` must be set together");
     }
     authorization = new Authorization(profile);
-    List<Endpoint> endpoints = Endpoint.parseAll(url);
     boolean usesTls = endpoints.stream().anyMatch(endpoint -> endpoint.scheme() == Endpoint.Scheme.HTTPS);
     Sockets sockets = new Sockets(usesTls ? new Certificates(profile).credentials() : null);
     nodes = new Nodes(url, endpoints, sockets, timer, calls);

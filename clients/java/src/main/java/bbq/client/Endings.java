@@ -1,7 +1,15 @@
 package bbq.client;
 
+import java.util.ArrayDeque;
 import java.util.Arrays;
+import java.util.Collection;
+import java.util.Collections;
+import java.util.Deque;
+import java.util.IdentityHashMap;
 import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
@@ -18,7 +26,7 @@ final class Endings {
   /** Results that stand for work which has not been started, or whose outcome cannot be known. */
   private static final Set<String> UNFINISHED = Set.of(
       "java.lang.Runnable", "java.util.concurrent.Callable", "java.util.stream.BaseStream",
-      "java.util.concurrent.Flow$Publisher", "org.reactivestreams.Publisher");
+      "java.lang.Process", "java.util.concurrent.Flow$Publisher", "org.reactivestreams.Publisher");
   private static final ClassValue<Boolean> IS_UNFINISHED = new ClassValue<>() {
     @Override
     protected Boolean computeValue(Class<?> type) {
@@ -62,19 +70,59 @@ final class Endings {
     }
   }
 
-  /** Waits for the work that a handler's result stands for, and throws its failure. */
+  /** Waits for all the work that a handler's result stands for or contains, and throws the first failure. */
   static void await(Object result) throws Exception {
-    Object rest = result;
-    while (rest instanceof Future<?> || rest instanceof CompletionStage<?>) {
-      rest = get(rest instanceof CompletionStage<?> stage ? futureOf(stage) : (Future<?>) rest, rest);
+    if (result == null) {
+      return;
     }
-    if (rest instanceof Throwable failure) {
+    Deque<Object> rest = new ArrayDeque<>(List.of(result));
+    Set<Object> seen = Collections.newSetFromMap(new IdentityHashMap<>(4));
+    Throwable first = null;
+    while (!rest.isEmpty()) {
+      Object next = rest.remove();
+      try {
+        if (seen.add(next)) {
+          Arrays.stream(awaitParts(next)).filter(Objects::nonNull).forEach(rest::add);
+        }
+      } catch (InterruptedException interrupted) {
+        rest.stream().filter(Endings::isFuture).forEach(Endings::cancel);
+        throw interrupted;
+      } catch (Exception | Error failure) {
+        // A retry must not run beside the rest of this attempt's work.
+        first = first == null ? failure : first;
+      }
+    }
+    if (first != null) {
+      rethrow(first);
+    }
+  }
+
+  private static boolean isFuture(Object value) {
+    return value instanceof Future<?> || value instanceof CompletionStage<?>;
+  }
+
+  /** Returns the value of a future, or the elements of a container. */
+  private static Object[] awaitParts(Object value) throws Exception {
+    if (isFuture(value)) {
+      Future<?> future = value instanceof CompletionStage<?> stage ? futureOf(stage) : (Future<?>) value;
+      return new Object[] {get(future, value)};
+    } else if (value instanceof Throwable failure) {
       rethrow(failure);
-    }
-    if (rest != null && IS_UNFINISHED.get(rest.getClass())) {
-      throw new IllegalStateException("the handler returned a " + rest.getClass().getName()
+    } else if (value instanceof Object[] array) {
+      return array;
+    } else if (value instanceof Collection<?> collection) {
+      return collection.toArray();
+    } else if (value instanceof Map<?, ?> map) {
+      return new Object[] {map.keySet(), map.values()};
+    } else if (value instanceof Map.Entry<?, ?> entry) {
+      return new Object[] {entry.getKey(), entry.getValue()};
+    } else if (value instanceof Optional<?> optional) {
+      return optional.stream().toArray();
+    } else if (IS_UNFINISHED.get(value.getClass())) {
+      throw new IllegalStateException("the handler returned a " + value.getClass().getName()
           + ", which the worker cannot wait for; finish that work first, or return a Future of it");
     }
+    return new Object[0];
   }
 
   /** A stage need not support {@code toCompletableFuture}, nor {@code get} if it is a minimal one. */

@@ -27,7 +27,13 @@ record Endpoint(Scheme scheme, String host, int port) {
 
   /** Parses comma-separated URLs. Throws {@link ProfileException} if one is invalid. */
   static List<Endpoint> parseAll(String urls) {
-    return Arrays.stream(urls.split(",", -1)).map(url -> parse(url.strip())).toList();
+    List<String> each = Arrays.stream(urls.split(",", -1)).map(String::strip).toList();
+    // This comes first, because other errors quote the URL, and a password may contain a comma.
+    if (each.stream().anyMatch(url -> url.contains("@") && !url.startsWith("unix:"))) {
+      throw new ProfileException(
+          "the URL must not contain `user:password@`; put the token into BBQ_TOKEN or `token`");
+    }
+    return each.stream().map(Endpoint::parse).toList();
   }
 
   static Endpoint parse(String url) {

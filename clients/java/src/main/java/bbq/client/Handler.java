@@ -21,7 +21,8 @@ public interface Handler {
    * A handler with a result. If that is a {@link Future} or a {@link CompletionStage}, the worker waits for
    * it, and its outcome settles the message. An interrupt cancels the future. An exception as the result
    * counts as thrown. Work that the worker cannot wait for, such as a thread, a {@link Runnable} or a
-   * reactive publisher, is a failure. Other results are ignored.
+   * reactive publisher, is a failure. The same goes for the contents of a collection, map, array or
+   * {@code Optional}. Other results are ignored.
    *
    * <p>As the subtype, it wins overload resolution for every lambda whose body is an expression. So
    * {@code client.work(queue, job -> sendAsync(job))} cannot discard the future. The price is that a call to

@@ -144,7 +144,7 @@ final class Nodes implements Dialer.Listener {
       previous = transport.endpoint();
       if (old != null) {
         // Its calls fail, and are retried on the new transport.
-        old.close();
+        old.abandon();
       }
     }
     serveWaiters();

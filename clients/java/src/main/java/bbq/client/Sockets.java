@@ -50,8 +50,9 @@ final class Sockets {
     NettyChannelBuilder builder = NettyChannelBuilder.forAddress(address, credentials)
         .overrideAuthority(endpoint.authority())
         .eventLoopGroup(thread)
-        .channelFactory(() -> traffic.watch(socket(endpoint)), address.getClass())
+        .channelFactory(() -> traffic.watch(withWideWindow(socket(endpoint))), address.getClass())
         .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, TCP_CONNECT_MS)
+        .flowControlWindow(ConnectionWindow.STREAM_BYTES)
         .maxInboundMessageSize(RESPONSE_MAX)
         .intercept(new Unsent.Interceptor());
     if (endpoint.scheme() == Endpoint.Scheme.UNIX) {
@@ -61,6 +62,11 @@ final class Sockets {
       builder.withOption(EpollChannelOption.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
     }
     return builder.build();
+  }
+
+  private static Channel withWideWindow(Channel socket) {
+    socket.pipeline().addFirst(new ConnectionWindow());
+    return socket;
   }
 
   private static Channel socket(Endpoint endpoint) {

@@ -12,6 +12,8 @@ import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.Iterator;
+import java.util.List;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -56,6 +58,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final CompletableFuture<Void> left = new CompletableFuture<>();
   /** Completes when the first stream has been accepted or has ended. Fails if the subscription has. */
   private final CompletableFuture<Void> opened = new CompletableFuture<>();
+  /** Completes when the application takes no more messages, not even at-most-once ones. */
+  private final CompletableFuture<Void> unwanted = new CompletableFuture<>();
   private final String consumerName;
   private Backoff backoff = new Backoff();
   private Phase phase = Phase.OPEN;
@@ -100,7 +104,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** Opens the next stream as soon as there is a transport. */
   synchronized void openInBackground() {
     if (isOver()) {
-      leave();
+      end();
     } else if (!isConnecting) {
       isConnecting = true;
       CompletableFuture<Transport> transport = connection.transport();
@@ -133,7 +137,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   synchronized Optional<Delivery> take(Duration timeout) {
     long end = System.nanoTime() + timeout.toNanos();
     while (true) {
-      if (!ready.isEmpty() && !leases.isStale(ready.element().receipt())) {
+      if (!unwanted.isDone() && !ready.isEmpty() && !leases.isStale(ready.element().receipt())) {
         Delivery delivery = ready.remove();
         stream.requestIfReady();
         if (delivery.receipt().isEmpty() || leases.take(delivery.receipt())) {
@@ -145,7 +149,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         throw error;
       }
       long wait = end - System.nanoTime();
-      if (phase != Phase.OPEN || wait <= 0) {
+      boolean expectsMore = !unwanted.isDone() && (phase == Phase.OPEN || !unreadStreams().isEmpty());
+      if (!expectsMore || wait <= 0) {
         return Optional.empty();
       }
       try {
@@ -185,7 +190,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
   /**
    * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without counting
-   * their attempt. Waits up to 2 s for each of the two steps, even if the thread is interrupted.
+   * their attempt. At-most-once messages cannot be returned: those that were received but not taken are
+   * discarded, and their count is logged. Waits up to 2 s for each step, even if the thread is interrupted.
    */
   @Override
   public void close() {
@@ -193,16 +199,37 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     leave().join();
   }
 
-  /**
-   * Starts closing. The last stream stays open until the session is left, because the server takes a session
-   * that just disappears for a crash.
-   */
+  /** Starts closing. */
   synchronized CompletableFuture<Void> leave() {
+    stopHandingOut();
+    end();
+    return left.thenRun(this::discardBuffered);
+  }
+
+  /** Makes {@link #take} return no more messages, not even the at-most-once ones that a drain keeps. */
+  synchronized void stopHandingOut() {
+    unwanted.complete(null);
+    notifyAll();
+  }
+
+  private synchronized void discardBuffered() {
+    if (!ready.isEmpty()) {
+      Log.warn("discarded " + ready.size() + " at-most-once messages of " + settler.queue()
+          + " that were received but not handled; such messages cannot be returned to their queue");
+      ready.clear();
+    }
+    all.remove(this);
+  }
+
+  /**
+   * Starts ending the session. The last stream stays open until that is done, because the server takes a
+   * session that just disappears for a crash.
+   */
+  private synchronized void end() {
     if (phase != Phase.ENDED) {
       stopReceiving(Phase.ENDED);
       connection.calls.execute(this::endSession);
     }
-    return left;
   }
 
   private void endSession() {
@@ -218,22 +245,51 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     } catch (CallException ended) {
       // Success looks like this too, because the stream ends without a response. Otherwise the leases lapse.
     } finally {
+      readToEnd();
       cancelStreams();
     }
   }
 
+  /** Returns the streams that may still carry at-most-once messages. */
+  private synchronized List<Stream> unreadStreams() {
+    return java.util.stream.Stream.of(previous, stream).filter(Objects::nonNull).distinct()
+        .filter(each -> each.isAtMostOnce && !each.ended.isDone()).toList();
+  }
+
+  /** Receives what the server had sent before it stopped, to hand it out or at least to count it. */
+  private void readToEnd() {
+    List<Stream> unread = unreadStreams();
+    unread.forEach(Stream::requestAll);
+    CompletableFuture<Void> ended =
+        CompletableFuture.allOf(unread.stream().map(each -> each.ended).toArray(CompletableFuture[]::new));
+    Client.awaitQuietly(FOREVER, CompletableFuture.anyOf(ended, unwanted));
+    Client.awaitQuietly(Client.CLOSE_TIMEOUT, ended);
+  }
+
   private synchronized void cancelStreams() {
+    unreadStreams().forEach(each -> warnOfLossInTransit("it did not end in time"));
     for (Stream each : new Stream[] {stream, previous}) {
       if (each != null) {
         each.call.cancel("the subscription has ended", null);
       }
     }
-    all.remove(this);
+    // Otherwise it stays, so that closing the client reports the messages that nobody takes.
+    if (ready.isEmpty()) {
+      all.remove(this);
+    }
     opened.complete(null);
     left.complete(null);
   }
 
-  /** Returns the buffered messages to the queue, but keeps the leases of those that the application has. */
+  private void warnOfLossInTransit(String why) {
+    Log.warn("any at-most-once messages of " + settler.queue()
+        + " that were still in transit are lost with their stream: " + why);
+  }
+
+  /**
+   * Returns the buffered messages to the queue, but keeps the leases of those that the application has.
+   * At-most-once messages are handed out until their stream has ended.
+   */
   synchronized void drain() {
     if (phase == Phase.OPEN) {
       stopReceiving(Phase.DRAINING);
@@ -254,7 +310,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private synchronized void connected(Transport transport, Throwable failure) {
     isConnecting = false;
     if (isOver()) {
-      leave();
+      end();
     } else if (failure instanceof CallException cause) {
       if (cause.isTransient() && !connection.isClosed()) {
         noteUnreachable(cause);
@@ -267,6 +323,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     } else {
       stream = new Stream(transport, request());
       Connection.start(stream.call, stream.request, stream);
+      // gRPC reports the end of a stream only after the responses that it holds have been requested.
+      stream.ended.thenRun(transport.onSocketClosed(stream::requestAll));
     }
   }
 
@@ -290,6 +348,9 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private synchronized void accepted(Stream from) {
     from.isAccepted = true;
     isUnreachable = false;
+    if (previous != null && previous != from) {
+      previous.requestAll();
+    }
     leases.resumed(from.request.getReceiptsList(), from.since);
     from.opened.complete(null);
     opened.complete(null);
@@ -299,6 +360,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
       Delivery delivery = new Delivery(wire, settler, leases);
       if (wire.getReceipt().isEmpty()) {
+        from.isAtMostOnce = true;
         ready.add(delivery);
       } else if (phase == Phase.OPEN) {
         leases.hold(delivery, wire);
@@ -319,6 +381,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   private synchronized void ended(Stream from, CallException cause) {
+    // An error without a reason is not the server's own, which would have come after all that it sent.
+    if (from.isAtMostOnce && !from.isComplete && cause.reason().isEmpty() && !left.isDone()) {
+      warnOfLossInTransit(cause.getMessage());
+    }
+    from.ended.complete(null);
+    notifyAll();
     if (from == stream && phase != Phase.ENDED) {
       if (cause.allowsResubscribe() && !connection.isClosed()) {
         scheduleReconnect(cause);
@@ -334,7 +402,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private void fail(CallException cause) {
     error = connection.isClosed() ? CallException.closed("client") : cause;
     opened.completeExceptionally(error);
-    leave();
+    end();
   }
 
   /** Logs the first failure of an outage. */
@@ -366,10 +434,15 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     final SubscribeRequest request;
     /** Completes when the server has answered or the call has ended. */
     final CompletableFuture<Void> opened = new CompletableFuture<>();
+    final CompletableFuture<Void> ended = new CompletableFuture<>();
     final long since = System.nanoTime();
     final Transport transport;
     final ClientCall<SubscribeRequest, SubscribeResponse> call;
     boolean isAccepted;
+    /** Whether it has carried an at-most-once message. */
+    boolean isAtMostOnce;
+    /** Whether the server has ended it with OK. */
+    boolean isComplete;
     /** Whether the next response has yet to be requested from gRPC. */
     boolean needsRequest;
 
@@ -391,6 +464,11 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       }
     }
 
+    /** Lifts flow control from a stream to which the server adds nothing more. */
+    void requestAll() {
+      call.request(Integer.MAX_VALUE);
+    }
+
     @Override
     public void onHeaders(Metadata headers) {
       accepted(this);
@@ -403,6 +481,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
     @Override
     public void onClose(Status status, Metadata trailers) {
+      isComplete = status.isOk();
       Status ending =
           status.isOk() ? Status.UNAVAILABLE.withDescription("the server ended the subscription") : status;
       ended(this, connection.error(transport, ending.asRuntimeException(trailers)));

@@ -8,6 +8,8 @@ import io.grpc.netty.shaded.io.netty.channel.ChannelPromise;
 import io.grpc.netty.shaded.io.netty.channel.epoll.EpollSocketChannel;
 import io.grpc.netty.shaded.io.netty.channel.epoll.EpollTcpInfo;
 import java.time.Duration;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 
 /**
@@ -22,6 +24,8 @@ final class Traffic extends ChannelDuplexHandler {
   /** A write that takes longer has waited for the peer to acknowledge earlier bytes. */
   private static final long BLOCKED_WRITE = TimeUnit.MILLISECONDS.toNanos(20);
 
+  /** Each runs on the I/O thread when the socket has closed. */
+  final Set<Runnable> closeListeners = ConcurrentHashMap.newKeySet();
   private volatile Channel socket;
   private volatile long aliveAt = System.nanoTime();
   private volatile long movedAt = aliveAt;
@@ -33,6 +37,16 @@ final class Traffic extends ChannelDuplexHandler {
     socket = created;
     created.pipeline().addFirst(this);
     return created;
+  }
+
+  /** Closes the socket below TLS and HTTP/2, as if the peer had. Returns false if it was not open. */
+  boolean closeSocket() {
+    ChannelHandlerContext context = socket == null ? null : socket.pipeline().context(this);
+    boolean isOpen = context != null && context.channel().isActive();
+    if (isOpen) {
+      context.close();
+    }
+    return isOpen;
   }
 
   /** When the peer last showed a sign of life. */
@@ -81,6 +95,12 @@ final class Traffic extends ChannelDuplexHandler {
   @Override
   public boolean isSharable() {
     return true;
+  }
+
+  @Override
+  public void channelInactive(ChannelHandlerContext context) {
+    closeListeners.forEach(Runnable::run);
+    context.fireChannelInactive();
   }
 
   @Override

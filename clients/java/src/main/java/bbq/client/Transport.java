@@ -133,7 +133,7 @@ final class Transport extends Channel {
     ticksSinceProbe++;
     if (channel.isShutdown()) {
       if (hasPassed(silentTicks, RETIRED_TIMEOUT)) {
-        close();
+        abandon();
       }
     } else if (isProbing) {
       queuedTicks += isAlive && ticksSinceProbe > 1 ? 1 : 0;
@@ -183,6 +183,21 @@ final class Transport extends Channel {
   /** Closes the connection once its calls have ended. */
   void retire() {
     channel.shutdown();
+  }
+
+  /** Like {@link #close}, but its calls first get the responses that have arrived, which gRPC would drop. */
+  void abandon() {
+    if (traffic.closeSocket()) {
+      retire();
+    } else {
+      close();
+    }
+  }
+
+  /** Runs {@code listener}, which must not block, when the socket closes. The result unregisters it. */
+  Runnable onSocketClosed(Runnable listener) {
+    traffic.closeListeners.add(listener);
+    return () -> traffic.closeListeners.remove(listener);
   }
 
   /** Closes the connection now. Its calls fail with {@code UNAVAILABLE}. */

@@ -65,6 +65,7 @@ final class Worker {
       Deadline grace = Deadline.after(options.grace());
       CompletableFuture<?>[] running = threads.toArray(CompletableFuture[]::new);
       await(grace.left(), running);
+      subscription.stopHandingOut();
       attempts.forEach(Attempt::endGrace);
       await(INTERRUPT_TIMEOUT, running);
       // Finished work that is not acked would be done again, so it gets the rest of the grace period.

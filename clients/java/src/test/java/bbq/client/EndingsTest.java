@@ -13,9 +13,13 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Future;
 import java.util.logging.Logger;
 import java.util.regex.Pattern;
 import java.util.stream.IntStream;
@@ -63,6 +67,18 @@ class EndingsTest {
       throw new Permanent("late");
     }));
     assertEquals(Kind.DEAD_LETTERED, TestDelivery.of("x").run(job -> {}, options).kind());
+  }
+
+  @Test
+  void futuresInsideAResultAreAwaited() {
+    Future<?> failed = CompletableFuture.failedFuture(new Permanent("inner"));
+    for (Object result : List.of(List.of(1, failed), Optional.of(failed), Map.of("k", List.of(failed)),
+        new Future<?>[] {null, failed}, CompletableFuture.completedFuture(List.of(failed)))) {
+      assertEquals(Kind.DEAD_LETTERED, TestDelivery.of("x").run((Handler.Async) job -> result).kind());
+    }
+    List<Object> cyclic = new ArrayList<>(List.of(CompletableFuture.completedFuture("done")));
+    cyclic.add(cyclic);
+    assertEquals(Kind.ACKED, TestDelivery.of("x").run((Handler.Async) job -> cyclic).kind());
   }
 
   @Test

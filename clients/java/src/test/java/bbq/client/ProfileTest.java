@@ -66,6 +66,25 @@ class ProfileTest {
         () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "secret", "BBQ_TOKEN_FILE", "f")));
   }
 
+  @Test
+  void aSecretInTheWrongPlaceIsNotQuoted() {
+    for (String token : new String[] {"bbq_0123456789ab_" + "secret".repeat(7), "eyJhbGciOiJ9.secret.x"}) {
+      Profile profile = Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN_FILE", token));
+      wrong("into BBQ_TOKEN", () -> Client.connect(profile));
+    }
+    for (String url : new String[] {"https://u:secret@a", "u:secret@a", "https://u:secret,x@a"}) {
+      wrong("user:password@", () -> Profile.find(Map.of("BBQ_URL", url)));
+      wrong("user:password@", () -> Client.connect(new Profile(url, null, null, null, null, "http3")));
+    }
+  }
+
+  @Test
+  void aByteOrderMarkInATokenFileIsIgnored() throws IOException {
+    String file = Files.writeString(directory.resolve("token"), "\uFEFFt\r\n").toString();
+    Profile profile = Profile.of("https://a", null, null).withTokenFile(file);
+    assertEquals("t", new Authorization(profile).tokenAt(System.nanoTime()));
+  }
+
   private Profile load(String text) throws IOException {
     return Profile.load(Files.writeString(directory.resolve("client.toml"), text));
   }

@@ -53,6 +53,11 @@ final class Proxy implements AutoCloseable {
     }
   }
 
+  /** Keeps the open connections, and refuses new ones from now on. */
+  void refuseNew() {
+    server = 0;
+  }
+
   /** Silently drops all traffic from now on. */
   void blackhole() {
     silent = true;

@@ -158,6 +158,15 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
       answer.onNext(response.build());
     }
 
+    /** Delivers at-most-once messages, one per response, whose bodies count from 0. */
+    void deliverAtMostOnce(int count) {
+      for (int i = 0; i < count; i++) {
+        SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
+        response.addDeliveriesBuilder().setMessage(Message.of(String.valueOf(i)).wire());
+        answer.onNext(response.build());
+      }
+    }
+
     /** Reports these leases as lost. */
     void lose(String... receipts) {
       lose(ReceiptFailureReason.RECEIPT_FAILURE_REASON_SUPERSEDED, receipts);

@@ -11,6 +11,11 @@ import bbq.v1.QueueServiceGrpc;
 import io.grpc.Status;
 import io.grpc.netty.shaded.io.netty.buffer.Unpooled;
 import io.grpc.netty.shaded.io.netty.channel.embedded.EmbeddedChannel;
+import java.io.DataInputStream;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.nio.ByteBuffer;
 import java.time.Duration;
 import org.junit.jupiter.api.Test;
 
@@ -38,6 +43,34 @@ class SlowLinkTest {
     assertEquals(before, traffic.movedAt());
     socket.writeInbound(Unpooled.wrappedBuffer(new byte[1_400]));
     assertTrue(traffic.movedAt() > before);
+  }
+
+  @Test
+  void noStreamCanFillTheWindowOfTheConnection() throws Exception {
+    int windowUpdate = 8;
+    byte[] emptySettings = {0, 0, 0, 4, 0, 0, 0, 0, 0};
+    try (ServerSocket listener = new ServerSocket(0, 50, InetAddress.getLoopbackAddress())) {
+      Sockets sockets = new Sockets(null);
+      Endpoint endpoint = Endpoint.parse("http://127.0.0.1:" + listener.getLocalPort());
+      Transport transport = new Transport(sockets, endpoint, listener.getLocalSocketAddress(), (t, h) -> {});
+      transport.connect();
+      try (Socket socket = listener.accept()) {
+        socket.setSoTimeout(60_000);
+        DataInputStream frames = new DataInputStream(socket.getInputStream());
+        frames.readNBytes("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".length());
+        socket.getOutputStream().write(emptySettings);
+        for (long window = 0; window < 100L * ConnectionWindow.STREAM_BYTES;) {
+          int lengthAndType = frames.readInt();
+          frames.readByte();
+          int stream = frames.readInt();
+          ByteBuffer payload = ByteBuffer.wrap(frames.readNBytes(lengthAndType >>> 8));
+          window += (byte) lengthAndType == windowUpdate && stream == 0 ? payload.getInt() : 0;
+        }
+      } finally {
+        transport.close();
+        sockets.close();
+      }
+    }
   }
 
   @Test

@@ -101,6 +101,57 @@ class WorkerTest {
   }
 
   @Test
+  void aStoppingWorkerHandlesAtMostOnceMessagesUntilTheirStreamEnds() throws Exception {
+    BlockingQueue<String> handled = new LinkedBlockingQueue<>();
+    work(OPTIONS.grace(Duration.ofMinutes(1)), job -> {
+      handled.add(job.text());
+    });
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliverAtMostOnce(1);
+    Server.takeNext(handled);
+    working.interrupt();
+    Server.takeNext(server.leaves);
+    stream.deliverAtMostOnce(300);
+    stream.answer().onCompleted();
+    returned.get(60, TimeUnit.SECONDS);
+    assertEquals(300, handled.size());
+    assertTrue(warnings.isEmpty(), warnings.toString());
+  }
+
+  @Test
+  void closingASubscriptionLogsHowManyAtMostOnceMessagesItDiscards() throws Exception {
+    Subscription subscription = client.subscribe("q");
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("", "", "");
+    stream.answer().onCompleted();
+    subscription.next().orElseThrow();
+    subscription.close();
+    assertTrue(warnings.stream().anyMatch(line -> line.startsWith("discarded 2 at-most-once messages of q")));
+    assertTrue(subscription.next().isEmpty());
+  }
+
+  @Test
+  void atMostOnceMessagesThatHaveArrivedSurviveTheReplacementOfASilentConnection() throws Exception {
+    try (Server second = Server.scripted(); Proxy proxy = new Proxy(server.port());
+        Proxy later = new Proxy(0); Client both = Client.connect(Profile.of(
+            "http://127.0.0.1:" + proxy.port() + ",http://127.0.0.1:" + later.port(), null, null))) {
+      Subscription subscription = both.subscribe("q");
+      proxy.refuseNew();
+      Server.takeNext(server.streams).deliverAtMostOnce(150);
+      // The response to this call arrives after all the deliveries.
+      both.publish("q", "x");
+      proxy.blackhole();
+      later.switchTo(second.port());
+      Server.takeNext(second.streams).deliver("new");
+      for (int i = 0; i < 150; i++) {
+        assertEquals(String.valueOf(i), subscription.next().orElseThrow().text());
+      }
+      assertEquals("new", subscription.next().orElseThrow().text());
+      assertTrue(warnings.stream().anyMatch(line -> line.contains("of q that were still in transit")));
+    }
+  }
+
+  @Test
   void nullArgumentsAreRejectedBeforeAnythingIsSent() {
     assertThrows(NullPointerException.class, () -> client.work("q", null, OPTIONS));
     assertThrows(NullPointerException.class, () -> client.publisher(null));
