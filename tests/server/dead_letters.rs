@@ -56,7 +56,7 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
             "kind": "a", "bbq-dead-letter-queue": "jobs", "bbq-dead-letter-reason": "max_attempts",
             "bbq-dead-letter-attempts": "2", "bbq-dead-letter-sequence": "2",
             "bbq-dead-letter-error": "nacked without a reason", "bbq-dead-letter-peer": failure["peer"],
-            "bbq-dead-letter-failed-at": null,
+            "bbq-dead-letter-failed-at": null, "bbq-dead-letter-consumer": failure["consumer_name"],
         })
     );
     assert_eq!(dead_letters[1]["body"], "two");
