@@ -226,9 +226,6 @@ pub fn script_command(script: &Path) -> Command {
 
 /// The directory for the clients' downloads and build output.
 pub fn target() -> PathBuf {
-    if let Some(root) = std::env::var_os("BBQ_CLIENTS_ROOT") {
-        return Path::new(&root).join("target/clients");
-    }
     // The binary under test is in TARGET/PROFILE.
     let binary = Path::new(crate::support::command::BBQ);
     let target = binary.ancestors().nth(2).expect("the binary is two levels below the target directory");
@@ -238,5 +235,5 @@ pub fn target() -> PathBuf {
 }
 
 pub fn root() -> PathBuf {
-    std::env::var_os("BBQ_CLIENTS_ROOT").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
