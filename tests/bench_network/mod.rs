@@ -50,7 +50,7 @@ struct Latency {
 
 #[derive(Clone, Copy)]
 struct Figures {
-    /// What crossed the link during the uploads, headers included. On a bad link few uploads finish, so
+    /// The traffic on the link during the uploads, headers included. On a bad link few uploads finish, so
     /// counting confirmations would be too coarse.
     mbit_per_second: f64,
     alone: Latency,

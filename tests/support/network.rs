@@ -51,7 +51,7 @@ pub enum Direction {
     Down,
 }
 
-/// What one direction of the link does to packets. The default passes them all at once.
+/// The shaping of one direction of the link. The default passes them all at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shape {
     pub delay: Duration,

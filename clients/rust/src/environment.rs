@@ -21,7 +21,7 @@ const CA_FILE: &str = "BBQ_CA_FILE";
 const TOKEN: &str = "BBQ_TOKEN";
 const TOKEN_FILE: &str = "BBQ_TOKEN_FILE";
 
-/// What [`Profile::find`] starts from, before variables replace single fields.
+/// The base profile of [`Profile::find`], before variables replace single fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProfileSource {
     /// The file that the caller has named.

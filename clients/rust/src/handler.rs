@@ -18,7 +18,7 @@ use crate::{Delivery, panic, spans};
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
 type Layer = Arc<dyn Fn(Delivery, Next) -> HandlerFuture + Send + Sync>;
 
-/// What a middleware wraps: the middleware after it, and finally the handler. See
+/// The rest of the chain: the middleware after it, and finally the handler. See
 /// [`Work::middleware`](crate::Work::middleware).
 #[derive(Clone)]
 pub struct Next(Arc<dyn Fn(Delivery) -> HandlerFuture + Send + Sync>);

@@ -40,7 +40,7 @@ impl Panic {
     }
 }
 
-/// What the hook records.
+/// The panic hook's record of one panic.
 struct Origin {
     location: Option<String>,
     backtrace: Backtrace,

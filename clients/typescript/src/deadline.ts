@@ -8,7 +8,7 @@
 /** How long calls may take. */
 export interface Timeout {
   ms: number;
-  /** What `ms` limits: the whole call, or the time without progress. */
+  /** The span that `ms` limits: the whole call, or the time without progress. */
   limits: "total" | "stall";
 }
 

@@ -240,7 +240,7 @@ export function leaseLost(reason?: ReceiptFailureReason): BbqError {
   return new BbqError("ABORTED", `the lease was lost: ${detail}`, { reason, permanent: true });
 }
 
-/** What a connection attempt failed over. */
+/** The cause of a failed connection attempt. */
 export type ConnectFailure = "network" | "server certificate" | "client certificate";
 
 /** The `reason` of an error if the server refused the client's certificate in the TLS handshake. */

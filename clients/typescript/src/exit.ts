@@ -1,4 +1,4 @@
-// What happens to unfinished work when the process ends without `close`.
+// Handles unfinished work when the process ends without `close`.
 //
 // When the event loop runs empty, publishers get time to flush. `process.exit()` and an uncaught exception
 // allow no more I/O, so whatever is unfinished then is reported on standard error.

@@ -50,7 +50,7 @@ export function nackFor(thrown: unknown): Nack {
   return nack.snooze ? nack : { ...nack, reason: reasonFor(thrown) };
 }
 
-/** What the outermost error of a chain asks for. The members of an AggregateError must agree. */
+/** The nack that the outermost error of a chain asks for. The members of an AggregateError must agree. */
 function requestedNack(error: unknown, depth: number): Nack {
   if (error instanceof Permanent) return { deadLetter: true };
   // Without a compiler, a delay may be of any type.

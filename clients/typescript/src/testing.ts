@@ -35,7 +35,7 @@ export type Outcome =
   | { kind: "snoozed"; delayMs?: number }
   | { kind: "dead-lettered"; reason: string };
 
-/** What the server would add to a message. */
+/** The fields that the server would add to a message. */
 export interface TestDeliveryOptions {
   /** Default: `test`. */
   queue?: string;

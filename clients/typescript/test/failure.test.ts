@@ -1,4 +1,4 @@
-// What a worker makes of a handler's end: nacks and their reasons, middleware, and JSON bodies.
+// How a worker reads a handler's end: nacks and their reasons, middleware, and JSON bodies.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";

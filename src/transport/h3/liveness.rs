@@ -54,7 +54,7 @@ pub(in crate::transport) struct Liveness {
     schedule: Mutex<VecDeque<(Instant, Weak<ProbeTarget>)>>,
 }
 
-/// What the probing task knows about one path.
+/// One path, as the probing task sees it.
 #[derive(Debug)]
 struct ProbeTarget {
     connection: Connection,

@@ -1,4 +1,4 @@
-//! What a scenario works with: servers on one side of the link, and a scripted client on the other.
+//! A scenario's fixture: servers on one side of the link, and a scripted client on the other.
 //!
 //! The test's own calls do not cross the link.
 

@@ -1,4 +1,4 @@
-"""What HTTP/2 and HTTP/3 connections share: gRPC framing, statuses, open calls and liveness.
+"""The common base of HTTP/2 and HTTP/3 connections: gRPC framing, statuses, open calls and liveness.
 
 A connection is *suspect* while the server leaves a ping or a request unacknowledged for too long. `_channel`
 then races a replacement. Retries are left to `_rpc`.

@@ -44,7 +44,7 @@ CERTIFICATE_ALERTS = frozenset({41, 42, 43, 44, 45, 46, 48, 116})
 
 
 class _Quic(QuicConnection):
-    """What this client needs of aioquic beyond its public interface."""
+    """Additions to aioquic that need more than its public interface."""
 
     def __init__(self, configuration: QuicConfiguration) -> None:
         super().__init__(configuration=configuration)

@@ -1,4 +1,4 @@
-"""What the clients own in this process, and what happens to it at a fork.
+"""The clients' resources in this process, and their handling at a fork.
 
 A client object is only a description. Its connections, threads and pending work are registered in the current
 `Process`, and are created on first use. A forked child starts with an empty one, so it connects by itself.

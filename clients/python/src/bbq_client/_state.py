@@ -1,4 +1,4 @@
-"""What a client has on one event loop of one process, and how that ends.
+"""A client's state on one event loop of one process, and its shutdown.
 
 It ends in one of three ways: the client is closed, the loop ends (as after `asyncio.run`), or the process
 exits. The last two may find the client's tasks cancelled or suspended for good. Their *backlog*, the
@@ -30,7 +30,7 @@ from .worker import Worker
 
 @dataclass
 class Identity:
-    """What a client shares with the clients that are derived from it. A pickled copy keeps the `id`."""
+    """The state shared by a client and those derived from it. A pickled copy keeps the `id`."""
 
     profile: Profile
     id: str = field(default_factory=lambda: secrets.token_hex(16))

@@ -185,7 +185,7 @@ impl CallProgress {
 pin_project! {
     /// A response body that records its progress, and fails once its connection is aborted. Without the
     /// latter, an HTTP/2 connection would stay open after the client's close for as long as it has calls.
-    /// What a silent connection has received is still read, because at-most-once messages are not resent.
+    /// A silent connection is still read to its end, because at-most-once messages are not resent.
     pub(super) struct CallBody {
         // Set to `None` on abort: dropping the body resets the stream.
         body: Option<Body>,

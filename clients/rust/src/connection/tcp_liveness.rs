@@ -26,7 +26,7 @@ const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 const ROUND_TRIPS: u32 = 4;
 const SLOW_PING_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// What is known about one connection's server. Clones share it.
+/// The liveness state of one connection's server. Clones share it.
 #[derive(Clone)]
 pub(super) struct Liveness(Arc<Mutex<State>>);
 

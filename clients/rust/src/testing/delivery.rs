@@ -22,7 +22,7 @@ pub struct TestDelivery {
     middleware: Middleware,
 }
 
-/// What was done with a [`TestDelivery`].
+/// How a [`TestDelivery`] was settled.
 #[derive(Clone, Debug)]
 pub struct Recording {
     queue: Arc<str>,
@@ -45,7 +45,7 @@ pub enum Outcome {
     Acked,
     /// The attempt failed. A server would retry the message, unless this was its last attempt.
     Nacked {
-        /// What a server would keep as the last failure, before it is cut to 1 KiB.
+        /// The text that a server would keep as the last failure, before it is cut to 1 KiB.
         reason: String,
         /// The delay before the retry; `None` for the queue's backoff.
         delay: Option<Duration>,
@@ -179,7 +179,7 @@ impl Recording {
         self.record().outcome.clone()
     }
 
-    /// What `ack_and_publish` or `ack_and_publish_to_topic` has published.
+    /// The messages that `ack_and_publish` or `ack_and_publish_to_topic` has published.
     #[must_use]
     pub fn published(&self) -> Vec<Publication> {
         self.record().published.clone()

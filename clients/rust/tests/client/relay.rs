@@ -90,7 +90,7 @@ async fn forward_udp(front: Arc<UdpSocket>, server: SocketAddr, gate: Arc<Gate>)
 async fn forward_replies(back: Arc<UdpSocket>, front: Arc<UdpSocket>, client: SocketAddr, gate: Arc<Gate>) {
     let mut packet = vec![0; 65_536];
     while let Ok((length, _)) = back.recv_from(&mut packet).await {
-        // What gets through a block is like the server's probes, which are not QUIC and no sign of life.
+        // Packets that pass a block are like the server's probes, which are not QUIC and no sign of life.
         let length = if gate.is_udp_blocked.load(Ordering::SeqCst) { length.min(20) } else { length };
         _ = front.send_to(&packet[..length], client).await;
     }
