@@ -178,7 +178,8 @@ pub fn serve(directory: &Path) {
         let identity = ServerIdentity::load(&files).unwrap();
         let pair = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = pair.address().unwrap();
-        let endpoint = quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random()).unwrap();
+        let endpoint =
+            quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random()).unwrap();
         let queues = QueueServiceServer::new(Relay::default()).max_decoding_message_size(usize::MAX);
         let routes =
             Routes::new(queues.max_encoding_message_size(usize::MAX)).add_service(StubAdmin).prepare();

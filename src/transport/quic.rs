@@ -174,8 +174,10 @@ pub fn endpoint(
     let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
     udp::set_buffer_sizes(&socket, buffer_bytes);
     let socket = Arc::new(IcmpSocket::new(socket).map_err(bind_error)?);
-    let quinn = udp::endpoint_on(socket.clone(), reset_key.endpoint_config(), Some(config)).map_err(bind_error)?;
-    let [keep_alive, probe_interval] = [settings.keep_alive_ms, settings.probe_interval_ms].map(Duration::from_millis);
+    let quinn =
+        udp::endpoint_on(socket.clone(), reset_key.endpoint_config(), Some(config)).map_err(bind_error)?;
+    let [keep_alive, probe_interval] =
+        [settings.keep_alive_ms, settings.probe_interval_ms].map(Duration::from_millis);
     let liveness = Arc::new(Liveness::new(socket, keep_alive, probe_interval));
     let liveness_task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&liveness).run()));
     Ok(Endpoint { quinn, liveness, liveness_task })

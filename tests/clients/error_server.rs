@@ -54,7 +54,9 @@ impl ErrorServer {
         let identity = ServerIdentity::load(&files).expect("valid certificates");
         let pair = bind_pair("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let address = pair.address().expect("the socket is bound");
-        let endpoint = quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random()).expect("an endpoint");
+        let endpoint =
+            quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random())
+                .expect("an endpoint");
         let routes = Routes::new(QueueServiceServer::new(Rows(by_queue()))).prepare();
         let drain = Drain::new();
         let over_h2 = h2::serve_tls(

@@ -279,7 +279,9 @@ async fn a_killed_http3_worker_is_noticed_without_a_timeout() {
 /// A client may negotiate an idle timeout that passes before the server's first ping or probe.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_http3_worker_is_noticed_without_a_ping() {
-    let cluster = Cluster::start(&["--set", "quic.keep_alive_ms=3600000", "--set", "quic.probe_interval_ms=3600000"]).await;
+    let cluster =
+        Cluster::start(&["--set", "quic.keep_alive_ms=3600000", "--set", "quic.probe_interval_ms=3600000"])
+            .await;
     let mut worker = cluster.worker(&cluster.follower, Wire::H3(6), "q", "worker").await;
     // Unacknowledged data would be resent, and cause ICMP errors by itself.
     let connection = worker.quic.as_ref().unwrap().connection.clone();

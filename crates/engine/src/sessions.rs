@@ -39,7 +39,11 @@ impl Engine {
     }
 
     /// The leases that a stream of the current epoch holds in `queue`, in sequence order.
-    pub fn stream_leases(&self, queue: QueueId, stream: LeaseOwnerId) -> impl Iterator<Item = (LeaseRef, &Lease)> {
+    pub fn stream_leases(
+        &self,
+        queue: QueueId,
+        stream: LeaseOwnerId,
+    ) -> impl Iterator<Item = (LeaseRef, &Lease)> {
         self.lease_owners.leased_sequences(self.record.epoch, stream, queue).filter_map(move |sequence| {
             let state = self.delivery_state(queue, sequence)?;
             Some((LeaseRef { sequence, attempt: state.attempt, epoch: state.epoch }, state.lease()?))

@@ -245,7 +245,11 @@ pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
     let engine = state.engine();
     let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
     let consumers = state.consumers();
-    let deadlines = [old_sessions_deadline, consumers.unsent_batches.next_deadline(), consumers.transit_timers.next_deadline()];
+    let deadlines = [
+        old_sessions_deadline,
+        consumers.unsent_batches.next_deadline(),
+        consumers.transit_timers.next_deadline(),
+    ];
     deadlines.into_iter().flatten().min()
 }
 

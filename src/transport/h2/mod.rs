@@ -34,7 +34,6 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::transport::{BoxError, tcp_liveness};
 use crate::transport::drain::Drain;
 use crate::transport::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::transport::observer::TransportObserver;
@@ -42,6 +41,7 @@ use crate::transport::peer::{PeerInfo, Transport};
 use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
 use crate::transport::socket::accept_with_retry;
 use crate::transport::tls::ServerIdentity;
+use crate::transport::{BoxError, tcp_liveness};
 
 /// Limits and timeouts of HTTP/2 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -64,13 +64,8 @@ pub(super) async fn serve<S>(
         close(&context.connection, Code::H3_NO_ERROR, b"no control stream");
         return;
     };
-    let mut server = ServerConnection {
-        h3,
-        goaway_id: None,
-        context: Arc::clone(&context),
-        service,
-        next_stream_id: 0,
-    };
+    let mut server =
+        ServerConnection { h3, goaway_id: None, context: Arc::clone(&context), service, next_stream_id: 0 };
     let drain_timeout = Duration::from_millis(settings.drain_ms);
     tokio::select! {
         biased;
