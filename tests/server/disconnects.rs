@@ -230,6 +230,17 @@ impl Worker {
         Self { call: Some(call), http2: Some(raw), tcp: Some(relay), ..Self::default() }
     }
 
+    /// Unacknowledged data would be resent, and cause ICMP errors by itself.
+    async fn kill_when_idle(mut self) {
+        let connection = self.quic.as_ref().unwrap().connection.clone();
+        let pings = connection.stats().frame_tx.ping;
+        eventually("an idle connection", async || {
+            (connection.stats().frame_tx.ping >= pings + 2).then_some(())
+        })
+        .await;
+        self.suffer(Fault::Kill);
+    }
+
     fn suffer(&mut self, fault: Fault) {
         match fault {
             Fault::Cancel => self.call = None,
@@ -270,10 +281,13 @@ async fn a_timeout_is_silence_and_a_cancel_or_reset_is_not() {
 /// With these timeouts, only a probe and its verified error can find the worker dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_http3_worker_is_noticed_without_a_timeout() {
-    Cluster::start(&["--set", "quic.idle_timeout_ms=3600000", "--set", "quic.keep_alive_ms=3600000"])
-        .await
-        .check(&[(H3, Fault::Kill, Closed)])
-        .await;
+    let cluster =
+        Cluster::start(&["--set", "quic.idle_timeout_ms=3600000", "--set", "quic.keep_alive_ms=3600000"])
+            .await;
+    for (queue, node) in [("leader", &cluster.leader), ("follower", &cluster.follower)] {
+        cluster.worker(node, H3, queue, "worker").await.kill_when_idle().await;
+        assert_ended(&cluster.client, queue, Closed).await;
+    }
 }
 
 /// A client may negotiate an idle timeout that passes before the server's first ping or probe.
@@ -282,13 +296,7 @@ async fn a_killed_http3_worker_is_noticed_without_a_ping() {
     let cluster =
         Cluster::start(&["--set", "quic.keep_alive_ms=3600000", "--set", "quic.probe_interval_ms=3600000"])
             .await;
-    let mut worker = cluster.worker(&cluster.follower, Wire::H3(6), "q", "worker").await;
-    // Unacknowledged data would be resent, and cause ICMP errors by itself.
-    let connection = worker.quic.as_ref().unwrap().connection.clone();
-    let pings = connection.stats().frame_tx.ping;
-    eventually("an idle connection", async || (connection.stats().frame_tx.ping >= pings + 2).then_some(()))
-        .await;
-    worker.suffer(Fault::Kill);
+    cluster.worker(&cluster.follower, Wire::H3(6), "q", "worker").await.kill_when_idle().await;
     assert_ended(&cluster.client, "q", Closed).await;
 }
 
