@@ -230,7 +230,7 @@ impl Worker {
         Self { call: Some(call), http2: Some(raw), tcp: Some(relay), ..Self::default() }
     }
 
-    /// Unacknowledged data would be resent, and cause ICMP errors by itself.
+    /// Resent data and pending acknowledgements would cause ICMP errors by themselves.
     async fn kill_when_idle(mut self) {
         let connection = self.quic.as_ref().unwrap().connection.clone();
         let pings = connection.stats().frame_tx.ping;
@@ -238,6 +238,9 @@ impl Worker {
             (connection.stats().frame_tx.ping >= pings + 2).then_some(())
         })
         .await;
+        let acks = connection.stats().frame_rx.acks;
+        eventually("the answer to a ping", async || (connection.stats().frame_rx.acks > acks).then_some(()))
+            .await;
         self.suffer(Fault::Kill);
     }
 
