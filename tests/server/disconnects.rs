@@ -284,9 +284,12 @@ async fn a_timeout_is_silence_and_a_cancel_or_reset_is_not() {
 /// With these timeouts, only a probe and its verified error can find the worker dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_http3_worker_is_noticed_without_a_timeout() {
-    let cluster =
-        Cluster::start(&["--set", "quic.idle_timeout_ms=3600000", "--set", "quic.keep_alive_ms=3600000"])
-            .await;
+    let timeouts = [
+        "--set=quic.idle_timeout_ms=3600000",
+        "--set=quic.keep_alive_ms=3600000",
+        "--set=limits.stream_heartbeat_ms=600000",
+    ];
+    let cluster = Cluster::start(&timeouts).await;
     for (queue, node) in [("leader", &cluster.leader), ("follower", &cluster.follower)] {
         cluster.worker(node, H3, queue, "worker").await.kill_when_idle().await;
         assert_ended(&cluster.client, queue, Closed).await;
