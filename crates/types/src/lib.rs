@@ -12,6 +12,7 @@ mod fanout;
 pub mod fuzzing;
 mod id;
 mod lease;
+mod memory;
 mod message;
 mod name;
 mod publication;
@@ -37,6 +38,7 @@ pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
     LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
+pub use memory::MemoryBudget;
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};
 pub use publication::{
