@@ -88,17 +88,14 @@ impl Rig {
     pub fn setup(&self, rng: &mut StdRng) -> Setup {
         let interval = if rng.random_bool(0.7) { rng.random_range(10..100) } else { 5_000 };
         let journal = 65_536_u64 << rng.random_range(0..6);
-        let tracked = rng.random_range(50..2_000);
         let sets = [
             format!("broker.state_hashes={}", Path::display(&self.hashes_path)),
             format!("store.checkpoint_interval_ms={interval}"),
             format!("store.checkpoint_journal_bytes={journal}"),
-            format!("store.memtable_tracked_max={tracked}"),
             "store.segment_bytes=65536".to_owned(),
             "store.compaction_bytes=1048576".to_owned(),
             format!("store.compaction_interval_ms={}", rng.random_range(10..500)),
-            format!("broker.entries_in_flight={}", rng.random_range(1..4)),
-            format!("broker.read_ahead_bytes={}", 1024 << rng.random_range(0..10)),
+            format!("memory={}MiB", 128 << rng.random_range(0..5)),
         ];
         // A publisher keeps retrying after its task is aborted. A new port keeps those retries out of the
         // drain.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use bbq_types::NamespaceQuota;
+use bbq_types::{MemoryBudget, NamespaceQuota, cap};
 use serde::{Deserialize, Serialize};
 
 /// The broker's limits and tuning parameters.
@@ -15,48 +15,62 @@ use serde::{Deserialize, Serialize};
 pub struct BrokerSettings {
     /// The maximum number of calls that may wait in the inbox, by fair share. A larger value absorbs longer
     /// bursts but adds memory use and latency under overload. Default: 8192.
+    #[serde(skip)]
     pub inbox_calls: usize,
     /// The maximum total size of the publishes that wait in the inbox, by fair share. Default: 128 MiB.
+    #[serde(skip)]
     pub inbox_bytes: u32,
     /// The size at which a log entry stops accepting commands. A larger value means fewer but slower writes.
     /// Default: 1 MiB.
+    #[serde(skip)]
     pub entry_bytes: usize,
     /// The maximum number of message copies that one call may create through topics. Other calls wait while
     /// the copies are stored. Default: 20,000.
     pub routed_messages: u64,
     /// The maximum number of bytes that one call may store across several queues. A checkpoint writes each
     /// copy separately. Default: 256 MiB.
+    #[serde(skip)]
     pub routed_bytes: u64,
     /// The maximum number of log entries that may await their commit at the same time. A larger value hides
     /// disk latency but makes entries smaller. Default: 3.
+    #[serde(skip)]
     pub entries_in_flight: u64,
     /// The number of bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
+    #[serde(skip)]
     pub read_ahead_bytes: usize,
     /// The maximum total size of the read-ahead buffers of all queues. Above this size, messages are read one
     /// at a time. Default: 64 MiB.
+    #[serde(skip)]
     pub read_ahead_total_bytes: usize,
     /// The maximum number of queues, by fair share. Each takes about 3.5 KB of memory. Default: 200,000.
+    #[serde(skip)]
     pub queues_max: usize,
     /// The maximum number of topics and bindings combined, by fair share. Each takes about 1 KB. Default:
     /// 500,000.
+    #[serde(skip)]
     pub bindings_max: usize,
     /// The maximum number of deduplication ids across all queues, by fair share. Each takes about 350 bytes.
     /// Above its share, a caller's publishes with an id are rejected. Default: 2,000,000.
+    #[serde(skip)]
     pub deduplication_ids_max: usize,
     /// The maximum number of messages published with a delay across all queues, by fair share. Each takes
     /// about 330 bytes plus its body. Above its share, a caller's delayed publishes are rejected. Default:
     /// 2,000,000.
+    #[serde(skip)]
     pub delayed_messages_max: usize,
     /// The maximum number of messages blocked behind an earlier message with the same ordering key, across
     /// all queues. The fair share is that of the consuming caller. Each message takes about 100 bytes. Above
     /// the share, a busy key stalls its whole queue. Default: 4,000,000.
+    #[serde(skip)]
     pub blocked_messages_max: u64,
     /// The maximum number of tracked (leased, requeued, delayed or dead) messages across all queues. The fair
     /// share is that of the consuming caller. Each message takes about 330 bytes. Above the share, a queue
     /// delivers only messages that are already tracked. Default: 8,000,000.
+    #[serde(skip)]
     pub tracked_messages_max: usize,
     /// The maximum total size of the deliveries that no transport has taken yet, by fair share. Above its
     /// share, each of a caller's consumers gets one message at a time. Default: 1 GiB.
+    #[serde(skip)]
     pub unsent_bytes_max: u64,
     /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
     /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.
@@ -99,5 +113,21 @@ impl Default for BrokerSettings {
             state_hashes: None,
             quotas: BTreeMap::new(),
         }
+    }
+}
+
+impl BrokerSettings {
+    /// Lowers the limits on memory to fit `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        cap(&mut self.inbox_bytes, budget.requests());
+
+        cap(&mut self.routed_bytes, budget.memtable());
+        cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
+        cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
+        cap(&mut self.queues_max, budget.state() / 3500);
+        cap(&mut self.bindings_max, budget.state() / 1000);
+        cap(&mut self.deduplication_ids_max, budget.state() / 350);
+        cap(&mut self.blocked_messages_max, budget.state() / 100);
+        cap(&mut self.tracked_messages_max, budget.state() / 330);
     }
 }

@@ -26,6 +26,10 @@ pub(super) struct Serve {
     /// The data directory [default: ./bbq-data]
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<String>,
+    /// The memory that the server may use, such as 512MiB [default: the container's limit, or half of the
+    /// machine's memory]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
     /// Join a cluster with this join token, which `bbq cluster invite` prints
     #[arg(long, value_name = "JOIN_TOKEN", env = "BBQ_JOIN", hide_env_values = true)]
     join: Option<String>,
@@ -39,7 +43,7 @@ pub(super) struct Serve {
     /// The log format: auto, human or json [default: auto]
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<String>,
-    /// Set any configuration key, such as limits.calls=1000; may be repeated
+    /// Set any configuration key, such as limits.batch_items=1000; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Run a throw-away server for tests: a free port and a small temporary directory, which is deleted at
@@ -81,6 +85,7 @@ impl Serve {
             ("--listen", "listen", &self.listen),
             ("--operations-listen", "operations_listen", &self.operations_listen),
             ("--data-dir", "data_dir", &self.data_dir),
+            ("--memory", "memory", &self.memory),
             ("--log-level", "log.level", &self.log_level),
             ("--log-format", "log.format", &self.log_format),
         ];

@@ -60,10 +60,7 @@ fn arguments_parse_into_the_expected_fields() {
                 "Some(3600s)",
             ],
         ),
-        (
-            "bbq serve --set limits.calls=5 --data-dir d --print-config",
-            vec!["[\"limits.calls=5\"]", "Some(\"d\")"],
-        ),
+        ("bbq serve --set memory=1GiB --data-dir d --print-config", vec!["[\"memory=1GiB\"]", "Some(\"d\")"]),
     ] {
         let shown = format!("{:?}", parsed(line).unwrap().command);
         for part in parts {

@@ -1,6 +1,6 @@
 //! Loads the configuration. The precedence, highest first, is: flags, `BBQ_*` variables, the file, defaults.
 //!
-//! `BBQ_LIMITS__CALLS` sets `limits.calls`. An unknown key is an error that names its source and suggests a
+//! `BBQ_LOG__LEVEL` sets `log.level`. An unknown key is an error that names its source and suggests a
 //! correction. An unknown variable is an error only if it resembles a setting, because other programs use the
 //! prefix too: Kubernetes sets `BBQ_PORT` for a service named `bbq`.
 
@@ -14,7 +14,7 @@ use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::trust::{FileOrigin, UntrustedFile};
-use super::{Config, InvalidSetting, Tls, trust};
+use super::{AvailableMemory, Config, InvalidSetting, Tls, trust};
 use crate::middleware::jwt::JwtSettings;
 use crate::telemetry::audit;
 
@@ -52,7 +52,7 @@ pub enum ConfigError {
         origin: String,
         invalid: InvalidSetting,
     },
-    #[error("--set {0:?}: expected KEY=VALUE, such as limits.calls=1000")]
+    #[error("--set {0:?}: expected KEY=VALUE, such as memory=512MiB")]
     Pair(String),
 }
 
@@ -166,8 +166,9 @@ pub(super) fn merge_sources(
         merged = merged.merge(&source.data);
     }
     let merged_source = ConfigSource { name: "configuration".to_owned(), data: merged };
-    let config: Config =
+    let mut config: Config =
         merged_source.data.extract().map_err(|error| describe_error(&merged_source, &error))?;
+    config.fit(AvailableMemory::detect());
     config.check().map_err(|invalid| {
         let source_of_key = sources.iter().rev().find(|source| source.data.contains(invalid.key));
         ConfigError::Value { origin: source_of_key.unwrap_or(&merged_source).name.clone(), invalid }

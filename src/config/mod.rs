@@ -3,12 +3,15 @@
 //! Each section is one struct. A section that belongs to a single module is defined there and listed in
 //! [`Config`], which makes its keys available in the file, the environment and `--set`.
 //!
-//! Invariants: a configuration returned by [`load`] has passed [`Config::check`].
+//! Fields with `#[serde(skip)]` are no settings: [`Config::fit`] derives them, mostly from `memory`.
+//!
+//! Invariants: a configuration returned by [`load`] is fitted, and has passed [`Config::check`].
 
 mod bounds;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod load;
+mod memory;
 pub mod trust;
 
 use std::collections::BTreeMap;
@@ -17,8 +20,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use bbq_store::StoreOptions;
-use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueName, TokenQuota};
+use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuota, QueueName, TokenQuota};
 pub use load::{ConfigError, Override, from_overrides, load, read_toml};
+pub use memory::{AvailableMemory, Memory};
 use serde::{Deserialize, Serialize};
 
 use crate::broker;
@@ -45,6 +49,12 @@ pub struct Config {
     pub operations_listen: Listen<SocketAddr>,
     /// The data directory, which only one server can use at a time. Default: `bbq-data`.
     pub data_dir: PathBuf,
+    /// The memory that the server may use: a size such as `512MiB` or `2GiB`, at least 128 MiB. `auto`, the
+    /// default, is the limit of the container or cgroup, and without one half of the machine's memory.
+    pub memory: Memory,
+    /// The amount that `memory` stands for.
+    #[serde(skip)]
+    pub budget: MemoryBudget,
     /// How long shutdown waits for calls in flight, in milliseconds. Default: 10 s.
     pub drain_timeout_ms: u64,
     /// The TLS certificates.
@@ -74,10 +84,12 @@ pub struct Config {
     /// QUIC connections.
     pub quic: QuicSettings,
     /// The HTTP/3 listener.
+    #[serde(skip)]
     pub http3: H3Settings,
     /// The HTTP/2 listeners.
     pub http2: H2Settings,
     /// The listener for health and metrics.
+    #[serde(skip)]
     pub operations: Http1Settings,
 }
 
@@ -138,8 +150,8 @@ pub struct WebSection {
     /// The address of the web listener. Default: `127.0.0.1:6791`. Empty or `off` disables the listener. It
     /// uses TLS unless the address is loopback.
     pub listen: Listen<SocketAddr>,
-    /// The maximum number of connections. Default: 64. At the limit, a new connection evicts an
-    /// unauthenticated one. Each connection can buffer a request of `limits.request_bytes`.
+    /// The maximum number of connections. At the limit, a new connection evicts an unauthenticated one.
+    #[serde(skip)]
     pub connections_max: usize,
 }
 
@@ -177,6 +189,8 @@ impl Default for Config {
             advertise: String::new(),
             operations_listen: Listen(Some(SocketAddr::from(([127, 0, 0, 1], 6790)))),
             data_dir: PathBuf::from("bbq-data"),
+            memory: Memory::Auto,
+            budget: MemoryBudget::new(u64::MAX),
             drain_timeout_ms: 10_000,
             tls: Tls::default(),
             auth: AuthSettings::default(),
@@ -214,6 +228,28 @@ pub struct InvalidSetting {
 }
 
 impl Config {
+    /// Derives the budget from `memory` and `available`, and from it every limit that is not a setting.
+    pub fn fit(&mut self, available: AvailableMemory) {
+        let budget = self.memory.budget(available);
+        self.budget = budget;
+        self.limits.fit(budget);
+        self.tracing.fit(budget);
+        self.broker.fit(budget);
+        self.store.fit(budget);
+        self.quic.fit(budget);
+        self.http3.fit(budget);
+        self.http2.fit(budget);
+
+        let timeout_ms = self.limits.handshake_timeout_ms;
+        self.http3.handshake_timeout_ms = timeout_ms;
+        self.http3.header_timeout_ms = timeout_ms;
+        self.http2.handshake_timeout_ms = timeout_ms;
+        self.operations.header_timeout_ms = timeout_ms;
+        self.operations.connection_timeout_ms = timeout_ms.saturating_mul(6);
+        self.http3.drain_ms = self.drain_timeout_ms;
+        self.http2.drain_ms = self.drain_timeout_ms;
+    }
+
     /// Serializes the configuration as a `bbq.toml`.
     ///
     /// # Panics

@@ -15,17 +15,24 @@ fn rejected(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> String {
     loaded(file, variables, sets).expect_err("the configuration was accepted")
 }
 
+fn defaults() -> Config {
+    let mut config = Config::default();
+    config.fit(AvailableMemory::detect());
+    config
+}
+
 #[test]
 fn no_sources_give_the_defaults() {
-    assert_eq!(loaded("", &[], &[]), Ok(Config::default()));
+    assert_eq!(loaded("", &[], &[]), Ok(defaults()));
 }
 
 #[test]
 fn flags_beat_the_environment_and_that_beats_the_file() {
-    let file = "drain_timeout_ms = 1\n[limits]\ncalls = 1\nrequest_bytes = 1048577\nmessage_bytes = 2000";
-    let variables = [("BBQ_LIMITS__CALLS", "2"), ("BBQ_LIMITS__MESSAGE_BYTES", "3000")];
-    let config = loaded(file, &variables, &["limits.calls=3"]).unwrap();
-    assert_eq!(config.limits.calls, 3);
+    let file =
+        "drain_timeout_ms = 1\n[limits]\nbatch_items = 1\nrequest_bytes = 1048577\nmessage_bytes = 2000";
+    let variables = [("BBQ_LIMITS__BATCH_ITEMS", "2"), ("BBQ_LIMITS__MESSAGE_BYTES", "3000")];
+    let config = loaded(file, &variables, &["limits.batch_items=3"]).unwrap();
+    assert_eq!(config.limits.batch_items, 3);
     assert_eq!(config.limits.message_bytes, 3000);
     assert_eq!(config.limits.request_bytes, 1_048_577);
     assert_eq!(config.drain_timeout_ms, 1);
@@ -68,12 +75,12 @@ fn an_unknown_key_is_reported_with_its_source_and_a_suggestion() {
     for (error, expected) in [
         (rejected("lisen = \"a\"", &[], &[]), "bbq.toml: unknown key `lisen`; did you mean `listen`?"),
         (
-            rejected("[limits]\ncals = 1", &[], &[]),
-            "bbq.toml: unknown key `limits.cals`; did you mean `limits.calls`?",
+            rejected("[limits]\nbach_items = 1", &[], &[]),
+            "bbq.toml: unknown key `limits.bach_items`; did you mean `limits.batch_items`?",
         ),
         (
-            rejected("", &[("BBQ_LIMITS__CALL", "1")], &[]),
-            "BBQ_LIMITS__CALL: unknown key `limits.call`; did you mean `limits.calls`?",
+            rejected("", &[("BBQ_LIMITS__BATCH_ITEM", "1")], &[]),
+            "BBQ_LIMITS__BATCH_ITEM: unknown key `limits.batch_item`; did you mean `limits.batch_items`?",
         ),
         (
             rejected("", &[], &["log.levle=info"]),
@@ -91,9 +98,18 @@ fn an_unknown_key_is_reported_with_its_source_and_a_suggestion() {
 #[test]
 fn an_invalid_value_is_reported_with_its_source() {
     for (error, parts) in [
-        (rejected("[limits]\ncalls = 0", &[], &[]), vec!["bbq.toml: limits.calls is 0", "1 to 1000000"]),
-        (rejected("", &[("BBQ_LIMITS__CALLS", "0")], &[]), vec!["BBQ_LIMITS__CALLS: limits.calls is 0"]),
-        (rejected("", &[], &["limits.calls=many"]), vec!["--set limits.calls: limits.calls", "many"]),
+        (
+            rejected("[limits]\nbatch_items = 0", &[], &[]),
+            vec!["bbq.toml: limits.batch_items is 0", "1 to 1000000"],
+        ),
+        (
+            rejected("", &[("BBQ_LIMITS__BATCH_ITEMS", "0")], &[]),
+            vec!["BBQ_LIMITS__BATCH_ITEMS: limits.batch_items is 0"],
+        ),
+        (
+            rejected("", &[], &["limits.batch_items=many"]),
+            vec!["--set limits.batch_items: limits.batch_items", "many"],
+        ),
         (rejected("listen = \"here\"", &[], &[]), vec!["bbq.toml: listen is \"here\": "]),
         (
             rejected("plaintext.listen = \"0.0.0.0:1\"", &[], &[]),
@@ -126,14 +142,14 @@ fn an_explicit_file_must_exist() {
 
 #[test]
 fn the_printed_configuration_round_trips() {
-    let mut config = Config::default();
+    let mut config = defaults();
     assert_eq!(loaded(&config.to_toml(), &[], &[]), Ok(config.clone()));
     config.operations_listen = Listen(None);
     config.tls.certificate = Some("c.pem".into());
     config.tls.key = Some("k.pem".into());
     config.tls.names = vec!["a.example".into()];
     config.plaintext.listen = "unix:/run/bbq.sock".to_owned().try_into().unwrap();
-    config.limits.calls = 7;
+    config.limits.batch_items = 7;
     assert_eq!(loaded(&config.to_toml(), &[], &[]), Ok(config));
 }
 
@@ -147,17 +163,25 @@ fn plaintext_stays_on_this_machine() {
     }
 }
 
-/// A limit of zero would stall the server or panic.
 #[test]
-fn the_brokers_bounds_are_checked() {
-    let broken = [
-        crate::broker::BrokerSettings { inbox_calls: 0, ..Default::default() },
-        crate::broker::BrokerSettings { inbox_bytes: 0, ..Default::default() },
-        crate::broker::BrokerSettings { entry_bytes: 0, ..Default::default() },
-        crate::broker::BrokerSettings { entries_in_flight: 0, ..Default::default() },
-    ];
-    for broker in broken {
-        let config = Config { broker, ..Config::default() };
-        assert!(config.check().is_err(), "{:?}", config.broker);
+fn memory_is_written_with_or_without_a_unit() {
+    for text in ["256MiB", "256Mi", "256 mib", "0.25GiB", "268435456"] {
+        let config = loaded("", &[("BBQ_MEMORY", text)], &[]).unwrap();
+        assert_eq!(config.budget.total(), 256 << 20, "{text}");
+        assert!(config.to_toml().contains("memory = \"256MiB\""));
     }
+    for (text, remedy) in [("512", "128MiB to"), ("64MiB", "128MiB to"), ("lots", "auto"), ("-1", "auto")] {
+        let error = rejected("", &[("BBQ_MEMORY", text)], &[]);
+        assert!(error.starts_with("BBQ_MEMORY: memory") && error.contains(remedy), "{error}");
+    }
+}
+
+#[test]
+fn a_request_size_that_does_not_fit_names_the_memory_that_it_needs() {
+    let request_bytes = |memory| loaded("", &[("BBQ_MEMORY", memory)], &[]).unwrap().limits.request_bytes;
+    assert_eq!([request_bytes("128MiB"), request_bytes("224MiB")], [8 << 20, 16 << 20]);
+    let large = "limits.request_bytes=67108864";
+    let error = rejected("", &[], &["memory=256MiB", large]);
+    let needed = error.split("raise memory to ").nth(1).expect(&error);
+    assert!(loaded("", &[("BBQ_MEMORY", needed)], &[large]).is_ok());
 }

@@ -4,6 +4,7 @@
 //! *shared* limit is divided between callers, which are identified by the name of their access token. A
 //! caller may use at most as much as remains free, so a lone caller gets half of the limit.
 
+use bbq_types::{MemoryBudget, cap};
 use serde::{Deserialize, Serialize};
 
 use super::proto;
@@ -15,8 +16,8 @@ pub struct RequestLimits {
     /// The maximum size of a message body, in bytes. Default: 4 MiB. To receive larger messages, generic gRPC
     /// clients must raise their receive limit.
     pub message_bytes: usize,
-    /// The maximum size of a request, in bytes. Default: 16 MiB. Each call in flight can use this much
-    /// memory.
+    /// The maximum size of a request, in bytes. Default: 16 MiB, and less if `memory` is below
+    /// 224 MiB.
     pub request_bytes: usize,
     /// The maximum number of messages or receipts per request. Default: 10,000. Larger batches delay other
     /// calls.
@@ -29,24 +30,48 @@ pub struct RequestLimits {
     pub connection_age_ms: u64,
     /// The largest `max_in_flight` that a subscriber may request. Default: 10,000.
     pub in_flight_messages: u32,
-    /// The total size of the requests in flight, in bytes (shared). Default: 512 MiB. A request counts until
-    /// its response starts.
+    /// How long a client may take for its handshake, and for the headers of a request, in milliseconds.
+    /// Default: 10 s.
+    pub handshake_timeout_ms: u64,
+    /// The total size of the requests in flight, in bytes (shared). A request counts until its response
+    /// starts.
+    #[serde(skip)]
     pub upload_bytes: usize,
     /// How long an upload may stall before it is aborted, in milliseconds. Default: 30 s.
     pub upload_idle_ms: u64,
     /// The largest `max_in_flight_bytes` that a subscriber may request. Default: 256 MiB.
+    #[serde(skip)]
     pub in_flight_bytes: u64,
     /// The number of authenticated calls in flight, including streams (shared). Default: 40,000. Each uses a
     /// few KiB.
+    #[serde(skip)]
     pub calls: usize,
     /// The number of health and reflection calls in flight. Default: 512. At the limit, a new call evicts the
     /// oldest call of the IP address that has the most calls.
+    #[serde(skip)]
     pub unauthenticated_calls: usize,
     /// Extra capacity for admins' `AdminService` calls once `calls` is exhausted (shared). Default: 16.
+    #[serde(skip)]
     pub admin_calls: usize,
 }
 
 impl RequestLimits {
+    /// Sizes the limits on memory for `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        self.upload_bytes = usize::try_from(budget.requests()).unwrap_or(usize::MAX);
+        // A size that the operator chose is not lowered. If it does not fit, that is an error.
+        if self.request_bytes == Self::default().request_bytes {
+            cap(&mut self.request_bytes, Self::request_bytes_max(budget));
+        }
+        cap(&mut self.calls, budget.connections() / 4096);
+    }
+
+    /// The largest `request_bytes` that `budget` allows, in whole MiB.
+    #[must_use]
+    pub fn request_bytes_max(budget: MemoryBudget) -> u64 {
+        (budget.requests() / 7 * 3) >> 20 << 20
+    }
+
     /// The limits that `GetServer` reports.
     pub(super) fn to_proto(&self) -> proto::ServerLimits {
         let to_u64 = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
@@ -67,6 +92,7 @@ impl Default for RequestLimits {
             request_bytes: 16 << 20,
             upload_bytes: 512 << 20,
             upload_idle_ms: 30_000,
+            handshake_timeout_ms: 10_000,
             batch_items: 10_000,
             stream_heartbeat_ms: 30_000,
             connection_age_ms: 0,

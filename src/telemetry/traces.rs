@@ -31,6 +31,7 @@ pub struct TraceSettings {
     /// The collector's OTLP/gRPC URL, such as `http://localhost:4317`. Empty, the default, disables tracing.
     pub otlp_endpoint: String,
     /// The number of spans buffered for export, about 500 bytes each. Default: 10,000.
+    #[serde(skip)]
     pub buffer_spans: usize,
 }
 
@@ -50,6 +51,13 @@ const SERVER_ERRORS: [&str; 6] =
 impl Default for TraceSettings {
     fn default() -> Self {
         Self { otlp_endpoint: String::new(), buffer_spans: 10_000 }
+    }
+}
+
+impl TraceSettings {
+    /// Lowers the buffer's size to fit `budget`.
+    pub fn fit(&mut self, budget: bbq_types::MemoryBudget) {
+        bbq_types::cap(&mut self.buffer_spans, budget.total() / 100 / 500);
     }
 }
 

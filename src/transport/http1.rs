@@ -15,7 +15,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -30,8 +29,7 @@ use crate::transport::socket::accept_with_retry;
 const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// Limits and timeouts of HTTP/1.1 connections.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Http1Settings {
     /// The maximum number of open connections. At the limit, a new connection evicts an old one. Each
     /// connection costs memory and a file descriptor.

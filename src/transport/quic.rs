@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_http3::{ClosableCubic, udp};
+use bbq_types::{MemoryBudget, cap};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt};
 use quinn_proto::RandomConnectionIdGenerator;
@@ -46,17 +47,22 @@ pub struct QuicSettings {
     /// later.
     pub probe_interval_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
+    #[serde(skip)]
     pub stream_window_bytes: u32,
     /// The receive window of a connection. Each connection may use this much memory.
+    #[serde(skip)]
     pub connection_window_bytes: u32,
     /// The maximum number of unacknowledged bytes per connection. Each connection may use this much memory.
     /// Raising it helps only on paths with a large bandwidth-delay product.
+    #[serde(skip)]
     pub send_window_bytes: u32,
     /// How many concurrent calls a connection can always make. The actual limit is up to a seventh higher.
     /// Raising it costs a task and its buffers for each call.
+    #[serde(skip)]
     pub streams_max: u32,
     /// Size of the socket's send and receive buffers. Raising it costs kernel memory, once; the kernel may
     /// grant less (`net.core.rmem_max`, `net.core.wmem_max`).
+    #[serde(skip)]
     pub socket_buffer_bytes: u32,
 }
 
@@ -76,6 +82,13 @@ impl Default for QuicSettings {
 }
 
 impl QuicSettings {
+    /// Lowers the windows to fit `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        cap(&mut self.connection_window_bytes, budget.connections() / 4);
+        cap(&mut self.send_window_bytes, budget.connections() / 4);
+        cap(&mut self.stream_window_bytes, u64::from(self.connection_window_bytes) / 8);
+    }
+
     /// The stream limit given to quinn: `streams_max` plus headroom.
     ///
     /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the

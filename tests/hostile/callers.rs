@@ -24,7 +24,7 @@ async fn token(server: &Server, name: &str, permission: Permission, queue: &str)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_polls_of_one_token_do_not_starve_others() {
-    attack("waiting calls of one token", &["--set", "limits.calls=400"], async |server: &Server| {
+    attack("waiting calls of one token", &["--set", "memory=128MiB"], async |server: &Server| {
         let admin = server.client().await;
         admin.create_queue("empty", QueueSettings::default()).await.unwrap();
         let (id, secret) = token(server, "greedy", Permission::Consume, "empty").await;
@@ -81,7 +81,7 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_at_its_call_limit_can_still_administer() {
-    let server = Server::start_with(&["--set", "limits.calls=40"]).await;
+    let server = Server::start_with(&["--set", "memory=128MiB"]).await;
     let admin = server.client().await;
     admin.create_queue("empty", QueueSettings::default()).await.unwrap();
     let waiting: Vec<_> = (0..20)
@@ -165,7 +165,7 @@ async fn stalled_upload_times_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_of_one_caller_do_not_lock_out_others() {
-    let low_limits = ["--set", "http3.connections_max=40", "--set", "http2.connections_max=40"];
+    let low_limits = ["--set", "memory=128MiB"];
     attack("all connections", &low_limits, async |server: &Server| {
         let (id, secret) = token(server, "greedy", Permission::Consume, "").await;
         // Unauthenticated connections evict one another.

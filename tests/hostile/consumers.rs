@@ -33,7 +33,7 @@ async fn consumer_that_stops_reading_does_not_grow_the_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_queue_never_takes_all_tracked_messages() {
-    let low_limits = ["--set", "broker.tracked_messages_max=2000"];
+    let low_limits = ["--set", "memory=128MiB"];
     attack("tracked messages of one queue", &low_limits, async |server: &Server| {
         let (raw_client, secret) = tenant(server, "greedy").await;
         fill(&raw_client, "greedy", 4000, || message("x")).await;

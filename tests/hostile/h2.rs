@@ -196,7 +196,7 @@ fn connection_count() -> usize {
 /// The connections stall before, during or right after the TLS handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_tcp_connections_time_out() {
-    let args = ["--set", "http2.handshake_timeout_ms=3000"];
+    let args = ["--set", "limits.handshake_timeout_ms=3000"];
     attack("half-open handshakes, TCP", &args, async |server: &Server| {
         let mut half_open = Vec::new();
         for n in 0..connection_count() {

@@ -100,7 +100,7 @@ async fn http_3_peers_that_never_read_do_not_block_other_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_http_3_headers_time_out_but_slow_uploads_succeed() {
-    let args = ["--set", "http3.header_timeout_ms=2000"];
+    let args = ["--set", "limits.handshake_timeout_ms=2000"];
     attack("writers of one byte a second, HTTP/3", &args, async |server: &Server| {
         server.client().await.create_queue("slow", QueueSettings::default()).await.unwrap();
         let whole = [publish(server), frames::data(&publish_to("slow"))].concat();

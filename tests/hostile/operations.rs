@@ -11,8 +11,7 @@ use super::{attack, attack_on, scale};
 use crate::support::{Server, Setup, within};
 
 /// Short timeouts keep the test short.
-const SHORT_TIMEOUTS: [&str; 4] =
-    ["--set", "operations.header_timeout_ms=1000", "--set", "operations.connection_timeout_ms=3000"];
+const SHORT_TIMEOUTS: [&str; 2] = ["--set", "limits.handshake_timeout_ms=1000"];
 
 async fn connect(server: &Server) -> TcpStream {
     within("a connection", TcpStream::connect(server.operations)).await.unwrap()

@@ -124,7 +124,7 @@ async fn one_token_with_many_queues_gets_only_one_share() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_tokens_with_many_connections_do_not_lock_out_a_new_one() {
     const TOKENS: usize = 14;
-    attack("connections of 14 tokens", &["--set", "http2.connections_max=100"], async |server: &Server| {
+    attack("connections of 14 tokens", &["--set", "memory=128MiB"], async |server: &Server| {
         let mut held = Vec::new();
         for token in 0..TOKENS {
             let (_, secret) = tenant(server, &format!("greedy-{token}")).await;

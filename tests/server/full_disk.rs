@@ -17,7 +17,7 @@ const SMALL: [&str; 8] = [
     "--set",
     "store.segment_bytes=1048576",
     "--set",
-    "store.sled_segment_bytes=4194304",
+    "memory=256MiB",
     "--set",
     "store.reserve_bytes=16777216",
     "--set",

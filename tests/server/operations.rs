@@ -26,7 +26,7 @@ async fn a_server_that_serves_is_healthy_and_ready() {
 /// A draining server fails its readiness check first, and finishes the calls in progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_draining_server_is_alive_but_not_ready() {
-    let mut server = Server::start_with(&["--set", "http2.drain_ms=60000"]).await;
+    let mut server = Server::start_with(&["--set", "drain_timeout_ms=60000"]).await;
     let client = server.client_over(Transport::Http2).await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
     let mut health = HealthClient::new(channel(&server).await);

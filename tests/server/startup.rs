@@ -154,16 +154,16 @@ async fn an_invalid_setting_is_reported_with_its_source() {
 
     let env = Setup::new().env("BBQ_LISEN", "127.0.0.1:0");
     assert_fails(&env.run().await, &["BBQ_LISEN", "did you mean BBQ_LISTEN?"]);
-    let env = Setup::new().env("BBQ_LIMITS__CALLS", "many");
-    assert_fails(&env.run().await, &["BBQ_LIMITS__CALLS", "limits.calls"]);
+    let env = Setup::new().env("BBQ_LIMITS__BATCH_ITEMS", "many");
+    assert_fails(&env.run().await, &["BBQ_LIMITS__BATCH_ITEMS", "limits.batch_items"]);
 
     let set = |pair: &str| Setup::new().args(&["--set", pair]);
     assert_fails(
-        &set("limits.cals=5").run().await,
-        &["--set limits.cals", "`limits.cals`", "`limits.calls`"],
+        &set("limits.bach_items=5").run().await,
+        &["--set limits.bach_items", "`limits.bach_items`", "`limits.batch_items`"],
     );
-    assert_fails(&set("limits.calls=0").run().await, &["--set limits.calls", "is 0", "1 to"]);
-    assert_fails(&set("limits.calls").run().await, &["--set", "KEY=VALUE"]);
+    assert_fails(&set("limits.batch_items=0").run().await, &["--set limits.batch_items", "is 0", "1 to"]);
+    assert_fails(&set("limits.batch_items").run().await, &["--set", "KEY=VALUE"]);
     assert_fails(&set("log.level=loud").run().await, &["log.level", "loud", "debug"]);
     assert_fails(&set("store.segment_bytes=1").run().await, &["store.segment_bytes", "65536"]);
     assert_fails(&Setup::new().args(&["--log-level", "loud"]).run().await, &["log.level", "loud", "debug"]);
@@ -173,16 +173,17 @@ async fn an_invalid_setting_is_reported_with_its_source() {
 async fn flags_override_the_environment_which_overrides_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("bbq.toml");
-    std::fs::write(&file, "[limits]\ncalls = 1\nbatch_items = 1\nmessage_bytes = 2000\n").unwrap();
+    std::fs::write(&file, "[limits]\nin_flight_messages = 1\nbatch_items = 1\nmessage_bytes = 2000\n")
+        .unwrap();
     let setup = Setup::new()
-        .args(&["--config", file.to_str().unwrap(), "--set", "limits.calls=3", "--print-config"])
-        .env("BBQ_LIMITS__CALLS", "2")
+        .args(&["--config", file.to_str().unwrap(), "--set", "limits.in_flight_messages=3", "--print-config"])
+        .env("BBQ_LIMITS__IN_FLIGHT_MESSAGES", "2")
         .env("BBQ_LIMITS__BATCH_ITEMS", "2");
     let directory = setup.data();
     let printed = setup.run().await.ok();
     let config: toml::Table = printed.parse().unwrap();
     let limit = |key: &str| config["limits"][key].as_integer().unwrap();
-    assert_eq!((limit("calls"), limit("batch_items"), limit("message_bytes")), (3, 2, 2000));
+    assert_eq!((limit("in_flight_messages"), limit("batch_items"), limit("message_bytes")), (3, 2, 2000));
     assert!(!directory.exists(), "printing the configuration created {}", directory.display());
 }
 

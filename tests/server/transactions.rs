@@ -352,11 +352,8 @@ async fn transactions_stay_atomic_across_repeated_kills() {
     let base = Setup::at(&directory.path().join("data"));
     let setup = |rng: &mut StdRng| {
         let interval = rng.random_range(10..200);
-        let sets = [
-            format!("store.checkpoint_interval_ms={interval}"),
-            "store.segment_bytes=65536".to_owned(),
-            format!("broker.entries_in_flight={}", rng.random_range(1..4)),
-        ];
+        let sets =
+            [format!("store.checkpoint_interval_ms={interval}"), "store.segment_bytes=65536".to_owned()];
         sets.iter().fold(base.clone(), |setup, set| setup.args(&["--set", set]))
     };
     let mut server = setup(&mut rng).start().await;

@@ -74,7 +74,7 @@ impl Soak {
                 "--set",
                 "store.segment_bytes=1048576",
                 "--set",
-                "store.sled_segment_bytes=4194304",
+                "memory=256MiB",
                 "--set",
                 "store.compaction_bytes=4194304",
                 "--set",

@@ -4,6 +4,8 @@
 
 use std::path::Path;
 
+use bbq_types::{MemoryBudget, cap};
+
 use crate::OpenError;
 use crate::encoding::to_usize;
 use crate::env::Disk;
@@ -24,13 +26,17 @@ pub struct StoreOptions {
     /// Number of messages with a changed delivery state (leased or settled) that triggers a checkpoint. Each
     /// costs about 200 bytes and enlarges the transaction, which blocks readers. 1 to 1,000,000; default
     /// 200,000.
+    #[serde(skip)]
     pub memtable_tracked_max: u64,
     /// Memtable size above which publishes wait. Above half of this size, a caller already waits if its own
     /// messages take up more space than is still free. 1 MiB to 1 TiB; default 512 MiB.
+    #[serde(skip)]
     pub memtable_publish_bytes_max: u64,
     /// Memtable size above which new leases wait too. At least the limit for publishes; default 640 MiB.
+    #[serde(skip)]
     pub memtable_lease_bytes_max: u64,
     /// Size of sled's cache, which sled can exceed several times over. 1 MiB to 1 TiB; default 64 MiB.
+    #[serde(skip)]
     pub sled_cache_bytes: u64,
     /// The state database is compacted once it exceeds this size and is four times larger than its live data,
     /// provided that the live data is at most 256 MiB at startup or 64 MiB at runtime. 1 MiB to 1 TiB;
@@ -43,6 +49,7 @@ pub struct StoreOptions {
     pub reserve_bytes: u64,
     /// sled's segment size. Only applies when the directory is created. A power of two from 4 to 16 MiB;
     /// default 8 MiB.
+    #[serde(skip)]
     pub sled_segment_bytes: u64,
     /// How much checkpointed journal a cluster node retains, so that lagging followers need no snapshot.
     /// Rounded down to whole segments. 0 retains none, and a standalone server never retains any. Default
@@ -80,6 +87,17 @@ impl Default for StoreOptions {
 }
 
 impl StoreOptions {
+    /// Lowers the limits on memory to fit `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        cap(&mut self.memtable_lease_bytes_max, budget.memtable());
+        cap(&mut self.memtable_publish_bytes_max, budget.memtable() / 5 * 4);
+        cap(&mut self.memtable_tracked_max, budget.memtable() / 1000);
+        cap(&mut self.sled_cache_bytes, budget.store() / 8);
+        if budget.store() < 128 << 20 {
+            cap(&mut self.sled_segment_bytes, 4 << 20);
+        }
+    }
+
     /// How many checkpointed segments to retain for followers, capped at a tenth of the free disk space.
     pub(crate) fn retained_segments(&self, disk: &dyn Disk, journal: &Path) -> usize {
         let free = disk.free_bytes(journal).unwrap_or(u64::MAX);

@@ -38,7 +38,7 @@ pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
     LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
-pub use memory::MemoryBudget;
+pub use memory::{MemoryBudget, cap};
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};
 pub use publication::{

@@ -13,6 +13,13 @@ const FIXED_BYTES: u64 = 32 * MIB;
 /// The percentage of the divisible memory that goes to [`MemoryBudget::state`].
 const STATE_PERCENT: u64 = 20;
 
+/// Lowers `limit` to `most`, but not below 1.
+pub fn cap<T: Copy + Ord + TryFrom<u64>>(limit: &mut T, most: u64) {
+    if let Ok(most) = T::try_from(most.max(1)) {
+        *limit = most.min(*limit);
+    }
+}
+
 /// The memory that a server may use. All amounts are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemoryBudget(u64);

@@ -17,7 +17,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use bbq_types::Owner;
+use bbq_types::{MemoryBudget, Owner, cap};
 use connection::ListenerContext;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
@@ -50,13 +50,16 @@ pub struct H2Settings {
     /// The maximum number of open connections per listener. The clients that share a token name may hold at
     /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
     /// server lowers this limit at startup if it has too few descriptors.
+    #[serde(skip)]
     pub connections_max: usize,
     /// The maximum number of concurrent handshakes (TLS and the HTTP/2 preface), capped at half of
     /// `connections_max`. A new handshake evicts the oldest. Raising it lets a flood use more memory and
     /// connection slots.
+    #[serde(skip)]
     pub handshakes_max: usize,
     /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
     /// longer.
+    #[serde(skip)]
     pub handshake_timeout_ms: u64,
     /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
     pub keep_alive_ms: u64,
@@ -64,19 +67,26 @@ pub struct H2Settings {
     /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
     pub keep_alive_timeout_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
+    #[serde(skip)]
     pub stream_window_bytes: u32,
     /// The receive window of a connection. Each connection may use this much memory.
+    #[serde(skip)]
     pub connection_window_bytes: u32,
     /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
+    #[serde(skip)]
     pub streams_max: u32,
     /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
     /// disconnected. Raising the limit lets a client waste more of the server's work.
+    #[serde(skip)]
     pub early_cancels_burst: u32,
     /// The rate at which `early_cancels_burst` refills.
+    #[serde(skip)]
     pub early_cancels_per_second: u32,
     /// The send buffer of a stream. Each stream may use this much memory.
+    #[serde(skip)]
     pub send_buffer_bytes: usize,
     /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
+    #[serde(skip)]
     pub drain_ms: u64,
 }
 
@@ -96,6 +106,15 @@ impl Default for H2Settings {
             send_buffer_bytes: 1 << 20,
             drain_ms: 10_000,
         }
+    }
+}
+
+impl H2Settings {
+    /// Lowers the limits on memory to fit `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        cap(&mut self.connections_max, budget.connections() / (16 << 10));
+        cap(&mut self.connection_window_bytes, budget.connections() / 4);
+        cap(&mut self.stream_window_bytes, u64::from(self.connection_window_bytes) / 8);
     }
 }
 

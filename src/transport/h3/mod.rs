@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bbq_http3::quic_code;
+use bbq_types::{MemoryBudget, cap};
 use context::ConnectionContext;
 use h3::error::Code;
 use http::{Request, Response};
 pub(super) use liveness::Liveness;
 use rustls::pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
@@ -45,8 +45,7 @@ const HEADER_BYTES_MAX: u64 = 16 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits and timeouts of HTTP/3 connections.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct H3Settings {
     /// The maximum number of open connections. The clients that share a token name may hold at most as many
     /// connections as remain free. Raising the limit costs memory, because each connection may fill its flow
@@ -80,6 +79,13 @@ impl Default for H3Settings {
             early_cancels_per_second: 256,
             drain_ms: 10_000,
         }
+    }
+}
+
+impl H3Settings {
+    /// Lowers the limits on memory to fit `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        cap(&mut self.connections_max, budget.connections() / (16 << 10));
     }
 }
 
