@@ -92,6 +92,7 @@ impl Engine {
         self.queues
             .insert(id, Queue::new(QueueRecord { origin, ..QueueRecord::new(id, name, settings, now) }));
         self.dirty_queues.insert(id);
+        self.recount(id);
         Outcome::Created(Created::New(id))
     }
 
@@ -133,6 +134,7 @@ impl Engine {
         self.end_queue_delay(id, effects, |queue| queue.apply_new_delay(now));
         self.schedule_pruning(id);
         self.dirty_queues.insert(id);
+        self.recount(id);
         Outcome::Updated(Updated::Done)
     }
 
@@ -148,6 +150,7 @@ impl Engine {
         self.ids_by_name.remove(&queue.record().name);
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
         self.dirty_queues.remove(&id);
+        self.footprint = self.footprint.minus(queue.counted_footprint);
         self.deduplication_id_count -= queue.deduplication.len();
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
         self.blocked_count -= queue.blocked_count();

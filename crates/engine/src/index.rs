@@ -60,6 +60,10 @@ impl OwnerKind {
 }
 
 impl LeaseOwners {
+    pub(super) fn len(&self) -> usize {
+        self.by_queue.len()
+    }
+
     fn leases_of_kind_mut(&mut self, kind: OwnerKind) -> &mut LeasesByOwner {
         match kind {
             OwnerKind::Stream => &mut self.streams,

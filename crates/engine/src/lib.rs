@@ -11,9 +11,11 @@
 //! - A message is either untracked or has exactly one delivery status.
 //! - Memory grows with the number of tracked messages, not with the backlog.
 
+mod boxed_map;
 mod catalog;
 mod index;
 mod leases;
+mod memory;
 mod outcome;
 mod producers;
 mod publish;
@@ -33,10 +35,15 @@ use std::ops::Bound;
 
 use bbq_types::{
     Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
-    LeaseOwnerId, QueueId, QueueName, QueueRecord, Sequence, Timestamp,
+    LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, Timestamp,
 };
+use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
+pub use memory::{
+    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory,
+    TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
+};
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,
     Resumed, StaleAck, TopicOutcome, Updated,
@@ -56,7 +63,7 @@ const OWNERS_SWEPT_PER_COMMAND: usize = 256;
 #[derive(Debug, Default)]
 pub struct Engine {
     record: EngineRecord,
-    queues: BTreeMap<QueueId, Queue>,
+    queues: BoxedMap<QueueId, Queue>,
     ids_by_name: BTreeMap<QueueName, QueueId>,
     timers: Timers,
     lease_owners: LeaseOwners,
@@ -78,6 +85,8 @@ pub struct Engine {
     blocked_count: u64,
     /// See [`Self::tracked_count`].
     tracked_count: usize,
+    /// The sum of the queues' footprints.
+    footprint: Footprint,
     garbage: Vec<Garbage>,
 }
 
@@ -108,6 +117,14 @@ impl Engine {
         engine.queues.values_mut().for_each(|queue| queue.update_delay_timer(&mut engine.timers));
         engine.blocked_count = engine.queues.values().map(Queue::blocked_count).sum();
         engine.tracked_count = engine.queues.values().map(Queue::tracked_count).sum();
+        engine
+            .ids_by_name
+            .values()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| engine.recount(id));
+        engine.limit_retained_results(record.retained_bytes_max);
         engine
     }
 
@@ -225,6 +242,14 @@ impl Engine {
         assert!(now >= self.record.now, "time went back from {:?} to {now:?}", self.record.now);
         self.record.now = now;
         self.lease_owners.sweep(OWNERS_SWEPT_PER_COMMAND);
+        let first_change = effects.changes.len();
+        let outcome = self.execute(command, effects);
+        self.recount_changed(effects, first_change);
+        outcome
+    }
+
+    fn execute(&mut self, command: Command, effects: &mut Effects) -> Outcome {
+        let now = self.record.now;
         match command {
             Command::StartEpoch { limit, grace } => self.start_epoch(limit, grace, effects),
             Command::ReleaseOldStreams { limit, sessions } => {
@@ -247,6 +272,10 @@ impl Engine {
             Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
             Command::Expire { queue, candidates } => self.expire(queue, &candidates, effects),
             Command::Prune { limit } => self.prune(limit, effects),
+            Command::LimitRetainedResults { bytes } => {
+                self.limit_retained_results(Some(bytes));
+                Outcome::Pruned
+            }
             Command::SetClock { offset } => {
                 self.record.clock_offset = offset;
                 Outcome::ClockSet
@@ -275,6 +304,14 @@ impl Engine {
         }
     }
 
+    /// Gives two thirds of the memory for retained results to producers, and the rest to transactions.
+    fn limit_retained_results(&mut self, bytes: Option<u64>) {
+        self.record.retained_bytes_max = bytes;
+        let third = bytes.unwrap_or(RETAINED_BYTES_MAX) / 3;
+        self.producers.set_limit(2 * third);
+        self.transactions.set_limit(third);
+    }
+
     fn start_epoch(&mut self, limit: u32, grace: Duration, effects: &mut Effects) -> Outcome {
         let epoch = self.record.epoch.0.checked_add(1).expect("fewer than 2^32 epochs");
         self.record.epoch = Epoch(epoch);
@@ -295,7 +332,7 @@ impl Engine {
         let mut timers = Timers::default();
         let mut lease_owners = LeaseOwners::default();
         let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
-        for (&id, queue) in &self.queues {
+        for (&id, queue) in self.queues.iter() {
             let record = queue.record();
             assert_eq!(record.id, id, "a queue is stored under the wrong id");
             assert_eq!(
@@ -329,6 +366,7 @@ impl Engine {
             }
         }
         self.topics.verify(&self.queues);
+        self.verify_memory();
         self.transactions.verify();
         self.producers.verify();
         let deduplication_id_count =

@@ -14,8 +14,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bbq_types::{
-    CompletedRequest, DirtyRecords, Duration, FairShare, PRODUCER_BYTES, PRODUCER_RETENTION,
-    PRODUCERS_BYTES_MAX, Producer, ProducerId, ProducerName, ProducerRequest, PublishResult, Timestamp,
+    CompletedRequest, DirtyRecords, Duration, FairShare, PRODUCER_BYTES, PRODUCER_RETENTION, Producer,
+    ProducerId, ProducerName, ProducerRequest, PublishResult, RETAINED_BYTES_MAX, Timestamp,
 };
 
 use super::Engine;
@@ -59,7 +59,7 @@ fn eviction_rank(id: ProducerId, producer: &Producer) -> ProducerRank {
 
 impl Default for Producers {
     fn default() -> Self {
-        Self::new(PRODUCERS_BYTES_MAX)
+        Self::new(RETAINED_BYTES_MAX / 3 * 2)
     }
 }
 
@@ -68,6 +68,11 @@ impl Producers {
     pub(super) fn new(bytes: u64) -> Self {
         let shares = FairShare::new(bytes).with_minimum(OWNER_BYTES_MIN.min(bytes));
         Self { owners: BTreeMap::new(), shares, dirty: BTreeSet::new() }
+    }
+
+    /// Changes the memory budget. An owner that is now above its share evicts with its next requests.
+    pub(super) fn set_limit(&mut self, bytes: u64) {
+        self.shares.set_limit(bytes);
     }
 
     /// Returns why `request` must not be applied, or `None` if it is new.
@@ -231,7 +236,6 @@ impl Producers {
     }
 
     /// The memory charged for all producers.
-    #[cfg(test)]
     pub(super) fn bytes(&self) -> u64 {
         self.shares.held()
     }
@@ -396,7 +400,11 @@ mod tests {
     fn a_single_owner_can_have_200_000_producers() {
         let mut producers = Producers::default();
         producers.record(request("a-token-with-a-name", 1, 1, 1), result(), Timestamp(1));
-        assert!(PRODUCERS_BYTES_MAX / 2 / producers.bytes() >= 200_000, "{} bytes each", producers.bytes());
+        assert!(
+            producers.shares.limit() / 2 / producers.bytes() >= 200_000,
+            "{} bytes each",
+            producers.bytes()
+        );
     }
 
     #[test]

@@ -284,6 +284,10 @@ impl Engine {
             });
         }
         self.schedule_pruning(id);
+        if messages.is_empty() {
+            // Ids may have been pruned, and no change will report the queue.
+            self.recount(id);
+        }
         let delayed_states = delayed_states(&messages, &sub_queues, &delays, now);
         if !messages.is_empty() {
             effects.changes.push(Change::Stored {
@@ -445,6 +449,7 @@ impl Engine {
         if queue_state.deduplication.len() == 1 {
             self.schedule_pruning(queue);
         }
+        self.recount(queue);
     }
 
     pub(super) fn prune(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
@@ -459,6 +464,7 @@ impl Engine {
             self.deduplication_id_count -= count;
             effects.queues_with_pruned_ids.push(id);
             budget -= count;
+            self.recount(id);
             self.schedule_pruning(id);
         }
         Outcome::Pruned

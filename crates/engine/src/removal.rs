@@ -107,6 +107,7 @@ impl Engine {
         end(queue);
         queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
+        self.recount(id);
         effects.queues_with_ended_delays.push(id);
     }
 
@@ -172,6 +173,7 @@ impl Engine {
         queue.update_delay_timer(&mut self.timers);
         self.tracked_count -= tombstones;
         self.dirty_queues.insert(id);
+        self.recount(id);
         Outcome::Purged { messages }
     }
 

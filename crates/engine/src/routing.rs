@@ -110,6 +110,11 @@ impl PatternNode {
 }
 
 impl RoutingTrie {
+    /// The number of nodes in use, without the root.
+    pub(super) fn node_count(&self) -> usize {
+        self.nodes.len() - self.free_indexes.len() - 1
+    }
+
     pub(super) fn insert(&mut self, pattern: &RoutingPattern, attributes: &Attributes, binding_id: u64) {
         let mut index = ROOT;
         for word in pattern.words() {
@@ -143,6 +148,8 @@ impl RoutingTrie {
             && self.nodes[index].is_empty()
         {
             self.nodes[parent].set_child(word, None);
+            // Emptied maps keep their roots.
+            self.nodes[index] = PatternNode::default();
             self.free_indexes.push(index);
             index = parent;
         }

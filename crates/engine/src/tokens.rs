@@ -12,14 +12,26 @@ use super::outcome::Outcome;
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
     rows: TokenRows,
+    memory_bytes: u64,
     /// The ids of the tokens that changed since the last [`Self::take_dirty`].
     dirty: BTreeSet<String>,
 }
 
+/// The memory of a token with a row of `length` bytes. The server also keeps the row parsed and indexed.
+fn token_bytes(length: usize) -> u64 {
+    512 + 3 * length as u64
+}
+
 impl Tokens {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
     pub(super) fn change(&mut self, changes: Vec<TokenChange>) -> Outcome {
         for change in changes {
             self.dirty.insert(change.id.clone());
+            self.memory_bytes += change.row.as_ref().map_or(0, |row| token_bytes(row.len()));
+            self.memory_bytes -= self.rows.get(&change.id).map_or(0, |row| token_bytes(row.len()));
             self.rows.apply(change);
         }
         Outcome::TokensChanged
@@ -44,6 +56,7 @@ impl Engine {
     /// Restores the tokens from a checkpoint.
     #[must_use]
     pub fn with_tokens(mut self, rows: TokenRows) -> Self {
+        self.tokens.memory_bytes = rows.iter().map(|(_, row)| token_bytes(row.len())).sum();
         self.tokens.rows = rows;
         self
     }

@@ -16,6 +16,8 @@ use bbq_types::{
 };
 
 use super::Engine;
+use super::boxed_map::BoxedMap;
+use super::memory::{PATTERN_NODE_BYTES, binding_bytes, topic_bytes};
 use super::outcome::{Outcome, TopicOutcome};
 use super::routing::{MatchedNodes, RoutingTrie};
 
@@ -51,6 +53,8 @@ pub struct Topic {
     /// The hash and id of each binding, for finding duplicates.
     hashes: BTreeSet<(u64, u64)>,
     bytes: usize,
+    /// The memory of the topic and its bindings, without the routing trie.
+    memory_bytes: u64,
     routing: RoutingTrie,
 }
 
@@ -62,14 +66,29 @@ pub(super) struct Topics {
     bindings_by_queue: BTreeMap<QueueId, BTreeSet<BindingKey>>,
     /// The total number of bindings.
     binding_count: usize,
+    /// The sum of [`Topic::memory_bytes`].
+    memory_bytes: u64,
     dirty_topics: BTreeSet<TopicName>,
     dirty_bindings: BTreeSet<BindingKey>,
 }
 
 impl Topic {
-    fn new(created_at: Timestamp) -> Self {
+    fn new(name: &TopicName, created_at: Timestamp) -> Self {
         let (bindings, hashes) = (BTreeMap::new(), BTreeSet::new());
-        Self { created_at, bindings, hashes, bytes: 0, routing: RoutingTrie::default() }
+        Self {
+            created_at,
+            bindings,
+            hashes,
+            bytes: 0,
+            memory_bytes: topic_bytes(name),
+            routing: RoutingTrie::default(),
+        }
+    }
+
+    /// The memory that the topic takes with its bindings, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes + self.routing.node_count() as u64 * PATTERN_NODE_BYTES
     }
 
     #[must_use]
@@ -104,6 +123,7 @@ impl Topic {
         self.routing.insert(&binding.pattern, &binding.attributes, binding_id);
         self.hashes.insert((hash_of(&binding), binding_id));
         self.bytes += binding.bytes();
+        self.memory_bytes += binding_bytes(&binding);
         self.bindings.insert(binding_id, binding);
     }
 
@@ -112,6 +132,7 @@ impl Topic {
             self.routing.remove(&binding.pattern, &binding.attributes, binding_id);
             self.hashes.remove(&(hash_of(&binding), binding_id));
             self.bytes -= binding.bytes();
+            self.memory_bytes -= binding_bytes(&binding);
         }
     }
 
@@ -186,6 +207,10 @@ impl Hash for Topic {
 }
 
 impl Topics {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
     /// The number of topics plus the number of bindings.
     pub(super) fn len(&self) -> usize {
         self.by_name.len() + self.binding_count
@@ -200,7 +225,9 @@ impl Topics {
     fn insert(&mut self, (topic, binding_id): BindingKey, binding: Binding) {
         let Some(target) = self.by_name.get_mut(&topic) else { return };
         let queue = binding.queue;
+        self.memory_bytes -= target.memory_bytes();
         target.insert(binding_id, binding);
+        self.memory_bytes += target.memory_bytes();
         self.binding_count += 1;
         self.bindings_by_queue.entry(queue).or_default().insert((topic, binding_id));
     }
@@ -208,7 +235,9 @@ impl Topics {
     fn remove_binding(&mut self, key: &BindingKey) {
         let Some(topic) = self.by_name.get_mut(&key.0) else { return };
         let Some(queue) = topic.bindings.get(&key.1).map(|binding| binding.queue) else { return };
+        self.memory_bytes -= topic.memory_bytes();
         topic.remove(key.1);
+        self.memory_bytes += topic.memory_bytes();
         self.binding_count -= 1;
         if let Some(keys) = self.bindings_by_queue.get_mut(&queue) {
             keys.remove(key);
@@ -224,8 +253,14 @@ impl Topics {
             return TopicOutcome::Unchanged;
         }
         self.dirty_topics.insert(name.clone());
-        self.by_name.insert(name, Topic::new(now));
+        self.insert_topic(name, now);
         TopicOutcome::Done
+    }
+
+    fn insert_topic(&mut self, name: TopicName, created_at: Timestamp) {
+        let topic = Topic::new(&name, created_at);
+        self.memory_bytes += topic.memory_bytes();
+        self.by_name.insert(name, topic);
     }
 
     fn delete(&mut self, name: TopicName) -> TopicOutcome {
@@ -233,7 +268,7 @@ impl Topics {
         for binding_id in topic.bindings.keys().copied().collect::<Vec<_>>() {
             self.remove_binding(&(name.clone(), binding_id));
         }
-        self.by_name.remove(&name);
+        self.memory_bytes -= self.by_name.remove(&name).map_or(0, |topic| topic.memory_bytes());
         self.dirty_topics.insert(name);
         TopicOutcome::Done
     }
@@ -271,7 +306,9 @@ impl Topics {
         }
     }
 
-    pub(super) fn verify(&self, queues: &BTreeMap<QueueId, super::Queue>) {
+    pub(super) fn verify(&self, queues: &BoxedMap<QueueId, super::Queue>) {
+        let memory_bytes = self.by_name.values().map(Topic::memory_bytes).sum::<u64>();
+        assert_eq!(self.memory_bytes, memory_bytes, "wrong memory of topics");
         let mut bindings_by_queue: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (name, topic) in &self.by_name {
             let bindings = topic.bindings.iter();
@@ -313,7 +350,7 @@ impl Engine {
         topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
         bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
     ) -> Self {
-        self.topics.by_name = topics.into_iter().map(|(name, at)| (name, Topic::new(at))).collect();
+        topics.into_iter().for_each(|(name, at)| self.topics.insert_topic(name, at));
         bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
         self
     }

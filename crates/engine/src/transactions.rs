@@ -14,7 +14,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bbq_types::{
-    DirtyRecords, FairShare, TRANSACTIONS_BYTES_MAX, Timestamp, Transaction, TransactionId, TransactionName,
+    DirtyRecords, FairShare, RETAINED_BYTES_MAX, Timestamp, Transaction, TransactionId, TransactionName,
 };
 
 use super::Engine;
@@ -39,7 +39,7 @@ pub(super) struct Transactions {
 
 impl Default for Transactions {
     fn default() -> Self {
-        Self::new(TRANSACTIONS_BYTES_MAX)
+        Self::new(RETAINED_BYTES_MAX / 3)
     }
 }
 
@@ -53,6 +53,16 @@ impl Transactions {
             shares: FairShare::new(bytes),
             dirty: BTreeSet::new(),
         }
+    }
+
+    /// Changes the memory budget. An owner that is now above its share evicts with its next transactions.
+    pub(super) fn set_limit(&mut self, bytes: u64) {
+        self.shares.set_limit(bytes);
+    }
+
+    /// The memory charged for all transactions.
+    pub(super) fn bytes(&self) -> u64 {
+        self.shares.held()
     }
 
     /// Returns why the transaction must not be applied, or `None` if its name is new.
@@ -172,11 +182,6 @@ impl Transactions {
         }
         let bytes = by_number.values().map(Transaction::bytes).sum::<u64>();
         assert_eq!(shares.held(), bytes, "wrong memory accounting");
-        let latest_sizes = numbers_by_owner
-            .values()
-            .filter_map(|numbers| by_number.get(numbers.last()?))
-            .map(Transaction::bytes);
-        assert!(bytes <= shares.limit() + latest_sizes.sum::<u64>(), "the memory budget is exceeded");
     }
 }
 
@@ -260,6 +265,7 @@ mod tests {
         for other in ["a", "b", "c"] {
             (0..1000).for_each(|id| transactions.record(transaction(other, id), Timestamp(1)));
             transactions.verify();
+            assert!(transactions.bytes() <= 100_000, "the memory budget is exceeded");
         }
         let is_retained =
             |owner, id| transactions.prior_result(&transaction(owner, id).id, Timestamp(1)).is_some();
@@ -275,7 +281,7 @@ mod tests {
         let bytes_each =
             Transaction::new(id, at, &fanouts, &[Published { first: Sequence(1), duplicates: Vec::new() }])
                 .bytes();
-        assert!(TRANSACTIONS_BYTES_MAX / 2 / bytes_each >= 50_000, "{bytes_each} bytes each");
+        assert!(Transactions::default().shares.limit() / 2 / bytes_each >= 50_000, "{bytes_each} bytes each");
     }
 
     #[test]

@@ -72,6 +72,9 @@ pub struct EngineRecord {
     /// The end of the grace period in which consumers can resume their sessions after a restart or leader
     /// change. Until then, session leases from before the restart or leader change do not expire.
     pub sessions_until: Timestamp,
+    /// The memory for retained results that a leader has set. `None` means
+    /// [`RETAINED_BYTES_MAX`](crate::RETAINED_BYTES_MAX).
+    pub retained_bytes_max: Option<u64>,
 }
 
 /// The records that changed since the last checkpoint began. `None` marks a removal.

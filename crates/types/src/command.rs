@@ -233,6 +233,12 @@ pub enum Command {
     Topic(TopicCommand),
     /// Writes and deletes access tokens atomically.
     ChangeTokens(Vec<TokenChange>),
+    /// Sets the memory for the retained results of producers and transactions. Which results are evicted must
+    /// be the same on every node, so the leader's budget travels in the log.
+    LimitRetainedResults {
+        /// Less than `u64::MAX`.
+        bytes: u64,
+    },
     /// Records that the wall clock was adjusted.
     SetClock {
         offset: ClockOffset,

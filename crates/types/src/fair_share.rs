@@ -47,6 +47,11 @@ impl<K: Eq + Hash> FairShare<K> {
         self.limit
     }
 
+    /// Changes the limit. What the owners hold stays, even if it is more.
+    pub fn set_limit(&mut self, limit: u64) {
+        self.limit = limit;
+    }
+
     /// How much all owners hold together.
     #[must_use]
     pub fn held(&self) -> u64 {

@@ -42,9 +42,9 @@ pub use memory::{MemoryBudget, cap};
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};
 pub use publication::{
-    CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, PRODUCERS_BYTES_MAX, Producer,
-    ProducerId, ProducerName, ProducerRequest, Publication, TRANSACTION_ENTRIES_MAX, TRANSACTION_RETENTION,
-    TRANSACTIONS_BYTES_MAX, Transaction, TransactionId, TransactionName, UNCONFIRMED_REQUESTS_MAX,
+    CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,
+    ProducerRequest, Publication, RETAINED_BYTES_MAX, TRANSACTION_ENTRIES_MAX, TRANSACTION_RETENTION,
+    Transaction, TransactionId, TransactionName, UNCONFIRMED_REQUESTS_MAX,
 };
 pub use queue::{
     DeadLetterLog, DelayedRun, Priority, QueueOrigin, QueueRecord, SubQueue, SubQueueId, SubQueueRecord,

@@ -93,9 +93,9 @@ pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
 /// The maximum number of unconfirmed requests per producer. A request is unconfirmed until the producer
 /// reports that it will not retry it.
 pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;
-/// The memory budget for all producers and their requests, shared fairly between callers. A single caller can
-/// use half of it, which is enough for 200,000 producers with one request each.
-pub const PRODUCERS_BYTES_MAX: u64 = 128 << 20;
+/// The most memory for retained results; see [`Command::LimitRetainedResults`](crate::Command). A single
+/// caller's share of it is enough for 200,000 producers with one request each, and for 70,000 transactions.
+pub const RETAINED_BYTES_MAX: u64 = 192 << 20;
 /// The memory charged for a producer's index entries, excluding its requests.
 pub const PRODUCER_BYTES: u64 = 180;
 /// The memory charged for a retained request, excluding its result.
@@ -163,11 +163,8 @@ impl From<u128> for ProducerId {
 }
 
 /// How long a transaction with an id is retained. It is evicted earlier if the caller exceeds its fair share
-/// of [`TRANSACTIONS_BYTES_MAX`].
+/// of the memory for retained results.
 pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
-/// The memory budget for all retained transactions, shared fairly between callers. A single caller can use
-/// half of it, which is enough for about 70,000 transactions.
-pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of fan-outs and duplicates in a retained transaction, so that it fits in one row of
 /// the store.
 pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;

@@ -74,9 +74,9 @@ impl DeduplicationIds {
             count += 1;
         }
         // Release memory after a burst.
-        if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 4 {
-            self.entries.shrink_to(self.entries.len() * 2);
-            self.sequence_by_id.shrink_to(self.entries.len() * 2);
+        if count > 0 && self.entries.len() <= self.entries.capacity() / 3 {
+            self.entries.shrink_to(self.entries.len() * 3 / 2);
+            self.sequence_by_id.shrink_to(self.entries.len() * 3 / 2);
         }
         count
     }

@@ -26,6 +26,8 @@ pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use ordering::Eligibility;
 use ordering::OrderingKeys;
 
+use super::boxed_map::BoxedMap;
+use super::memory::Footprint;
 use super::outcome::Effects;
 
 /// The sort key of the indexes: `(priority, rank, sequence)`. The rank is 0 except for ready messages, where
@@ -53,7 +55,7 @@ pub enum ReadyClass {
 #[derive(Debug)]
 pub struct Queue {
     record: QueueRecord,
-    tracked: BTreeMap<Sequence, DeliveryState>,
+    tracked: BoxedMap<Sequence, DeliveryState>,
     /// The tracked messages that are ready. In a `BY_KEY` queue, only the first message of each key.
     pub(super) requeued: BTreeSet<DeliveryOrder>,
     delayed: BTreeSet<DeliveryOrder>,
@@ -63,6 +65,10 @@ pub struct Queue {
     /// The tracked messages that count towards the queue's age. See [`Self::oldest_waiting`].
     waiting: BTreeSet<(WaitingClass, Sequence)>,
     tracked_bytes: u64,
+    /// The memory of the messages in `tracked`.
+    pub(super) tracked_footprint: Footprint,
+    /// This queue's part of the engine's total footprint.
+    pub(super) counted_footprint: Footprint,
     /// The number of messages in the record's `delayed_runs`.
     held_back_count: u64,
     /// The time under which the queue's `delay` is listed in the engine's timers.
@@ -123,12 +129,14 @@ impl Queue {
             delay_timer: None,
             waiting: BTreeSet::new(),
             record,
-            tracked: BTreeMap::new(),
+            tracked: BoxedMap::default(),
             requeued: BTreeSet::new(),
             delayed: BTreeSet::new(),
             dead: BTreeSet::new(),
             leased: BTreeSet::new(),
             tracked_bytes: 0,
+            tracked_footprint: Footprint::default(),
+            counted_footprint: Footprint::default(),
             scheduled_count: 0,
             deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
@@ -475,10 +483,12 @@ impl Queue {
         let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
         let (key, class) = (state.key, WaitingClass::of(&state));
         self.tracked_bytes += u64::from(state.size);
+        self.tracked_footprint = self.tracked_footprint.plus(Footprint::of_message(&state));
         self.scheduled_count += usize::from(state.sub_queue.is_delayed());
         let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
+            self.tracked_footprint = self.tracked_footprint.minus(Footprint::of_message(old));
             self.scheduled_count -= usize::from(old.sub_queue.is_delayed());
             if let Some(class) = WaitingClass::of(old) {
                 self.waiting.remove(&(class, sequence));
@@ -515,9 +525,18 @@ impl Queue {
             self.waiting.remove(&(class, sequence));
         }
         self.tracked_bytes -= u64::from(state.size);
+        self.tracked_footprint = self.tracked_footprint.minus(Footprint::of_message(&state));
         self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         if let Some(key) = state.key {
             self.update_key_group(key, sequence, Some(set), None);
+        }
+        if self.tracked.is_empty() {
+            // An emptied B-tree keeps its root, which adds up over many idle queues.
+            self.tracked = BoxedMap::default();
+            self.waiting = BTreeSet::new();
+            for index in [&mut self.requeued, &mut self.delayed, &mut self.dead, &mut self.leased] {
+                *index = BTreeSet::new();
+            }
         }
         Some(state)
     }
@@ -784,7 +803,7 @@ impl Queue {
         self.deduplication.verify(self.record.deduplication_start, next);
         let bytes = self.tracked.values().map(|state| u64::from(state.size)).sum::<u64>();
         assert_eq!(self.tracked_bytes, bytes, "wrong size total of tracked messages");
-        for (&sequence, state) in &self.tracked {
+        for (&sequence, state) in self.tracked.iter() {
             assert!(
                 sequence.0 >= 1 && !self.is_untracked(state.sub_queue, sequence),
                 "{sequence} is tracked and untracked"

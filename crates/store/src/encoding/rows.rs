@@ -101,10 +101,10 @@ pub(crate) const CONFIG_INDEX_KEY: &[u8] = b"config";
 ///
 /// ```text
 /// | version u8 = 1 | term u64 | index u64 | next queue u32 | epoch u32 | now u64 | clock offset i64 |
-/// | end of the session grace period u64 |
+/// | end of the session grace period u64 | memory for retained results u64, or all ones if not set |
 /// ```
 pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
-    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until } = engine;
+    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max } = engine;
     let mut out = vec![STATE_VERSION];
     out.extend_from_slice(&applied.term.to_be_bytes());
     out.extend_from_slice(&applied.index.to_be_bytes());
@@ -113,6 +113,7 @@ pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
     out.extend_from_slice(&now.0.to_be_bytes());
     out.extend_from_slice(&clock_offset.0.to_be_bytes());
     out.extend_from_slice(&sessions_until.0.to_be_bytes());
+    out.extend_from_slice(&retained_bytes_max.unwrap_or(u64::MAX).to_be_bytes());
     out
 }
 
@@ -124,7 +125,8 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
     let now = Timestamp(input.u64()?);
     let clock_offset = ClockOffset(input.u64()?.cast_signed());
     let sessions_until = Timestamp(input.u64()?);
-    let engine = EngineRecord { next_queue, epoch, now, clock_offset, sessions_until };
+    let retained_bytes_max = Some(input.u64()?).filter(|&bytes| bytes < u64::MAX);
+    let engine = EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max };
     input.finish()?;
     Ok((applied, engine))
 }
@@ -292,12 +294,14 @@ mod tests {
             now: Timestamp(6),
             clock_offset: ClockOffset(-2),
             sessions_until: Timestamp(7),
+            retained_bytes_max: Some(8),
         };
         let bytes = encode_state(applied, engine);
         let golden = [1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3];
         assert_eq!(bytes[..17], golden);
         assert_eq!(bytes[17..33], [0, 0, 0, 4, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6]);
-        assert_eq!(bytes[33..], [255, 255, 255, 255, 255, 255, 255, 254, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(bytes[33..49], [255, 255, 255, 255, 255, 255, 255, 254, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(bytes[49..], [0, 0, 0, 0, 0, 0, 0, 8]);
         assert_eq!(decode_state(&bytes), Ok((applied, engine)));
         (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
     }

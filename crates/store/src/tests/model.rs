@@ -128,6 +128,7 @@ impl Model {
             | Command::Promote { .. }
             | Command::Expire { .. }
             | Command::Prune { .. }
+            | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
             | Command::ChangeTokens(_)
             | Command::Topic(_) => {}

@@ -235,6 +235,10 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_tag(14, None);
             put_varint(out, u64::from(*limit));
         }
+        Command::LimitRetainedResults { bytes } => {
+            put_tag(40, None);
+            put_varint(out, *bytes);
+        }
         Command::SetClock { offset } => {
             put_tag(15, None);
             out.extend_from_slice(&offset.0.to_be_bytes());
@@ -310,6 +314,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
         12 => Command::ReleaseOldStreams { limit: input.varint_u32()?, sessions: read_flag(input)? },
         13 => Command::FireTimers { limit: input.varint_u32()? },
         14 => Command::Prune { limit: input.varint_u32()? },
+        40 => Command::LimitRetainedResults { bytes: input.varint()? },
         15 => Command::SetClock { offset: ClockOffset(input.u64()?.cast_signed()) },
         16 => Command::DeleteMessages {
             queue: read_queue_id(input)?,

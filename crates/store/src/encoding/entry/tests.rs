@@ -161,6 +161,14 @@ fn encode(now: u64, commands: &[Command]) -> Bytes {
 }
 
 #[test]
+fn the_limit_on_retained_results_matches_golden_bytes_and_round_trips() {
+    let commands = vec![Command::LimitRetainedResults { bytes: 300 }];
+    let bytes = encode(1, &commands);
+    assert_eq!(bytes[9..], [40, 0xac, 2]);
+    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
+}
+
+#[test]
 fn commands_match_golden_bytes_and_round_trip() {
     let bytes = encode(0x0102, &commands());
     let golden: [&[u8]; 39] = [
