@@ -51,7 +51,7 @@ use crate::raft::replica::RecoveryError;
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
 /// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
 /// raised version.
-pub const FEATURE_VERSION: u32 = 5;
+pub const FEATURE_VERSION: u32 = 6;
 
 /// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]

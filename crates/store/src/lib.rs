@@ -57,7 +57,7 @@ pub use store::{
 };
 
 /// The only data directory format that this build reads and writes.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | version u32 = 4 | created at u64 (ms) | term u64 | index u64 |
+//! header  | magic "BBQBACK\0" | version u32 = 5 | created at u64 (ms) | term u64 | index u64 |
 //!         | cluster id u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
@@ -24,7 +24,7 @@ use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
 /// The only file version that this build reads and writes. The file holds rows as they are stored, so it must
 /// rise whenever their encoding changes.
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = 5;
 pub(super) const HEADER_BYTES: usize = 48;
 /// The size of a block without its payload.
 pub(super) const BLOCK_HEADER_BYTES: usize = 13;
@@ -340,7 +340,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x04".to_vec(),
+            b"BBQBACK\0\0\0\0\x05".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -360,7 +360,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "02414136";
+    const GOLDEN_CRC: &str = "d8bced26";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {
