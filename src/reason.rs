@@ -130,6 +130,8 @@ reasons! {
         "The caller has used its share of connections." => "Retry with fewer connections.";
     TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
         "The caller has used its share of request bytes in flight." => "Retry after the delay.";
+    MemoryLow = "MEMORY_LOW", ResourceExhausted, Some(500), ["used_bytes", "limit"],
+        "The server uses nearly all of its memory. Consuming still works." => "Retry after the delay.";
     TooManyReads = "TOO_MANY_READS", ResourceExhausted, Some(500), ["caller"],
         "The caller has too many concurrent calls that read topics or messages." => "Retry after the delay.";
     PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],

@@ -119,7 +119,7 @@ impl Default for BrokerSettings {
 impl BrokerSettings {
     /// Lowers the limits on memory to fit `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        cap(&mut self.inbox_bytes, budget.requests());
+        cap(&mut self.inbox_bytes, budget.requests() / 2);
 
         cap(&mut self.routed_bytes, budget.memtable());
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);

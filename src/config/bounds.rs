@@ -26,7 +26,7 @@ const BOUNDS: &[Bound] = &[
     ("limits.request_bytes", 64 * KIB, 256 * MIB),
     ("limits.upload_idle_ms", 100, HOUR_MS),
     ("limits.handshake_timeout_ms", 100, HOUR_MS),
-    ("limits.batch_items", 1, MILLION),
+    ("limits.batch_items", 1, 100_000),
     ("limits.stream_heartbeat_ms", 0, HOUR_MS),
     ("limits.connection_age_ms", 0, 24 * HOUR_MS),
     ("limits.in_flight_messages", 1, MILLION),
@@ -124,7 +124,7 @@ mod tests {
         let invalid = check(&config).unwrap_err();
         assert_eq!(
             (invalid.key, invalid.reason.as_str()),
-            ("limits.batch_items", "is 0, it must be 1 to 1000000")
+            ("limits.batch_items", "is 0, it must be 1 to 100000")
         );
     }
 }

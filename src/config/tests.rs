@@ -100,7 +100,7 @@ fn an_invalid_value_is_reported_with_its_source() {
     for (error, parts) in [
         (
             rejected("[limits]\nbatch_items = 0", &[], &[]),
-            vec!["bbq.toml: limits.batch_items is 0", "1 to 1000000"],
+            vec!["bbq.toml: limits.batch_items is 0", "1 to 100000"],
         ),
         (
             rejected("", &[("BBQ_LIMITS__BATCH_ITEMS", "0")], &[]),

@@ -7,13 +7,16 @@
 //! - `semaphore` applies the rule to requests and bytes in flight.
 //! - `slots` applies the rule to connections and unauthenticated calls, which can be evicted.
 //! - `usage` counts what each caller keeps in the broker's memory.
+//! - `pressure` compares the memory that the process really uses with its budget.
 //! - `quotas` enforces the fixed limits that an operator sets for a namespace.
 
+mod pressure;
 mod quotas;
 mod semaphore;
 mod slots;
 mod usage;
 
+pub use pressure::{MemoryLow, MemoryPressure};
 pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};

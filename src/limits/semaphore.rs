@@ -84,6 +84,19 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
         })
     }
 
+    /// Acquires `amount` if [`Self::acquire`] would not have to wait for it.
+    pub(crate) fn try_acquire_in_turn(&self, owner: &K, amount: u64) -> Option<Permit<K>> {
+        let mut state = self.lock();
+        (state.waiters_index(owner).is_none() && state.try_charge(owner, amount))
+            .then(|| self.new_permit(owner.clone(), amount))
+    }
+
+    /// What `owner` holds, and the limit.
+    pub(crate) fn usage(&self, owner: &K) -> ShareExhausted {
+        let shares = &self.lock().shares;
+        ShareExhausted { held: shares.held_by(owner), limit: shares.limit() }
+    }
+
     /// Waits until `owner` may have `amount`, which is clamped to the limit. Cancel safe.
     pub(crate) async fn acquire(&self, owner: &K, amount: u64) -> Result<Permit<K>, Closed> {
         let receiver = {
@@ -92,7 +105,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
                 return Err(Closed);
             }
             let amount = amount.min(state.shares.limit());
-            let index = state.waiters.iter().position(|(other, _)| other == owner);
+            let index = state.waiters_index(owner);
             if index.is_none() && state.try_charge(owner, amount) {
                 return Ok(self.new_permit(owner.clone(), amount));
             }
@@ -124,6 +137,18 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
 }
 
 impl<K: Eq + Hash + Clone> State<K> {
+    /// The index of `owner`'s queue of waiters. A queue that has only cancelled waiters is removed.
+    fn waiters_index(&mut self, owner: &K) -> Option<usize> {
+        let index = self.waiters.iter().position(|(other, _)| other == owner)?;
+        let queue = &mut self.waiters[index].1;
+        while queue.pop_front_if(|waiter| waiter.sender.is_closed()).is_some() {}
+        if queue.is_empty() {
+            self.waiters.remove(index);
+            return None;
+        }
+        Some(index)
+    }
+
     /// Charges `amount` to `owner` if it fits. An owner that holds nothing may take all that is free. Without
     /// that exception, a request for more than half the limit would wait forever.
     fn try_charge(&mut self, owner: &K, amount: u64) -> bool {

@@ -15,7 +15,7 @@ use pin_project_lite::pin_project;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::limits::ShareExhausted;
+use crate::limits::{MemoryLow, ShareExhausted};
 use crate::reason::Reason;
 
 /// The reason a call is rejected.
@@ -40,6 +40,8 @@ pub enum Rejection {
     },
     /// An unauthenticated call was evicted to admit a newer one.
     Evicted { owner: Owner },
+    /// The process uses nearly all of its memory budget.
+    MemoryLow(MemoryLow),
     /// No request data arrived for `idle`.
     UploadStalled { idle: Duration },
     /// The token does not have the required permission on any queue.
@@ -115,8 +117,8 @@ impl SharedLimit {
     pub const UPLOADS: Self = Self {
         reason: Reason::TooManyUploads,
         resource: "request bytes in flight",
-        setting: "limits.upload_bytes",
-        advice: "send fewer or smaller requests at a time, or raise the limit",
+        setting: "memory",
+        advice: "send fewer or smaller requests at a time, or give the server more memory",
     };
     /// Calls that are waiting for JWT verification.
     pub const NEW_JWTS: Self = Self {
@@ -137,6 +139,7 @@ impl Rejection {
             Self::DeadlineExceeded { .. } => Reason::DeadlineExceeded,
             Self::ShareExceeded { limit, .. } => limit.reason,
             Self::Evicted { .. } | Self::OverQuota { .. } => Reason::TooManyCalls,
+            Self::MemoryLow(_) => Reason::MemoryLow,
             Self::UploadStalled { .. } => Reason::UploadStalled,
             Self::NoPermission { .. } => Reason::PermissionMissing,
             Self::NoToken | Self::UnknownCertificate(_) => Reason::NoToken,
@@ -166,6 +169,12 @@ impl Rejection {
             Self::Evicted { owner } => format!(
                 "too many calls without a token from {owner}, so the oldest was evicted \
                  (limits.unauthenticated_calls); close unused calls, or raise the limit"
+            ),
+            Self::MemoryLow(MemoryLow { used, budget }) => format!(
+                "the server refuses publishes, because it uses {} of {} MiB of memory; consumers go on, so \
+                 retry later, or raise `memory`",
+                used >> 20,
+                budget >> 20
             ),
             Self::UploadStalled { idle } => {
                 format!("no request data arrived for {idle:?} (limits.upload_idle_ms); send it again")
@@ -220,6 +229,7 @@ impl Rejection {
                 .with("caller", owner)
                 .with("held", usage.held)
                 .with("limit", usage.limit),
+            Self::MemoryLow(low) => error.with("used_bytes", low.used).with("limit", low.budget),
             Self::OverQuota { limit, .. } => error.with("key", "quotas.tokens").with("limit", limit),
             Self::NoPermission { any_of, .. } => {
                 error.with("permission", any_of.first().map_or("", |permission| permission.as_str()))

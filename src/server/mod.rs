@@ -9,6 +9,7 @@ mod check;
 mod connections;
 mod first_start;
 mod jwks;
+mod memory;
 mod methods;
 mod permissions;
 mod ports;
@@ -45,6 +46,7 @@ use crate::config::{Config, PlaintextAddress};
 use crate::middleware::auth::Authenticator;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::tokens::TokenTable;
+use crate::middleware::upload::{MemoryPressure, UploadLayer};
 use crate::service::{self, ClusterServer, Services};
 use crate::telemetry;
 use crate::telemetry::operations::{
@@ -89,6 +91,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let _log_guard = telemetry::logs::install(&config.log)?;
     let metrics = telemetry::metrics::install()?;
+    memory::report_budget(&config);
     let mut signals = Signals::listen()?;
     let readiness = Readiness::new();
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
@@ -104,6 +107,8 @@ pub async fn run(
     let grpc_address = sockets.address()?;
     let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
     let mut tasks = JoinSet::new();
+    let pressure = MemoryPressure::new(config.budget);
+    tasks.spawn(memory::monitor(pressure.clone()));
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
     let exported_metrics = Arc::clone(&queue_metrics);
     let per_queue = Arc::new(move || {
@@ -162,6 +167,7 @@ pub async fn run(
             Arc::clone(&health),
             Arc::clone(&authenticator),
             observers,
+            stack::upload_layer(&config, pressure),
         ),
         on_addresses: {
             let config = config.clone();
@@ -287,6 +293,7 @@ fn stack_builder(
     health: Arc<Mutex<Option<HealthReporter>>>,
     authenticator: Arc<Authenticator>,
     observers: Vec<CallObserver>,
+    uploads: UploadLayer,
 ) -> BuildStack {
     Box::new(move |handle, cluster| {
         *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
@@ -303,6 +310,7 @@ fn stack_builder(
             health_service,
             Arc::clone(&authenticator),
             observers.clone(),
+            uploads.clone(),
         )
     })
 }

@@ -59,6 +59,7 @@ pub(super) fn build(
     health: HealthServer<impl Health>,
     authenticator: Arc<Authenticator>,
     observers: Vec<CallObserver>,
+    uploads: upload::UploadLayer,
 ) -> anyhow::Result<Stack> {
     let limits = &config.limits;
     let request_bytes = limits.request_bytes;
@@ -83,12 +84,23 @@ pub(super) fn build(
             shed::layer(limits.calls, CALLS_GUARANTEED)
                 .with_admin_reserve(ADMIN_SERVICE_PREFIX, limits.admin_calls),
         )
-        .layer(upload::layer(limits.upload_bytes, Duration::from_millis(limits.upload_idle_ms)))
+        .layer(uploads)
         .map_response(attach_guards)
         .map_request(attach_caller)
         .map_response(move |response| translate_oversize(response, request_bytes))
         .service(build_routes(services, cluster, health)?);
     Ok(BoxCloneSyncService::new(stack.map_err(|never: Infallible| never)))
+}
+
+/// Returns the layer that limits the requests in memory. It outlives the stacks, because the requests to a
+/// former leader's stack may still be in flight.
+pub(super) fn upload_layer(config: &Config, pressure: upload::MemoryPressure) -> upload::UploadLayer {
+    let limits = upload::UploadLimits {
+        total_bytes: config.limits.upload_bytes,
+        request_bytes: config.limits.request_bytes,
+        idle: Duration::from_millis(config.limits.upload_idle_ms),
+    };
+    upload::layer(limits, pressure)
 }
 
 /// Returns the enabled call observers: tracing and the audit log.

@@ -100,6 +100,8 @@ impl Services {
         let is_topic = matches!(target, Target::Topic(..));
         let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
         let part = parse_messages(target, &request, &self.limits, hasher.as_mut())?;
+        // The messages were copied. Free the request's buffer before the wait for the broker.
+        drop(request);
         let count = part.messages.len();
         let id = producer_request.zip(hasher).map(|(producer_request, hasher)| {
             IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..producer_request })

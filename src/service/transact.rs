@@ -49,9 +49,10 @@ impl Services {
                 request_hash: split_hash(hasher.digest128()),
             })
         });
+        // The messages were copied. Consuming `publishes` frees the request's buffer before the wait.
+        let counts: SmallList<_> = publishes.into_iter().map(|publish| publish.messages.len()).collect();
         let results = self.broker.submit(Submission { id, acks: validated_acks, parts }).await;
         let results = results.map_err(|error| transact_error(caller, error, &acks))?;
-        let counts = publishes.iter().map(|publish| publish.messages.len());
         let publishes = results.into_iter().zip(counts);
         let publishes =
             publishes.map(|(result, count)| queue_service::publish_response(caller, result, count)).collect();

@@ -369,9 +369,9 @@ pub(super) fn retry_delay(
     Ok(delay)
 }
 
-/// The maximum number of fields in a batch request: the highest allowed `limits.batch_items` (1,000,000),
+/// The maximum number of fields in a batch request: the highest allowed `limits.batch_items` (100,000),
 /// plus 1,000 for the request's other fields.
-const FIELDS_MAX: usize = 1_001_000;
+const FIELDS_MAX: usize = 101_000;
 /// The maximum number of fields in any other request, including nested fields.
 const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
 

@@ -10,6 +10,5 @@ mod h3_calls;
 mod h3_cancel;
 mod h3_hostile;
 mod h3_uploads;
-mod settings;
 mod tls;
 mod tonic;

@@ -1,0 +1,73 @@
+//! Reports the memory budget at startup, and keeps measuring how much of it the process uses.
+
+use std::fs;
+use std::time::Duration;
+
+use tokio::time::MissedTickBehavior;
+
+use crate::config::{AvailableMemory, Config, Memory};
+use crate::middleware::upload::MemoryPressure;
+
+/// How often the memory in use is measured.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum number of samples between two warnings: one minute.
+const SAMPLES_PER_WARNING: u32 = 600;
+
+/// Logs the budget and where it comes from. Warns if the system allows less.
+pub(super) fn report_budget(config: &Config) {
+    let available = AvailableMemory::detect();
+    let (budget_mib, limit_mib) = (config.budget.total() >> 20, available.limit() >> 20);
+    let source = match (config.memory, available.cgroup) {
+        (Memory::Fixed(_), _) => "the setting `memory`",
+        (Memory::Auto, Some(_)) => "the cgroup's limit",
+        (Memory::Auto, None) => "half of the machine's memory",
+    };
+    tracing::info!("the memory budget is {budget_mib} MiB, from {source}");
+    if budget_mib > limit_mib {
+        tracing::warn!(
+            "the memory budget is {budget_mib} MiB, but the system allows only {limit_mib} MiB and may kill \
+             the server under load; raise the limit, or lower `memory` (128MiB at least)"
+        );
+    }
+    metrics::describe_gauge!("bbq_memory_budget_bytes", "The memory that the server may use");
+    metrics::describe_gauge!("bbq_memory_used_bytes", "The resident heap and stacks of the server");
+    metrics::describe_gauge!("bbq_memory_low", "1 while publishes are refused for lack of memory");
+    #[expect(clippy::cast_precision_loss, reason = "a gauge")]
+    metrics::gauge!("bbq_memory_budget_bytes").set(config.budget.total() as f64);
+}
+
+/// Feeds measurements to `pressure` and to the metrics. Never returns. Cancel safe.
+pub(super) async fn monitor(pressure: MemoryPressure) {
+    let (used_gauge, low_gauge) =
+        (metrics::gauge!("bbq_memory_used_bytes"), metrics::gauge!("bbq_memory_low"));
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut samples_until_warning = 0_u32;
+    loop {
+        ticks.tick().await;
+        // Without `/proc`, only the shares of the budget apply.
+        let used = anonymous_bytes().unwrap_or(0);
+        pressure.record(used);
+        let low = pressure.check().err();
+        #[expect(clippy::cast_precision_loss, reason = "a gauge")]
+        used_gauge.set(used as f64);
+        low_gauge.set(u8::from(low.is_some()));
+        samples_until_warning = samples_until_warning.saturating_sub(1);
+        if let Some(low) = low.filter(|_| samples_until_warning == 0) {
+            samples_until_warning = SAMPLES_PER_WARNING;
+            tracing::warn!(
+                "refusing publishes, because {} of {} MiB of memory are in use; if this lasts, raise `memory`",
+                low.used >> 20,
+                low.budget >> 20
+            );
+        }
+    }
+}
+
+/// The resident memory that no file backs, and that the kernel therefore cannot reclaim.
+fn anonymous_bytes() -> Option<u64> {
+    let pages = fs::read_to_string("/proc/self/statm").ok()?;
+    let mut fields = pages.split(' ').skip(1).map(str::parse::<u64>);
+    let (resident, file_backed) = (fields.next()?.ok()?, fields.next()?.ok()?);
+    Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
+}
