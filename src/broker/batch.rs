@@ -156,7 +156,9 @@ fn is_chunked(command: &Command) -> bool {
 fn work_of(change: &Change) -> usize {
     match change {
         Change::Stored { messages, .. } => 1 + messages.len() / 8,
+        Change::PagedOut { entries, .. } => 1 + entries.len() / 2,
         Change::Tracked { .. }
+        | Change::PageUpdated { .. }
         | Change::Settled { .. }
         | Change::Purged { .. }
         | Change::DeduplicationIdAdded { .. }

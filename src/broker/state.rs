@@ -133,7 +133,7 @@ impl State {
                     self.schedule.schedule_dead_lettering(source);
                 }
             }
-            Change::DeduplicationIdAdded { .. } => {}
+            Change::PagedOut { .. } | Change::PageUpdated { .. } | Change::DeduplicationIdAdded { .. } => {}
         }
     }
 
@@ -147,7 +147,9 @@ impl State {
                 self.schedule.schedule_dead_lettering(*queue);
                 self.on_message_removed_or_dead(*queue);
             }
-            Change::Tracked { queue, .. } => self.schedule.schedule_dispatch(*queue),
+            Change::Tracked { queue, .. } | Change::PageUpdated { queue, .. } => {
+                self.schedule.schedule_dispatch(*queue)
+            }
             Change::Stored { queue, .. } => {
                 // A publish to a topic can reach thousands of queues that have nothing to dispatch.
                 let may_expire = || self.engine().queue(*queue).is_some_and(Queue::may_expire);
@@ -158,7 +160,7 @@ impl State {
             Change::Settled { queue, .. } | Change::Deleted { queue } => {
                 self.on_message_removed_or_dead(*queue);
             }
-            Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
+            Change::Purged { .. } | Change::PagedOut { .. } | Change::DeduplicationIdAdded { .. } => {}
         }
     }
 

@@ -86,7 +86,7 @@ fn oldest_publish_time(queue: &Queue, store: &Store, now: Timestamp) -> Option<T
         let at = first_ready_at(message, delay_of(message, sub_queue, queue.settings().delay), now);
         oldest = oldest.into_iter().chain([at]).min();
     };
-    let tracked = queue.oldest_waiting().map(|(sequence, state)| (state.sub_queue, sequence));
+    let tracked = queue.oldest_waiting().map(|oldest| (oldest.sub_queue, oldest.sequence));
     let blocked =
         queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| (SubQueue::default(), sequence));
     for (sub_queue, sequence) in tracked.chain(blocked) {
@@ -466,7 +466,7 @@ pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
 /// `None` if no message is waiting.
 fn head_fingerprint(queue: &Queue) -> Option<HeadFingerprint> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let tracked = queue.oldest_waiting().map(|(sequence, _)| sequence);
+    let tracked = queue.oldest_waiting().map(|oldest| oldest.sequence);
     let cursors = ready_sub_queues(queue).map(|(_, record)| record.cursor);
     let positions: Vec<_> = tracked.chain(blocked).chain(cursors).collect();
     let inputs = (&positions, queue.delay_barrier(), queue.settings().delay);

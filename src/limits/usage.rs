@@ -54,7 +54,11 @@ impl CallerUsage {
                 ));
                 self.queues.set(*queue, 0, CallerName::default);
             }
-            Change::Settled { .. } | Change::Tracked { .. } | Change::Purged { .. } => {}
+            Change::Settled { .. }
+            | Change::Tracked { .. }
+            | Change::Purged { .. }
+            | Change::PagedOut { .. }
+            | Change::PageUpdated { .. } => {}
         }
     }
 

@@ -160,7 +160,7 @@ impl Engine {
         effects.changes.push(Change::Deleted { queue: id });
         let messages = queue.depth().messages();
         let timers = self.timers.take_queue(id);
-        if queue.tracked_count() > GARBAGE_TRACKED_MIN {
+        if queue.tracked_count() + queue.page_count() > GARBAGE_TRACKED_MIN {
             self.garbage.push(Box::new((queue, timers)));
         }
         Outcome::Deleted { messages }

@@ -5,10 +5,11 @@
 //!
 //! A *sub-queue* holds a queue's messages of one priority. A message is *tracked* once the engine keeps a
 //! delivery state for it, usually from its first lease. The *untracked* messages of a sub-queue are only
-//! counted; they start at the sub-queue's *cursor*.
+//! counted; they start at the sub-queue's *cursor*. A tracked message that waits can be *paged* out: its
+//! state is then on disk, and the engine keeps one record for a whole page of them.
 //!
 //! Invariants, checked by [`Engine::verify`]:
-//! - A message is either untracked or has exactly one delivery status.
+//! - A message is untracked, is paged, or has exactly one delivery status.
 //! - Memory grows with the number of tracked messages, not with the backlog.
 
 mod boxed_map;
@@ -17,6 +18,7 @@ mod index;
 mod leases;
 mod memory;
 mod outcome;
+mod paging;
 mod producers;
 mod publish;
 mod queue;
@@ -33,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
+pub use bbq_types::ReadyClass;
 use bbq_types::{
     Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
     LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, Timestamp,
@@ -41,8 +44,8 @@ use boxed_map::BoxedMap;
 pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
-    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory,
-    TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
+    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
+    StateMemory, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
 };
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,
@@ -50,7 +53,7 @@ pub use outcome::{
 };
 use producers::Producers;
 pub use publish::{Deduplicated, Removals};
-pub use queue::{Depth, Eligibility, Queue, ReadyClass};
+pub use queue::{Depth, Eligibility, OldestWaiting, PagedTotals, Queue};
 use tokens::Tokens;
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
@@ -297,6 +300,8 @@ impl Engine {
                 self.detach((queue, lease_owner), ended_by, wait, limit, effects)
             }
             Command::FireTimers { limit } => self.fire_timers(limit, effects),
+            Command::PageOut { queue, sequences } => self.page_out(queue, &sequences, effects),
+            Command::PageIn(command) => self.page_in(command, effects),
             Command::UpdateQueue { queue, settings } => self.update_queue(queue, settings, effects),
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
@@ -342,6 +347,7 @@ impl Engine {
             );
             assert!(id < self.record.next_queue, "{id:?} would be assigned again");
             queue.verify();
+            assert!(queue.pages().all(|page| page.id < self.record.next_page), "a page id would be reused");
             if let Some(at) = queue.next_delay_end() {
                 timers.insert(at, id, queue::QUEUE_DELAY_TIMER);
             }

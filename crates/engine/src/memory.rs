@@ -31,6 +31,10 @@ const FAILED_CONSUMER_BYTES: u64 = 128;
 /// A message that is blocked behind its ordering key.
 pub const BLOCKED_BYTES: u64 = 128;
 const TOMBSTONE_BYTES: u64 = 48;
+/// The record of a page, which stands for up to 512 messages.
+pub const PAGE_RECORD_BYTES: u64 = 384;
+/// The first nodes of the indexes of a queue's pages.
+const PAGE_ROOTS_BYTES: u64 = 768;
 /// A stream or call that holds leases, with the description of its consumer.
 const LEASE_OWNER_BYTES: u64 = 640;
 /// A topic without bindings and without its name.
@@ -48,8 +52,11 @@ pub struct Footprint {
     /// The queue itself, with its record.
     pub queue: u64,
     pub deduplication_ids: u64,
-    /// Messages that were published with a delay, and have never been leased.
+    /// The resident messages that can be paged out; see [`Queue::is_pageable`]. The leader's pager bounds
+    /// their total.
     pub scheduled: u64,
+    /// The records of pages, which is all that paged messages cost.
+    pub pages: u64,
     /// The other tracked messages with their error texts, and tombstones.
     pub tracked: u64,
     /// Messages that are blocked behind their ordering key.
@@ -59,20 +66,7 @@ pub struct Footprint {
 impl Footprint {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queue + self.deduplication_ids + self.scheduled + self.tracked + self.blocked
-    }
-
-    /// The footprint of a message in `state`.
-    pub(super) fn of_message(state: &DeliveryState) -> Self {
-        if state.sub_queue.is_delayed() && state.attempt.0 == 0 && !state.is_dead() {
-            return Self { scheduled: SCHEDULED_BYTES, ..Self::default() };
-        }
-        let excess = |text: &str| text.len().saturating_sub(SHORT_TEXT_BYTES) as u64;
-        let failure = state.last_failure().map_or(0, |failure| {
-            FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
-        });
-        let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
-        Self { tracked: TRACKED_BYTES + failure + reason, ..Self::default() }
+        self.queue + self.deduplication_ids + self.scheduled + self.pages + self.tracked + self.blocked
     }
 
     pub(super) fn plus(self, other: Self) -> Self {
@@ -88,6 +82,7 @@ impl Footprint {
             queue: combine(self.queue, other.queue),
             deduplication_ids: combine(self.deduplication_ids, other.deduplication_ids),
             scheduled: combine(self.scheduled, other.scheduled),
+            pages: combine(self.pages, other.pages),
             tracked: combine(self.tracked, other.tracked),
             blocked: combine(self.blocked, other.blocked),
         }
@@ -146,14 +141,31 @@ pub(super) fn binding_bytes(binding: &Binding) -> u64 {
 }
 
 impl Queue {
+    /// The footprint of a resident message in `state`.
+    #[must_use]
+    pub fn footprint_of(&self, state: &DeliveryState) -> Footprint {
+        let excess = |text: &str| text.len().saturating_sub(SHORT_TEXT_BYTES) as u64;
+        let failure = state.last_failure().map_or(0, |failure| {
+            FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
+        });
+        if self.is_pageable(state) {
+            let base = if state.attempt.0 == 0 { SCHEDULED_BYTES } else { TRACKED_BYTES };
+            return Footprint { scheduled: base + failure, ..Footprint::default() };
+        }
+        let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
+        Footprint { tracked: TRACKED_BYTES + failure + reason, ..Footprint::default() }
+    }
+
     /// The memory that the queue takes. Takes constant time.
     #[must_use]
     pub fn footprint(&self) -> Footprint {
         let index_roots = if self.tracked_count() > 0 { INDEX_ROOTS_BYTES } else { 0 };
+        let pages = self.page_count() as u64;
         self.tracked_footprint.plus(Footprint {
             queue: queue_bytes(self.record()) + index_roots,
             deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
             scheduled: 0,
+            pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
             blocked: self.blocked_count() * BLOCKED_BYTES,
         })
@@ -201,7 +213,7 @@ impl Engine {
     pub(super) fn verify_memory(&self) {
         let mut total = Footprint::default();
         for queue in self.queues.values() {
-            let messages = queue.tracked().map(|(_, state)| Footprint::of_message(state));
+            let messages = queue.tracked().map(|(_, state)| queue.footprint_of(state));
             let messages = messages.fold(Footprint::default(), Footprint::plus);
             assert_eq!(queue.tracked_footprint, messages, "wrong footprint of tracked messages");
             assert_eq!(queue.counted_footprint, queue.footprint(), "a queue was not recounted");

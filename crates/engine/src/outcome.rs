@@ -52,6 +52,10 @@ pub enum Outcome {
     Expired {
         messages: u64,
     },
+    /// This many messages were paged out or in.
+    Paged {
+        messages: u64,
+    },
     ClockSet,
     Pruned,
     /// The candidates that were leased. The others were blocked or no longer available.

@@ -7,12 +7,14 @@
 //! [`DeliveryState`], usually from its first lease; until then it is *untracked*.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{
-    Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, Producer, ProducerName,
-    QueueId, QueueRecord, Sequence, SubQueue, Timestamp, TopicName, Transaction,
+    Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, PageEntry, PageId,
+    PageRecord, Producer, ProducerName, QueueId, QueueRecord, Sequence, SubQueue, Timestamp, TopicName,
+    Transaction,
 };
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
@@ -27,12 +29,17 @@ pub enum Change {
         /// The index and sub-queue of each message that is not in the default sub-queue, by ascending index.
         sub_queues: Vec<(u32, SubQueue)>,
     },
-    /// A message has a new delivery state.
+    /// A message has a new delivery state. If it was paged, it no longer is.
     Tracked { queue: QueueId, sequence: Sequence, delivery_state: DeliveryState },
     /// A message was removed, by an ack or for any other reason.
     Settled { queue: QueueId, sub_queue: SubQueue, sequence: Sequence },
     /// The untracked messages of a sub-queue in `from..until` were removed.
     Purged { queue: QueueId, sub_queue: SubQueue, from: Sequence, until: Sequence },
+    /// A page was written. Its messages, which were tracked, still exist but have no other delivery state.
+    PagedOut { queue: QueueId, page: Box<PageRecord>, entries: Arc<[PageEntry]> },
+    /// The record of a page has changed. A page without live entries is deleted. Each entry that is no longer
+    /// live has just been reported as [`Change::Tracked`].
+    PageUpdated { queue: QueueId, page: Box<PageRecord> },
     /// The deduplication id of a newly stored message was recorded.
     DeduplicationIdAdded {
         queue: QueueId,
@@ -41,7 +48,7 @@ pub enum Change {
         /// When the message was stored.
         at: Timestamp,
     },
-    /// A queue was deleted with all its messages.
+    /// A queue was deleted with all its messages and pages.
     Deleted { queue: QueueId },
 }
 
@@ -54,6 +61,8 @@ impl Change {
             | Self::Tracked { queue, .. }
             | Self::Settled { queue, .. }
             | Self::Purged { queue, .. }
+            | Self::PagedOut { queue, .. }
+            | Self::PageUpdated { queue, .. }
             | Self::DeduplicationIdAdded { queue, .. }
             | Self::Deleted { queue } => *queue,
         }
@@ -65,6 +74,8 @@ impl Change {
 pub struct EngineRecord {
     /// The id of the next queue to be created.
     pub next_queue: QueueId,
+    /// The id of the next page to be written.
+    pub next_page: PageId,
     pub epoch: Epoch,
     /// The timestamp of the last applied log entry.
     pub now: Timestamp,

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use super::{
     Binding, ClockOffset, Consumer, Content, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
-    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TokenChange, TopicName,
+    PageIn, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TokenChange,
+    TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
@@ -249,6 +250,16 @@ pub enum Command {
         /// requeueing a message also revokes the leases of the messages after it.
         limit: u32,
     },
+    /// Moves the delivery states of waiting messages of an unordered queue from memory to new pages. Skips
+    /// the messages that are not resident, or neither ready nor delayed.
+    PageOut {
+        queue: QueueId,
+        /// In any order.
+        sequences: Vec<Sequence>,
+    },
+    /// Makes entries of a page resident again, and counts those that have become due as ready. Every other
+    /// command takes a paged message for gone, so the leader must page a message in before it changes it.
+    PageIn(PageIn),
     /// Replaces all settings of a queue.
     UpdateQueue {
         queue: QueueId,

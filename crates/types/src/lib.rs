@@ -15,6 +15,7 @@ mod lease;
 mod memory;
 mod message;
 mod name;
+mod page;
 mod publication;
 mod queue;
 mod retry;
@@ -41,6 +42,10 @@ pub use lease::{
 pub use memory::{MemoryBudget, cap};
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};
+pub use page::{
+    EntrySet, Lane, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord, PageSummary,
+    Position, ReadyClass,
+};
 pub use publication::{
     CompletedRequest, IdempotencyKey, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,
     ProducerRequest, Publication, RETAINED_BYTES_MAX, TRANSACTION_ENTRIES_MAX, TRANSACTION_RETENTION,

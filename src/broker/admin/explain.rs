@@ -228,7 +228,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
         return explain_sequence(state, queue, sequence);
     }
     if depth.ready == 0 {
-        let oldest = queue.oldest_waiting().map(|(sequence, _)| sequence).min();
+        let oldest = queue.oldest_waiting().map(|oldest| oldest.sequence).min();
         let example = match (oldest, queue.delay_barrier()) {
             (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
             (None, Some(barrier)) if depth.delayed > 0 && depth.blocked == 0 => {

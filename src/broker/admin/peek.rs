@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use bbq_engine::Queue;
+use bbq_engine::{OldestWaiting, Queue};
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
     DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
@@ -164,13 +164,13 @@ pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJ
     let mut job = PeekJob { count_min: CANDIDATES, ..PeekJob::new(queue, CANDIDATES, 1) };
     add_untracked(store, queue, Sequence(0)..job.delay_barrier, &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
-    let tracked = queue.oldest_waiting().filter(|(_, state)| among == Waiting::All || state.is_ready());
-    job.hits.extend(tracked.map(|(sequence, state)| PeekHit {
+    let tracked = queue.oldest_waiting().filter(|oldest| among == Waiting::All || oldest.is_ready);
+    job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready }| PeekHit {
         sequence,
-        sub_queue: state.sub_queue,
-        state: MessageState::of(state),
+        sub_queue,
+        state: if is_ready { MessageState::Ready } else { MessageState::Delayed },
         delivery_state: None,
-        message: lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence),
+        message: lookup_in_memory(store, SubQueueId::new(queue.record().id, sub_queue), sequence),
     }));
     job
 }

@@ -5,12 +5,13 @@
 //! of its own when it is leased, delayed, blocked behind its ordering key, or deleted while untracked.
 //!
 //! Invariants:
-//! - A message is never both tracked and untracked.
+//! - A message is only one of tracked, untracked and paged. See `pages` for the last.
 //! - The `requeued`, `delayed`, `dead`, `leased` and `waiting` indexes are derived from `tracked`.
 
 mod deduplication;
 mod delay;
 mod ordering;
+mod pages;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,37 +20,26 @@ use std::ops::{Range, RangeInclusive};
 
 use bbq_types::{
     Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Priority, QueueRecord,
-    QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use ordering::Eligibility;
 use ordering::OrderingKeys;
+pub use pages::PagedTotals;
+use pages::Pages;
 
 use super::boxed_map::BoxedMap;
 use super::memory::Footprint;
 use super::outcome::Effects;
 
-/// The sort key of the indexes: `(priority, rank, sequence)`. The rank is 0 except for ready messages, where
-/// it encodes the [`ReadyClass`] and, for a retry, the time at which it became ready.
+/// The sort key of the indexes: `(priority, rank, sequence)`. For a ready message, the rank encodes the
+/// [`ReadyClass`] and, for a retry, the time at which it became ready. For a delayed message of an unordered
+/// queue, it is the due time. Otherwise it is 0.
 type DeliveryOrder = (Reverse<Priority>, u64, Sequence);
 
 const SUSPECT_RANK: u64 = 1;
 const RETRY_RANK_MIN: u64 = 2;
-
-/// The classes of ready messages within one priority. See [`Queue::class_order`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadyClass {
-    /// Tracked or blocked messages in neither of the next two classes, such as those that a stream gave back.
-    /// In a `FIFO` queue, every tracked message that is ready.
-    Requeued,
-    /// Messages that are suspected of crashing their consumers.
-    Suspect,
-    /// Messages that failed or were snoozed, in the order in which they became ready again.
-    Retry,
-    /// Untracked messages.
-    New,
-}
 
 /// One queue's state.
 #[derive(Debug)]
@@ -78,6 +68,8 @@ pub struct Queue {
     pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
     tombstones: Tombstones,
+    /// `None` while the queue has no pages.
+    pages: Option<Box<Pages>>,
     /// Whether the latest `Lease` command leased a retry. It only guides the dispatcher, so it is not stored.
     retry_had_last_turn: bool,
 }
@@ -122,6 +114,15 @@ impl WaitingClass {
     }
 }
 
+/// A message that may have waited longest in its queue. It can be resident or paged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OldestWaiting {
+    pub sequence: Sequence,
+    pub sub_queue: SubQueue,
+    /// Whether it is ready, rather than waiting for a retry.
+    pub is_ready: bool,
+}
+
 impl Queue {
     pub(super) fn new(record: QueueRecord) -> Self {
         Self {
@@ -141,6 +142,7 @@ impl Queue {
             deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
+            pages: None,
             retry_had_last_turn: false,
         }
     }
@@ -171,6 +173,11 @@ impl Queue {
     }
 
     fn delivery_order(&self, sequence: Sequence, state: &DeliveryState) -> DeliveryOrder {
+        if let DeliveryStatus::Delayed { until } = state.status
+            && !self.is_ordered()
+        {
+            return (Reverse(state.sub_queue.priority()), until.0, sequence);
+        }
         let rank = match &state.history {
             Some(_) if !state.is_ready() || self.is_fifo() => 0,
             Some(_) if state.is_suspect() => SUSPECT_RANK,
@@ -254,19 +261,28 @@ impl Queue {
         self.record.dead_letter_log.insert(sequence);
     }
 
-    /// The delayed messages, by priority and then sequence.
+    /// The resident delayed messages. In an ordered queue, they are in sequence order.
     pub fn delayed(&self) -> impl Iterator<Item = Sequence> {
         self.delayed.iter().map(|&(.., sequence)| sequence)
     }
 
-    /// Up to four tracked messages that are ready or wait for a retry. One of them has waited longest, and
-    /// so has one of the ready ones among the ready messages.
-    pub fn oldest_waiting(&self) -> impl Iterator<Item = (Sequence, &DeliveryState)> {
+    /// Up to four tracked or paged messages that are ready or wait for a retry. One of them has waited
+    /// longest, and so has one of the ready ones among the ready messages.
+    pub fn oldest_waiting(&self) -> impl Iterator<Item = OldestWaiting> {
         let first_after = |&&(class, _): &&(WaitingClass, Sequence)| {
             self.waiting.range((class, Sequence(u64::MAX))..).next()
         };
-        std::iter::successors(self.waiting.first(), first_after)
-            .filter_map(|&(_, sequence)| Some((sequence, self.tracked.get(&sequence)?)))
+        let resident = std::iter::successors(self.waiting.first(), first_after)
+            .filter_map(|&(class, sequence)| Some((class, sequence, self.tracked.get(&sequence)?.sub_queue)));
+        let paged = self.pages.iter().flat_map(|pages| pages.oldest_waiting()).copied();
+        let mut oldest: Vec<_> = resident.chain(paged).collect();
+        oldest.sort_unstable();
+        oldest.dedup_by_key(|&mut (class, ..)| class);
+        oldest.into_iter().map(|(class, sequence, sub_queue)| OldestWaiting {
+            sequence,
+            sub_queue,
+            is_ready: class.is_ready,
+        })
     }
 
     /// The messages waiting to be dead-lettered, by priority and then sequence.
@@ -285,7 +301,8 @@ impl Queue {
         self.record.sub_queues.descending().filter_map(move |(priority, sub_queue)| {
             let has_requeued = !none_requeued && self.requeued_of(priority).next().is_some();
             let has_blocked_head = priority == Priority::default() && self.keys.blocked_head_count() > 0;
-            (sub_queue.messages > 0 || has_requeued || has_blocked_head).then_some(priority)
+            (sub_queue.messages > 0 || has_requeued || has_blocked_head || self.has_paged_ready(priority))
+                .then_some(priority)
         })
     }
 
@@ -483,12 +500,12 @@ impl Queue {
         let (set, position) = (TrackedSet::of(&state), self.delivery_order(sequence, &state));
         let (key, class) = (state.key, WaitingClass::of(&state));
         self.tracked_bytes += u64::from(state.size);
-        self.tracked_footprint = self.tracked_footprint.plus(Footprint::of_message(&state));
+        self.tracked_footprint = self.tracked_footprint.plus(self.footprint_of(&state));
         self.scheduled_count += usize::from(state.sub_queue.is_delayed());
         let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
-            self.tracked_footprint = self.tracked_footprint.minus(Footprint::of_message(old));
+            self.tracked_footprint = self.tracked_footprint.minus(self.footprint_of(old));
             self.scheduled_count -= usize::from(old.sub_queue.is_delayed());
             if let Some(class) = WaitingClass::of(old) {
                 self.waiting.remove(&(class, sequence));
@@ -525,7 +542,7 @@ impl Queue {
             self.waiting.remove(&(class, sequence));
         }
         self.tracked_bytes -= u64::from(state.size);
-        self.tracked_footprint = self.tracked_footprint.minus(Footprint::of_message(&state));
+        self.tracked_footprint = self.tracked_footprint.minus(self.footprint_of(&state));
         self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         if let Some(key) = state.key {
             self.update_key_group(key, sequence, Some(set), None);
@@ -559,6 +576,7 @@ impl Hash for Queue {
         self.deduplication.hash(state);
         self.keys.hash(state);
         self.tombstones.hash(state);
+        self.pages.hash(state);
     }
 }
 
@@ -622,17 +640,20 @@ impl Queue {
             blocked += leased - self.leased.len() as u64;
             leased = self.leased.len() as u64;
         }
+        let paged = self.paged();
         Depth {
             ready: self.record.sub_queues.messages() - self.tombstones.len() as u64 - self.held_back_count
                 + requeued
-                + blocked_heads,
-            delayed: delayed + self.held_back_count,
+                + blocked_heads
+                + paged.ready,
+            delayed: delayed + self.held_back_count + paged.delayed,
             leased,
             blocked,
             dead,
             bytes: self.record.sub_queues.bytes() - self.tombstones.bytes
                 + self.tracked_bytes
-                + self.keys.blocked_bytes(),
+                + self.keys.blocked_bytes()
+                + paged.bytes,
         }
     }
 }
@@ -820,6 +841,7 @@ impl Queue {
             self.tracked.iter().filter_map(|(&sequence, state)| Some((WaitingClass::of(state)?, sequence)));
         assert_eq!(self.waiting, waiting.collect(), "the waiting index is out of date");
         self.verify_delay();
+        self.verify_pages();
         self.verify_tombstones();
         self.verify_order();
         self.verify_keys();

@@ -104,7 +104,8 @@ pub(crate) const CONFIG_INDEX_KEY: &[u8] = b"config";
 /// | end of the session grace period u64 | memory for retained results u64, or all ones if not set |
 /// ```
 pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
-    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max } = engine;
+    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max, .. } =
+        engine;
     let mut out = vec![STATE_VERSION];
     out.extend_from_slice(&applied.term.to_be_bytes());
     out.extend_from_slice(&applied.index.to_be_bytes());
@@ -126,7 +127,15 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
     let clock_offset = ClockOffset(input.u64()?.cast_signed());
     let sessions_until = Timestamp(input.u64()?);
     let retained_bytes_max = Some(input.u64()?).filter(|&bytes| bytes < u64::MAX);
-    let engine = EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max };
+    let engine = EngineRecord {
+        next_queue,
+        epoch,
+        now,
+        clock_offset,
+        sessions_until,
+        retained_bytes_max,
+        ..EngineRecord::default()
+    };
     input.finish()?;
     Ok((applied, engine))
 }
@@ -295,6 +304,7 @@ mod tests {
             clock_offset: ClockOffset(-2),
             sessions_until: Timestamp(7),
             retained_bytes_max: Some(8),
+            ..EngineRecord::default()
         };
         let bytes = encode_state(applied, engine);
         let golden = [1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3];

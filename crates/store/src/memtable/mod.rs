@@ -146,6 +146,7 @@ impl Memtable {
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 self.ids.insert((queue, sequence), (id, at));
             }
+            Change::PagedOut { .. } | Change::PageUpdated { .. } => {}
             Change::Deleted { queue } => self.delete_queue(queue),
         }
     }

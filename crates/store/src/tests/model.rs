@@ -128,6 +128,8 @@ impl Model {
             | Command::Promote { .. }
             | Command::Expire { .. }
             | Command::Prune { .. }
+            | Command::PageOut { .. }
+            | Command::PageIn(_)
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
             | Command::ChangeTokens(_)
@@ -338,6 +340,8 @@ impl Harness {
                 Change::Tracked { .. }
                 | Change::Settled { .. }
                 | Change::Purged { .. }
+                | Change::PagedOut { .. }
+                | Change::PageUpdated { .. }
                 | Change::DeduplicationIdAdded { .. }
                 | Change::Deleted { .. } => {}
             }

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
+use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
 use bbq_store::Lookup;
 use bbq_types::{
-    Change, Command, DeduplicationId, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, QueueId,
-    Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+    Change, Command, DeduplicationId, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, PageEntry,
+    PageId, PageRecord, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -43,6 +44,7 @@ pub struct MemoryStore {
     tracked: BTreeMap<(QueueId, Sequence), DeliveryState>,
     messages: BTreeMap<(QueueId, Sequence), (SubQueue, StoredMessage)>,
     deduplication_ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
+    pages: BTreeMap<(QueueId, PageId), (PageRecord, Arc<[PageEntry]>)>,
 }
 
 /// A hash of the engine's replicated state.
@@ -97,6 +99,18 @@ impl MemoryStore {
                     self.messages.remove(&key);
                 }
             }
+            Change::PagedOut { queue, page, entries } => {
+                for PageEntry { sequence, state } in entries.iter() {
+                    assert_eq!(self.tracked.remove(&(queue, *sequence)).as_ref(), Some(state));
+                }
+                self.pages.insert((queue, page.id), (*page, entries));
+            }
+            Change::PageUpdated { queue, page } => {
+                let (_, entries) = self.pages.remove(&(queue, page.id)).expect("the page exists");
+                if !page.live.is_empty() {
+                    self.pages.insert((queue, page.id), (*page, entries));
+                }
+            }
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 let previous = self.deduplication_ids.insert((queue, sequence), (id, at));
                 assert_eq!(previous, None, "{sequence} has two deduplication ids");
@@ -104,6 +118,7 @@ impl MemoryStore {
             Change::Deleted { queue } => {
                 self.deduplication_ids.retain(|&(id, _), _| id != queue);
                 assert!(self.rows.queues.remove(&queue).is_some(), "{queue:?} is deleted twice");
+                self.pages.retain(|&(id, _), _| id != queue);
                 self.tracked.retain(|&(id, _), _| id != queue);
                 self.messages.retain(|&(id, _), _| id != queue);
             }
@@ -126,6 +141,7 @@ impl MemoryStore {
             .map(|(&(id, sequence), delivery_state)| (id, sequence, delivery_state.clone()));
         let DirtyRecords { queues, topics, bindings, transactions, producers, tokens } = self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
+            .with_pages(self.pages.iter().map(|(&(queue, _), &(page, _))| (queue, page)))
             .with_topics(existing(topics), existing(bindings))
             .with_transactions(existing(transactions))
             .with_producers(existing(producers))
@@ -190,10 +206,13 @@ impl ScriptStore for MemoryStore {
         for queue in engine.queues() {
             let id = queue.record().id;
             let (mut bytes, mut deleted) = (0, 0);
+            let paged = queue.pages().flat_map(|page| page.live_entries(&self.pages[&(id, page.id)].1));
+            let paged: Vec<_> = paged.map(|(_, entry)| entry.sequence).collect();
             for (&(_, sequence), (sub_queue, message)) in
                 self.messages.range((id, Sequence(0))..=(id, Sequence(u64::MAX)))
             {
                 let exists = queue.delivery_state(sequence).is_some()
+                    || paged.contains(&sequence)
                     || queue.is_blocked(sequence)
                     || queue.is_untracked(*sub_queue, sequence);
                 count += 1;

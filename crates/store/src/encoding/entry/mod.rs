@@ -235,6 +235,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_tag(14, None);
             put_varint(out, u64::from(*limit));
         }
+        Command::PageOut { .. } | Command::PageIn(_) => unreachable!("no leader pages yet"),
         Command::LimitRetainedResults { bytes } => {
             put_tag(40, None);
             put_varint(out, *bytes);

@@ -1,0 +1,169 @@
+//! Paging: moving the delivery states of waiting messages to immutable pages on disk, and back.
+//!
+//! The leader chooses the messages and reads the pages. The engine cuts the pages and keeps their records.
+//! No other command sees a paged message, so the leader pages a message in before it acks, deletes or
+//! otherwise changes it.
+//!
+//! Invariant: paging changes neither a queue's depth nor a message's state, except that due messages become
+//! ready.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bbq_types::{
+    Change, Consumer, DeliveryStatus, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn,
+    PageRecord, PageSummary, Position, QueueId, ReadyClass, Sequence,
+};
+
+use super::Engine;
+use super::outcome::{Effects, Outcome};
+
+/// The space that a page leaves for the store's header.
+const HEADER_BYTES: usize = 256;
+/// An upper bound on the encoded size of a consumer's description, without its strings.
+const CONSUMER_BYTES: usize = 48;
+
+/// A page that is being filled.
+#[derive(Default)]
+struct PageBuilder {
+    entries: Vec<PageEntry>,
+    consumers: HashSet<Arc<Consumer>>,
+    encoded_bytes: usize,
+}
+
+impl PageBuilder {
+    /// The consumers of `entry` that the page does not describe yet.
+    fn new_consumers<'a>(&self, entry: &'a PageEntry) -> impl Iterator<Item = &'a Arc<Consumer>> {
+        let failed = entry.state.last_failure().map(|failure| &failure.consumer);
+        let lapsed = entry.state.history.as_ref().and_then(|history| history.lapsed.as_ref());
+        let consumers = failed.into_iter().chain(lapsed.map(|lapsed| &lapsed.lease.consumer));
+        consumers.filter(|&consumer| !self.consumers.contains(consumer))
+    }
+
+    fn bytes_with(&self, entry: &PageEntry) -> usize {
+        let size = |consumer: &Arc<Consumer>| {
+            CONSUMER_BYTES + consumer.name.len() + consumer.peer.len() + consumer.transport.len()
+        };
+        self.encoded_bytes + entry.encoded_bytes() + self.new_consumers(entry).map(size).sum::<usize>()
+    }
+
+    fn accepts(&self, entry: &PageEntry) -> bool {
+        let kind = |entry: &PageEntry| (entry.state.sub_queue, ReadyClass::of(&entry.state));
+        self.entries.first().is_some_and(|first| kind(first) == kind(entry))
+            && self.entries.len() < PAGE_ENTRIES_MAX
+            && HEADER_BYTES + self.bytes_with(entry) <= PAGE_BYTES_MAX
+    }
+
+    fn push(&mut self, entry: PageEntry) {
+        self.encoded_bytes = self.bytes_with(&entry);
+        let consumers: Vec<_> = self.new_consumers(&entry).cloned().collect();
+        self.consumers.extend(consumers);
+        self.entries.push(entry);
+    }
+
+    /// `None` if the page is empty.
+    fn record(&self, id: PageId) -> Option<PageRecord> {
+        let Self { entries, encoded_bytes, .. } = self;
+        let (first, len) = (&entries.first()?.state, u16::try_from(entries.len()).ok()?);
+        let ready_end = u16::try_from(entries.partition_point(|entry| entry.state.is_ready())).ok()?;
+        let live = EntrySet::first(len);
+        Some(PageRecord {
+            id,
+            sub_queue: first.sub_queue,
+            class: ReadyClass::of(first),
+            len,
+            is_small: entries.len() < PAGE_ENTRIES_MAX / 4 && *encoded_bytes < PAGE_BYTES_MAX / 4,
+            has_receipts: entries.iter().any(|entry| entry.state.attempt.0 > 0),
+            live,
+            bytes: entries.iter().map(|entry| u64::from(entry.state.size)).sum(),
+            summary: PageSummary::new(entries, &live, ready_end),
+        })
+    }
+}
+
+impl Engine {
+    /// Adds the pages of a checkpoint to a restored engine. Pages of unknown queues are ignored.
+    #[must_use]
+    pub fn with_pages(mut self, pages: impl IntoIterator<Item = (QueueId, PageRecord)>) -> Self {
+        for (id, page) in pages {
+            if let Some(queue) = self.queues.get_mut(&id) {
+                queue.set_page(page);
+                self.recount(id);
+            }
+        }
+        self
+    }
+
+    pub(super) fn page_out(&mut self, id: QueueId, sequences: &[Sequence], effects: &mut Effects) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let mut entries: Vec<_> =
+            sequences.iter().filter_map(|&sequence| self.take_pageable(id, sequence)).collect();
+        entries.sort_by_key(|entry @ PageEntry { sequence, state }| {
+            (state.sub_queue, ReadyClass::of(state), entry.due(), Position::of(*sequence, state))
+        });
+        let messages = entries.len() as u64;
+        let mut page = PageBuilder::default();
+        for entry in entries {
+            if !page.accepts(&entry) {
+                self.add_page(id, std::mem::take(&mut page), effects);
+            }
+            page.push(entry);
+        }
+        self.add_page(id, page, effects);
+        Outcome::Paged { messages }
+    }
+
+    /// Removes a message's state from memory, if the message can be paged out.
+    fn take_pageable(&mut self, id: QueueId, sequence: Sequence) -> Option<PageEntry> {
+        let queue = self.queues.get_mut(&id)?;
+        queue.delivery_state(sequence).filter(|state| queue.is_pageable(state))?;
+        let state = queue.remove(sequence)?;
+        self.remove_from_indexes(id, sequence, &state);
+        self.tracked_count -= 1;
+        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
+        Some(PageEntry { sequence, state })
+    }
+
+    fn add_page(&mut self, id: QueueId, builder: PageBuilder, effects: &mut Effects) {
+        let Some((queue, page)) = self.queues.get_mut(&id).zip(builder.record(self.record.next_page)) else {
+            return;
+        };
+        self.record.next_page.0 += 1;
+        queue.set_page(page);
+        effects.changes.push(Change::PagedOut {
+            queue: id,
+            page: Box::new(page),
+            entries: builder.entries.into(),
+        });
+    }
+
+    pub(super) fn page_in(&mut self, command: PageIn, effects: &mut Effects) -> Outcome {
+        let PageIn { queue: id, page, entries, summary } = command;
+        let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
+        let Some(mut page) = queue.page(page).copied() else { return Outcome::Paged { messages: 0 } };
+        if (page.summary.ready_end..=page.len).contains(&summary.ready_end) {
+            page.summary = summary;
+        }
+        let mut messages = 0;
+        for (index, PageEntry { sequence, mut state }) in entries {
+            if !page.live.contains(index) {
+                continue;
+            }
+            page.live.remove(index);
+            page.bytes = page.bytes.saturating_sub(u64::from(state.size));
+            if index < page.summary.ready_end {
+                state.status = DeliveryStatus::Ready;
+            }
+            self.scheduled_count += usize::from(state.sub_queue.is_delayed());
+            self.set_delivery_state(id, sequence, state, effects);
+            messages += 1;
+        }
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.set_page(page);
+        }
+        effects.changes.push(Change::PageUpdated { queue: id, page: Box::new(page) });
+        Outcome::Paged { messages }
+    }
+}
