@@ -148,7 +148,7 @@ impl State {
                 self.on_message_removed_or_dead(*queue);
             }
             Change::Tracked { queue, .. } | Change::PageUpdated { queue, .. } => {
-                self.schedule.schedule_dispatch(*queue)
+                self.schedule.schedule_dispatch(*queue);
             }
             Change::Stored { queue, .. } => {
                 // A publish to a topic can reach thousands of queues that have nothing to dispatch.
