@@ -6,6 +6,8 @@
 //!   that a user created under that name.
 //! - A queue cannot be deleted while a binding or another queue's `dead_letter_queue` refers to it.
 
+use std::sync::Arc;
+
 use bbq_types::{Change, QueueId, QueueName, QueueOrigin, QueueRecord, QueueSettings, Timestamp};
 
 use super::outcome::{Created, Effects, Outcome, Updated};
@@ -53,6 +55,14 @@ impl Engine {
             DeadLetterTarget::Queue(id) => Outcome::Created(Created::Existed(id)),
             _ => Outcome::Created(Created::Conflict),
         }
+    }
+
+    pub(super) fn set_quota_namespace(&mut self, id: QueueId, namespace: Arc<str>) -> Outcome {
+        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
+        queue.set_quota_namespace(namespace);
+        self.dirty_queues.insert(id);
+        self.recount(id);
+        Outcome::Updated(Updated::Done)
     }
 
     /// Where the dead letters of `queue` go.
@@ -150,6 +160,7 @@ impl Engine {
         self.ids_by_name.remove(&queue.record().name);
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
         self.dirty_queues.remove(&id);
+        self.backlogs.remove_ledger(&queue.record().ledger);
         self.footprint = self.footprint.minus(queue.counted_footprint);
         self.deduplication_id_count -= queue.deduplication.len();
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));

@@ -17,6 +17,7 @@ use bbq_types::{
     Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
+use super::backlogs::SettledMessage;
 use super::index::owner_key;
 use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease};
 use super::requeue::RequeueCause;
@@ -57,7 +58,12 @@ impl Engine {
                 if queue.remove(sequence).is_some_and(|state| state.sub_queue.is_delayed()) {
                     self.scheduled_count -= 1;
                 }
-                effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
+                effects.settle(SettledMessage {
+                    queue: id,
+                    sub_queue: state.sub_queue,
+                    sequence,
+                    size: state.size,
+                });
             } else {
                 queue.set_delivery_state(sequence, state.clone());
                 effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
@@ -243,7 +249,7 @@ impl Engine {
         self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
-        effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
+        effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence, size: state.size });
     }
 
     /// Records that a delivered message left the queue as a dead letter, so that a late ack fails.
@@ -419,7 +425,7 @@ fn start_attempt(
         if queue.is_held_back(candidate.sequence) {
             return None;
         }
-        effects.changes.extend(queue.advance_cursor(candidate.priority, candidate.sequence, candidate.size));
+        effects.settle_all(queue.advance_cursor(candidate.priority, candidate.sequence, candidate.size));
         (Attempt(1), candidate.size, SubQueue::of(candidate.priority))
     } else if let Some((blocked_key, size)) = queue.unblock(candidate.sequence) {
         key = Some(blocked_key);
@@ -452,7 +458,7 @@ fn block_candidate(
     {
         return None;
     }
-    effects.changes.extend(queue.advance_cursor(priority, sequence, size));
+    effects.settle_all(queue.advance_cursor(priority, sequence, size));
     queue.block(sequence, size, key);
     Some(DeliveryState {
         key: Some(key),

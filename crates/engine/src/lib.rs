@@ -12,6 +12,7 @@
 //! - A message is untracked, is paged, or has exactly one delivery status.
 //! - Memory grows with the number of tracked messages, not with the backlog.
 
+mod backlogs;
 mod boxed_map;
 mod catalog;
 mod index;
@@ -35,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
-pub use bbq_types::ReadyClass;
+pub use bbq_types::{Backlogs, ReadyClass};
 use bbq_types::{
     Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
     LeaseOwnerId, QueueId, QueueName, QueueRecord, RETAINED_BYTES_MAX, Sequence, Timestamp,
@@ -90,6 +91,8 @@ pub struct Engine {
     tracked_count: usize,
     /// The sum of the queues' footprints.
     footprint: Footprint,
+    /// See [`Self::backlogs`].
+    backlogs: Backlogs,
     garbage: Vec<Garbage>,
 }
 
@@ -107,6 +110,7 @@ impl Engine {
         let mut engine = Self { record, ..Self::default() };
         for queue in queues {
             engine.ids_by_name.insert(queue.name.clone(), queue.id);
+            engine.backlogs.add_ledger(&queue.ledger);
             engine.update_dead_letter_index(queue.id, None, queue.settings.dead_letter_queue.clone());
             engine.queues.insert(queue.id, Queue::new(queue));
         }
@@ -247,6 +251,7 @@ impl Engine {
         self.lease_owners.sweep(OWNERS_SWEPT_PER_COMMAND);
         let first_change = effects.changes.len();
         let outcome = self.execute(command, effects);
+        self.release_settled(effects);
         self.recount_changed(effects, first_change);
         outcome
     }
@@ -261,6 +266,7 @@ impl Engine {
             Command::Resume { queue, terms, lease_refs } => self.resume(queue, &terms, &lease_refs, effects),
             Command::CreateQueue { name, settings } => self.create_queue(name, settings, now),
             Command::CreateDeadLetterQueue { queue } => self.create_dead_letter_queue(queue, now),
+            Command::SetQuotaNamespace { queue, namespace } => self.set_quota_namespace(queue, namespace),
             Command::DeleteQueue { queue } => self.delete_queue(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
@@ -373,6 +379,7 @@ impl Engine {
         }
         self.topics.verify(&self.queues);
         self.verify_memory();
+        self.verify_backlogs();
         self.transactions.verify();
         self.producers.verify();
         let deduplication_id_count =

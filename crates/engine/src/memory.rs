@@ -11,8 +11,10 @@ use bbq_types::{Binding, DeliveryState, DeliveryStatus, QueueId, QueueRecord, To
 use super::outcome::Effects;
 use super::{Engine, Queue};
 
-/// An empty queue, without its name and description.
-const QUEUE_BYTES: u64 = 1920;
+/// A queue with one publisher, without its name and description.
+const QUEUE_BYTES: u64 = 2048;
+/// A further charge in a queue's ledger.
+const CHARGE_BYTES: u64 = 96;
 /// The first nodes of a queue's indexes, which exist while it has tracked messages.
 const INDEX_ROOTS_BYTES: u64 = 768;
 /// A range or a run in a queue's record.
@@ -117,7 +119,8 @@ pub fn queue_bytes(record: &QueueRecord) -> u64 {
     let entries = dead_letter_log.ranges().len() + forgotten_ids.ranges().len() + delayed_runs.len();
     let dead_letter_queue = settings.dead_letter_queue.as_ref().map_or(0, |name| name.as_str().len());
     let texts = name.as_str().len() + settings.description.len() + dead_letter_queue;
-    QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES
+    let charges = record.ledger.charges().skip(1).count();
+    QUEUE_BYTES + texts as u64 + entries as u64 * RECORD_ENTRY_BYTES + charges as u64 * CHARGE_BYTES
 }
 
 /// The memory of a topic without bindings.

@@ -8,6 +8,8 @@ use bbq_types::{
     QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
 };
 
+use super::backlogs::SettledMessage;
+
 /// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -178,6 +180,8 @@ pub struct Effects {
     pub queues_with_pruned_ids: Vec<QueueId>,
     /// The queues whose `delay` has ended for some messages. The store sees no change for those messages.
     pub queues_with_ended_delays: Vec<QueueId>,
+    /// The messages that the current command has settled. Empty between commands.
+    pub(crate) settled: SmallList<SettledMessage>,
 }
 
 /// Why a publication with an idempotency key must not be applied.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bbq_types::{
     Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, Fanout,
     IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Overflow, Publication, PublishResult, Published,
-    QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
+    PublisherName, QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
 };
 
 use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
@@ -129,13 +129,13 @@ impl Engine {
         if let Err(reason) = self.check_publication(&publication) {
             return Outcome::PublishFailed(reason);
         }
-        let Publication { id, acks, messages, fanouts } = publication;
+        let Publication { id, acks, messages, fanouts, publisher } = publication;
         for (queue, lease_refs) in acks {
             for LeaseRef { sequence, .. } in lease_refs {
                 self.settle(queue, sequence, effects);
             }
         }
-        let published = self.fan_out(messages, &fanouts, effects);
+        let published = self.fan_out(messages, &fanouts, &publisher, effects);
         match id {
             Some(IdempotencyKey::Producer(request)) => {
                 self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
@@ -154,6 +154,7 @@ impl Engine {
         &mut self,
         mut messages: Vec<Content>,
         fanouts: &[Fanout],
+        publisher: &PublisherName,
         effects: &mut Effects,
     ) -> SmallList<Published> {
         let mut published = SmallList::with_capacity(fanouts.len());
@@ -164,7 +165,7 @@ impl Engine {
                 true => std::mem::take(&mut messages),
                 false => selected.to_vec(),
             };
-            published.extend(self.store_messages(fanout.queue, selected, effects));
+            published.extend(self.store_messages(fanout.queue, selected, publisher, effects));
         }
         published
     }
@@ -249,6 +250,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         mut messages: Vec<Content>,
+        publisher: &PublisherName,
         effects: &mut Effects,
     ) -> Option<Published> {
         let now = self.record.now;
@@ -268,6 +270,7 @@ impl Engine {
             effects.queues_with_pruned_ids.extend((pruned > 0).then_some(id));
         }
         let first = queue.publish(&messages, &sub_queues, now);
+        queue.charge(publisher, first, &messages, &sub_queues, &mut self.backlogs);
         queue.update_delay_timer(&mut self.timers);
         if let Some(index) = last_with_ttl {
             queue.record_message_ttl(first.plus(u64::from(index)));

@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use bbq_types::{
     Change, DeliveryState, DeliveryStatus, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey,
-    Priority, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue,
+    Priority, PublisherName, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue, SubQueueId, disk_cost,
 };
 
+use super::backlogs::SettledMessage;
 use super::outcome::{Effects, LeaseEnd, Outcome};
 use super::{Engine, Queue};
 
@@ -62,9 +63,9 @@ impl Engine {
             self.remove_tracked(id, sequence, LeaseEnd::Deleted, effects);
             return true;
         }
-        if queue.remove_blocked(sequence) {
+        if let Some(size) = queue.remove_blocked(sequence) {
             self.blocked_count -= 1;
-            effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
+            effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence, size });
             return true;
         }
         if !queue.is_untracked(SubQueue::of(priority), sequence) {
@@ -126,7 +127,7 @@ impl Engine {
             return false;
         };
         let tombstones_before = queue.deleted_count();
-        effects.changes.extend(queue.advance_cursor(priority, sequence, size));
+        effects.settle_all(queue.advance_cursor(priority, sequence, size));
         self.tracked_count -= tombstones_before - queue.deleted_count();
         true
     }
@@ -145,7 +146,7 @@ impl Engine {
         }
         if queue.is_next_untracked(priority, sequence) {
             let tombstones_before = queue.deleted_count();
-            effects.changes.extend(queue.skip_tombstones(priority, sequence));
+            effects.settle_all(queue.skip_tombstones(priority, sequence));
             self.tracked_count -= tombstones_before - queue.deleted_count();
         }
         true
@@ -168,6 +169,8 @@ impl Engine {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
+        let cost = disk_cost(queue.record().sub_queues.messages(), queue.record().sub_queues.bytes());
+        queue.ledger_mut().undelayed.release_newest(cost, &mut self.backlogs);
         queue.purge_untracked(effects);
         queue.forget_unleased_ids();
         queue.update_delay_timer(&mut self.timers);
@@ -190,9 +193,9 @@ impl Engine {
         let (unleased, next) = queue.scan_unleased(range, limit);
         for &sequence in &unleased {
             let blocked = self.queues.get_mut(&id).and_then(|queue| queue.unblock(sequence));
-            if blocked.is_some() {
+            if let Some((_, size)) = blocked {
                 self.blocked_count -= 1;
-                effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
+                effects.settle(SettledMessage { queue: id, sub_queue: SubQueue::default(), sequence, size });
             } else {
                 self.settle(id, sequence, effects);
             }
@@ -215,8 +218,8 @@ impl Engine {
         }
         let mut messages = 0;
         for &candidate in candidates {
-            if let Some(DeliveryState { sub_queue, .. }) = self.take_ready(id, candidate, effects) {
-                effects.changes.push(Change::Settled { queue: id, sub_queue, sequence: candidate.sequence });
+            if let Some(DeliveryState { sub_queue, size, .. }) = self.take_ready(id, candidate, effects) {
+                effects.settle(SettledMessage { queue: id, sub_queue, sequence: candidate.sequence, size });
                 self.forget_deduplication_id(id, candidate.sequence);
                 messages += 1;
             }
@@ -247,7 +250,12 @@ impl Engine {
                     self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
                 None => {
-                    effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
+                    effects.settle(SettledMessage {
+                        queue: id,
+                        sub_queue: state.sub_queue,
+                        sequence,
+                        size: state.size,
+                    });
                     self.forget_deduplication_id(id, sequence);
                 }
             }
@@ -263,9 +271,9 @@ impl Engine {
         candidate: MessageRef,
         effects: &mut Effects,
     ) -> Option<DeliveryState> {
-        let MessageRef { sequence, size, .. } = candidate;
+        let sequence = candidate.sequence;
         let queue = self.queues.get_mut(&id)?;
-        if queue.remove_blocked(sequence) {
+        if let Some(size) = queue.remove_blocked(sequence) {
             self.blocked_count -= 1;
             return Some(DeliveryState::unleased(size, SubQueue::default(), DeliveryStatus::Ready));
         }
@@ -330,7 +338,8 @@ impl Engine {
                 continue;
             };
             if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
-                self.store_moved(target, sub_queue.priority(), effects);
+                let publisher = self.publisher_of(SubQueueId::new(id, sub_queue), sequence);
+                self.store_moved(target, sub_queue.priority(), &publisher, effects);
                 moved += 1;
             }
         }
@@ -345,7 +354,7 @@ impl Engine {
         message: MessageRef,
         effects: &mut Effects,
     ) -> Option<SubQueue> {
-        let MessageRef { sequence, priority, .. } = message;
+        let MessageRef { sequence, priority, mut size } = message;
         let queue = self.queues.get(&id)?;
         if let Some(state) = queue.delivery_state(sequence) {
             let sub_queue = state.sub_queue;
@@ -365,10 +374,10 @@ impl Engine {
             MoveKind::Ready => {}
         }
         if !self.advance_cursor(id, message, effects) {
-            self.queues.get_mut(&id)?.unblock(sequence)?;
+            (_, size) = self.queues.get_mut(&id)?.unblock(sequence)?;
             self.blocked_count -= 1;
         }
-        effects.changes.push(Change::Settled { queue: id, sub_queue, sequence });
+        effects.settle(SettledMessage { queue: id, sub_queue, sequence, size });
         Some(sub_queue)
     }
 
@@ -377,6 +386,7 @@ impl Engine {
         &mut self,
         MoveTarget { queue: id, content }: MoveTarget,
         priority: Priority,
+        publisher: &PublisherName,
         effects: &mut Effects,
     ) {
         let now = self.record.now;
@@ -385,6 +395,7 @@ impl Engine {
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content];
         let first = queue.publish(&messages, &sub_queues, now);
+        queue.charge(publisher, first, &messages, &sub_queues, &mut self.backlogs);
         queue.update_delay_timer(&mut self.timers);
         self.dirty_queues.insert(id);
         effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });

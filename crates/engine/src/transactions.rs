@@ -236,7 +236,12 @@ mod tests {
             let id = TransactionId { name, request_hash: [0; 2] };
             let copies = SmallList::from_elem(Fanout { queue: QueueId(0), from: 0, count: 1 }, copies);
             let (id, messages) = (Some(IdempotencyKey::Transaction(id)), vec![Content("x".into())]);
-            self.apply(Command::Publish(Publication { id, acks: Vec::new(), messages, fanouts: copies }))
+            self.apply(Command::Publish(Publication {
+                id,
+                messages,
+                fanouts: copies,
+                ..Publication::default()
+            }))
         }
 
         /// The number of retained transactions.

@@ -117,6 +117,9 @@ pub struct Compacted {
 pub struct DiskCheck {
     /// Free bytes on the file system.
     pub free: u64,
+    /// The free bytes plus those of the data directory, without the spare file. `None` if unknown. It is
+    /// measured less often than `free`, because only other programs' files change it.
+    pub(crate) capacity: Option<u64>,
     /// Whether the spare file is missing, so that space must be kept free to recreate it.
     pub spare_is_missing: bool,
     /// The value of `SpaceTracker::bytes_written` when the check was requested.

@@ -9,10 +9,11 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::FallocateFlags;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -99,7 +100,8 @@ impl SpaceTracker {
         self.last_check.free < needed.saturating_add(extra)
     }
 
-    /// Requests a check if the writes since the last one may have reached the reserve.
+    /// Requests a check if the writes since the last one may have reached the reserve, or have used a
+    /// noticeable part of the headroom.
     pub(crate) fn check_if_due(&mut self) {
         let written_since_request = self.bytes_written - self.written_at_request;
         let is_pending = self.last_check.bytes_written < self.written_at_request;
@@ -108,7 +110,8 @@ impl SpaceTracker {
             self.last_check.free.saturating_sub(self.bytes_written - self.last_check.bytes_written);
         // Keep checking while space is low, because even acks and purges write to the journal before they
         // free any space.
-        let is_due = estimated_free < needed && (!self.is_low || written_since_request > self.reserve / 16);
+        let is_due = estimated_free < needed && !self.is_low
+            || written_since_request > self.headroom().max(self.reserve) / 16;
         if is_due && !is_pending && written_since_request > 0 {
             self.written_at_request = self.bytes_written;
             self.monitor.request_check(self.bytes_written);
@@ -131,6 +134,28 @@ impl SpaceTracker {
     pub(crate) fn free(&self) -> u64 {
         self.last_check.free
     }
+
+    /// How many of the free bytes may be used before the disk is low.
+    pub(crate) fn headroom(&self) -> u64 {
+        self.last_check.free.saturating_sub(self.required_free())
+    }
+
+    /// The size of the data directory at the last check, without the spare file.
+    pub(crate) fn used(&self) -> Option<u64> {
+        self.last_check.capacity.map(|capacity| capacity.saturating_sub(self.last_check.free))
+    }
+}
+
+/// The disk space of the files in `directory` and below, without the spare file. Files that vanish meanwhile
+/// are skipped, and links are not followed.
+fn directory_bytes(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),
+        Ok(metadata) if entry.file_name() != SPARE_FILE => metadata.blocks() * 512,
+        Ok(_) | Err(_) => 0,
+    };
+    entries.map(bytes).sum()
 }
 
 /// The size for a new journal segment: `preferred_bytes`, capped at an eighth of the free space, but at least
@@ -170,6 +195,8 @@ impl DiskMonitor {
             spare: spare.map(Path::to_owned),
             reserve,
             bytes_written: 0,
+            capacity: None,
+            next_measurement: Instant::now(),
         };
         let first_check = worker.check();
         let thread = threads.spawn("bbq-space", Box::pin(worker.run(receiver, events)))?;
@@ -201,6 +228,9 @@ struct MonitorWorker {
     reserve: u64,
     /// The value of `SpaceTracker::bytes_written` that the latest request carried.
     bytes_written: u64,
+    /// See [`DiskCheck::capacity`].
+    capacity: Option<u64>,
+    next_measurement: Instant,
 }
 
 impl MonitorWorker {
@@ -240,8 +270,18 @@ impl MonitorWorker {
                 free = self.free_bytes();
             }
             spare_is_missing = !is_present;
+            self.measure_capacity_if_due(free);
         }
-        DiskCheck { free, spare_is_missing, bytes_written: self.bytes_written }
+        DiskCheck { free, capacity: self.capacity, spare_is_missing, bytes_written: self.bytes_written }
+    }
+
+    /// Walks the data directory, but for at most a hundredth of the time.
+    fn measure_capacity_if_due(&mut self, free: u64) {
+        let started = Instant::now();
+        if started >= self.next_measurement {
+            self.capacity = free.checked_add(directory_bytes(&self.root));
+            self.next_measurement = started + started.elapsed() * 100;
+        }
     }
 
     /// The free bytes on the disk. If the query fails, the space counts as unlimited.

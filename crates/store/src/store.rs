@@ -341,6 +341,19 @@ impl Store {
         self.space.free()
     }
 
+    /// How many of the free bytes may be used before the disk is [low](DiskSpace::Low).
+    #[must_use]
+    pub fn disk_headroom_bytes(&self) -> u64 {
+        self.space.headroom()
+    }
+
+    /// The size of the data directory at the last check, without the spare file. `None` in a custom
+    /// environment, and if the file system has no known size.
+    #[must_use]
+    pub fn disk_used_bytes(&self) -> Option<u64> {
+        self.space.used()
+    }
+
     /// The bytes of journal that a restart would replay.
     #[must_use]
     pub fn journal_bytes(&self) -> u64 {

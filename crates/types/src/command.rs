@@ -129,6 +129,12 @@ pub enum Command {
     CreateDeadLetterQueue {
         queue: QueueId,
     },
+    /// Sets the [`quota_namespace`](crate::QueueRecord::quota_namespace) of a queue that the same entry has
+    /// created.
+    SetQuotaNamespace {
+        queue: QueueId,
+        namespace: Arc<str>,
+    },
     /// Deletes a queue with all its messages.
     DeleteQueue {
         queue: QueueId,

@@ -12,6 +12,7 @@ mod fanout;
 pub mod fuzzing;
 mod id;
 mod lease;
+mod ledger;
 mod memory;
 mod message;
 mod name;
@@ -39,6 +40,7 @@ pub use lease::{
     Consumer, Credit, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease, LeaseOwner,
     LeaseRef, OnExpiry, Receipt, ReceiptFailure,
 };
+pub use ledger::{Backlogs, Charge, Ledger, PublisherName, Run, Runs, disk_cost};
 pub use memory::{MemoryBudget, cap};
 pub use message::{Content, DELAY_MAX, DeduplicationId, Envelope, OrderingKey, StoredMessage};
 pub use name::{NameError, QueueName};

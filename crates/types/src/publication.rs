@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::message::split_u128;
-use super::{Content, Duration, Fanout, LeaseRef, PublishResult, Published, QueueId, SmallList, Timestamp};
+use super::{
+    Content, Duration, Fanout, LeaseRef, PublishResult, Published, PublisherName, QueueId, SmallList,
+    Timestamp,
+};
 
 /// Identifies a publication across retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +33,8 @@ pub struct Publication {
     /// The messages that each queue receives. Routing happens before the command is logged, because the
     /// engine cannot read message attributes.
     pub fanouts: SmallList<Fanout>,
+    /// Whose share of the disk the messages count towards.
+    pub publisher: PublisherName,
 }
 
 impl Publication {

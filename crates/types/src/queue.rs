@@ -7,8 +7,9 @@
 //! memory.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use super::{QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
+use super::{Ledger, QueueId, QueueName, QueueSettings, Sequence, SequenceSet, Timestamp};
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -239,6 +240,11 @@ pub struct QueueRecord {
     pub forgotten_ids: SequenceSet,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
     pub delayed_runs: VecDeque<DelayedRun>,
+    /// Who published the messages.
+    pub ledger: Ledger,
+    /// The namespace whose quota the queue counts towards, unless its own namespace has a quota by name. Set
+    /// if its namespace was first used under a grant that does not name it, such as `shop*`.
+    pub quota_namespace: Option<Arc<str>>,
 }
 
 /// Consecutive messages that wait for their queue's `delay`, and become ready together. A run ends where the
@@ -316,6 +322,8 @@ impl QueueRecord {
             origin: QueueOrigin::User,
             forgotten_ids: SequenceSet::default(),
             delayed_runs: VecDeque::new(),
+            ledger: Ledger::default(),
+            quota_namespace: None,
         }
     }
 }

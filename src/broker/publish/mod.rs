@@ -207,7 +207,13 @@ fn publish(
         return Ok((fanouts, SmallList::new()));
     }
     let messages = std::mem::take(&mut call.messages);
-    let publication = Publication { id: call.id.clone(), acks, messages, fanouts: fanouts.clone() };
+    let publication = Publication {
+        id: call.id.clone(),
+        acks,
+        messages,
+        fanouts: fanouts.clone(),
+        publisher: Default::default(),
+    };
     check_limits(state, batch, call.permit.owner(), &publication)?;
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();

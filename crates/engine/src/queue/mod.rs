@@ -17,9 +17,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Priority, QueueRecord,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Ledger, Priority, QueueRecord,
     QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
@@ -29,6 +30,7 @@ use ordering::OrderingKeys;
 pub use pages::PagedTotals;
 use pages::Pages;
 
+use super::backlogs::SettledMessage;
 use super::boxed_map::BoxedMap;
 use super::memory::Footprint;
 use super::outcome::Effects;
@@ -466,12 +468,20 @@ impl Queue {
         priority: Priority,
         sequence: Sequence,
         size: u32,
-    ) -> Vec<Change> {
-        let changes = self.skip_tombstones(priority, sequence);
+    ) -> Vec<SettledMessage> {
+        let skipped = self.skip_tombstones(priority, sequence);
         self.uncount_held_back(sequence);
         self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
         self.record.sub_queues.raise_high_water_mark(sequence);
-        changes
+        skipped
+    }
+
+    pub(super) fn ledger_mut(&mut self) -> &mut Ledger {
+        &mut self.record.ledger
+    }
+
+    pub(super) fn set_quota_namespace(&mut self, namespace: Arc<str>) {
+        self.record.quota_namespace = Some(namespace);
     }
 
     pub(super) fn set_settings(&mut self, settings: QueueSettings) {
@@ -740,25 +750,22 @@ impl Queue {
     }
 
     /// Advances the cursor past the tombstones of `priority` up to and including `last`.
-    pub(crate) fn skip_tombstones(&mut self, priority: Priority, last: Sequence) -> Vec<Change> {
+    pub(crate) fn skip_tombstones(&mut self, priority: Priority, last: Sequence) -> Vec<SettledMessage> {
         if self.tombstones.sizes.is_empty() {
             return Vec::new();
         }
         let skipped =
             self.tombstones.iter_from(priority, Sequence(0)).take_while(|&(sequence, _)| sequence <= last);
         let skipped: Vec<_> = skipped.collect();
-        let mut changes = Vec::with_capacity(skipped.len());
+        let mut settled = Vec::with_capacity(skipped.len());
         for (sequence, size) in skipped {
             self.tombstones.sizes.remove(&(priority, sequence));
             self.tombstones.bytes -= u64::from(size);
             self.record.sub_queues.get_mut(priority).advance_cursor(sequence, size);
-            changes.push(Change::Settled {
-                queue: self.record.id,
-                sub_queue: SubQueue::of(priority),
-                sequence,
-            });
+            let (queue, sub_queue) = (self.record.id, SubQueue::of(priority));
+            settled.push(SettledMessage { queue, sub_queue, sequence, size });
         }
-        changes
+        settled
     }
 
     /// The first message at or after `from` without a tombstone. Only valid in a FIFO queue.

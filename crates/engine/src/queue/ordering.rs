@@ -382,9 +382,9 @@ impl Queue {
         Some((key, size))
     }
 
-    /// Removes a blocked message at any position, and returns whether it existed.
-    pub(crate) fn remove_blocked(&mut self, sequence: Sequence) -> bool {
-        let Some((key, size)) = self.keys.blocked.remove(&sequence) else { return false };
+    /// Removes a blocked message at any position, and returns its size if it existed.
+    pub(crate) fn remove_blocked(&mut self, sequence: Sequence) -> Option<u32> {
+        let (key, size) = self.keys.blocked.remove(&sequence)?;
         if let Some(group) = self.keys.groups.get_mut(&key)
             && let Ok(index) = group.blocked.binary_search(&sequence)
         {
@@ -392,7 +392,7 @@ impl Queue {
         }
         self.keys.blocked_bytes -= u64::from(size);
         self.update_head(key);
-        true
+        Some(size)
     }
 
     /// Records that a message's status changed from `previous` to `set`. `None` means that it is not tracked.

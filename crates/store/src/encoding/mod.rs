@@ -6,6 +6,7 @@
 
 pub(crate) mod chunk;
 pub(crate) mod entry;
+mod ledger;
 pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;

@@ -3,10 +3,11 @@
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
 use bbq_types::{
-    ClockOffset, DelayedRun, EngineRecord, Epoch, LogId, Priority, QueueId, QueueOrigin, QueueRecord,
+    ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, Priority, QueueId, QueueOrigin, QueueRecord,
     Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
 };
 
+use super::ledger::{put_ledger, read_ledger};
 use super::{Input, Malformed, put_bytes, put_varint, settings};
 use crate::encoding;
 
@@ -87,6 +88,8 @@ pub(crate) fn end_key(sub_queue: SubQueueId) -> [u8; 5] {
 const STATE_VERSION: u8 = 1;
 const QUEUE_VERSION: u8 = 3;
 // In a queue row, these bytes appear where a priority would, and announce an optional field.
+const LEDGER_TAG: u8 = 240;
+const QUOTA_NAMESPACE_TAG: u8 = 241;
 const DELAYED_RUNS_TAG: u8 = 253;
 const FORGOTTEN_IDS_TAG: u8 = 254;
 const MESSAGE_TTL_TAG: u8 = 255;
@@ -145,11 +148,13 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
 /// ```text
 /// | version u8 = 3 | name | settings | created at | next sequence | deduplication start | high-water mark |
 /// | origin u8 |                                   0 if a user created the queue, 1 if the server did
-/// | list of: first sequence, exclusive end |      the ranges of the dead-letter log
+/// | list of: gap before the range, length |       the ranges of the dead-letter log
 /// | priority u8 | cursor | messages | bytes |     for each sub-queue ever used, lowest priority first
+/// | 240 u8 | ledger |                             only if the queue has messages; see `ledger`
+/// | 241 u8 | quota namespace |                    only if it has one
 /// | 253 u8 | list of: first sequence, publish time, messages |    only if `delay` holds back messages;
 /// |                                               sequence and time are relative to the previous run
-/// | 254 u8 | list of: first sequence, exclusive end |     only if deduplication ids were forgotten
+/// | 254 u8 | list of: gap before the range, length |      only if deduplication ids were forgotten
 /// | 255 u8 | message TTL end |                    only if a message had its own time to live
 /// ```
 pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
@@ -170,6 +175,14 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
         for number in [cursor.0, messages, bytes] {
             put_varint(&mut out, number);
         }
+    }
+    if record.ledger != Ledger::default() {
+        out.push(LEDGER_TAG);
+        put_ledger(&mut out, &record.ledger);
+    }
+    if let Some(namespace) = &record.quota_namespace {
+        out.push(QUOTA_NAMESPACE_TAG);
+        put_bytes(&mut out, namespace.as_bytes());
     }
     if !record.delayed_runs.is_empty() {
         out.push(DELAYED_RUNS_TAG);
@@ -195,20 +208,29 @@ pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
 
 fn put_ranges(out: &mut Vec<u8>, ranges: impl ExactSizeIterator<Item = (Sequence, Sequence)>) {
     put_varint(out, encoding::to_u64(ranges.len()));
+    let mut previous_end = 0;
     for (start, end) in ranges {
-        put_varint(out, start.0);
-        put_varint(out, end.0);
+        put_varint(out, start.0.wrapping_sub(previous_end));
+        put_varint(out, end.0.wrapping_sub(start.0));
+        previous_end = end.0;
     }
 }
 
 fn read_ranges<L: FromIterator<(Sequence, Sequence)>>(input: &mut Input<'_>) -> Result<L, Malformed> {
-    encoding::read_list(input, 2, |input| Ok((Sequence(input.varint()?), Sequence(input.varint()?))))
+    let mut end = 0_u64;
+    encoding::read_list(input, 2, |input| {
+        let start = end.wrapping_add(input.varint()?);
+        end = start.wrapping_add(input.varint()?);
+        Ok((Sequence(start), Sequence(end)))
+    })
 }
 
 /// Decodes the sub-queues and the optional fields at the end of a queue row into `record`.
 fn read_tagged_fields(input: &mut Input<'_>, record: &mut QueueRecord) -> Result<(), Malformed> {
     while !input.is_empty() {
         match input.u8()? {
+            LEDGER_TAG => record.ledger = read_ledger(input)?,
+            QUOTA_NAMESPACE_TAG => record.quota_namespace = Some(input.text()?.into()),
             DELAYED_RUNS_TAG => {
                 let (mut first, mut published_at) = (0_u64, 0_u64);
                 record.delayed_runs = encoding::read_list(input, 3, |input| {
@@ -261,7 +283,7 @@ pub(crate) fn decode_sweep_end(value: &[u8]) -> Result<Sequence, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Duration, QueueSettings};
+    use bbq_types::{Charge, Duration, PublisherName, QueueSettings, Run};
 
     use super::*;
 
@@ -335,9 +357,11 @@ mod tests {
             origin: QueueOrigin::Server,
             forgotten_ids: Default::default(),
             delayed_runs: Default::default(),
+            ledger: Ledger::default(),
+            quota_namespace: None,
         };
         let bytes = encode_queue(&record);
-        assert_eq!(bytes[..17], [3, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6, 1, 1, 1, 2]);
+        assert_eq!(bytes[..17], [3, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6, 1, 1, 1, 1]);
         assert_eq!(bytes[17..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
         let without_ttl = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
         assert_eq!(encode_queue(&without_ttl), bytes[..25], "the TTL field is omitted when unused");
@@ -362,7 +386,22 @@ mod tests {
             ..empty.clone()
         };
         let bytes = encode_queue(&record);
-        assert_eq!(bytes[encode_queue(&empty).len()..], [253, 2, 3, 100, 2, 2, 10, 1, 254, 1, 1, 3]);
+        assert_eq!(bytes[encode_queue(&empty).len()..], [253, 2, 3, 100, 2, 2, 10, 1, 254, 1, 1, 2]);
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
+    }
+
+    #[test]
+    fn a_ledger_and_a_quota_namespace_match_golden_bytes_and_round_trip() {
+        let empty =
+            QueueRecord::new(QueueId(7), "a".parse().unwrap(), QueueSettings::default(), Timestamp(1));
+        let charge = |(name, bytes)| Charge { publisher: PublisherName::new(name).unwrap(), bytes };
+        let run =
+            Run { first: Sequence(3), charges: [("x", 300), ("y", 64)].into_iter().map(charge).collect() };
+        let ledger = Ledger { undelayed: [run].into_iter().collect(), ..Ledger::default() };
+        let record = QueueRecord { ledger, quota_namespace: Some("n".into()), ..empty.clone() };
+        let bytes = encode_queue(&record);
+        let golden = [240, 1, 3, 2, 1, b'x', 0xac, 2, 1, b'y', 64, 0, 241, 1, b'n'];
+        assert_eq!(bytes[encode_queue(&empty).len()..], golden);
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
     }
 

@@ -123,6 +123,7 @@ impl Model {
             | Command::FireTimers { .. }
             | Command::UpdateQueue { .. }
             | Command::Move { .. }
+            | Command::SetQuotaNamespace { .. }
             | Command::Drop { .. }
             | Command::DeleteMessages { .. }
             | Command::Promote { .. }

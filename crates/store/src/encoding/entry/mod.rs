@@ -17,6 +17,7 @@ use bbq_types::{
 };
 use bytes::Bytes;
 
+use super::ledger::{put_publisher, read_publisher};
 use super::settings::{put_settings, read_settings};
 use super::{
     Input, Malformed, producer, put_bytes, put_consumer, put_lease_owner, put_lease_refs, put_varint,
@@ -254,6 +255,10 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_settings(out, settings);
         }
         Command::CreateDeadLetterQueue { queue } => put_tag(29, Some(*queue)),
+        Command::SetQuotaNamespace { queue, namespace } => {
+            put_tag(50, Some(*queue));
+            put_bytes(out, namespace.as_bytes());
+        }
         Command::DeleteQueue { queue } => put_tag(22, Some(*queue)),
         Command::PurgeQueue { queue } => put_tag(23, Some(*queue)),
         Command::PurgeUntracked { queue } => put_tag(24, Some(*queue)),
@@ -335,6 +340,7 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
         20 => Command::CreateQueue { name: read_queue_name(input)?, settings: read_settings(input)? },
         21 => Command::UpdateQueue { queue: read_queue_id(input)?, settings: read_settings(input)? },
         29 => Command::CreateDeadLetterQueue { queue: read_queue_id(input)? },
+        50 => Command::SetQuotaNamespace { queue: read_queue_id(input)?, namespace: input.text()?.into() },
         22 => Command::DeleteQueue { queue: read_queue_id(input)? },
         23 => Command::PurgeQueue { queue: read_queue_id(input)? },
         24 => Command::PurgeUntracked { queue: read_queue_id(input)? },
@@ -427,13 +433,14 @@ fn encoded_size_bound(messages: &[Content]) -> usize {
 /// Encodes a `Publish` command.
 ///
 /// ```text
-/// field     encoding
-/// id        0 for none, 1 and a producer request, or 2 and a transaction id
-/// acks      a list of: queue, list of lease references
-/// fanouts   a list of: queue, index of its first content, number of contents
-/// contents  a list of byte strings
+/// field      encoding
+/// id         0 for none, 1 and a producer request, or 2 and a transaction id
+/// acks       a list of: queue, list of lease references
+/// fanouts    a list of: queue, index of its first content, number of contents
+/// publisher  a string
+/// contents   a list of byte strings
 /// ```
-fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts }: &Publication) {
+fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts, publisher }: &Publication) {
     match id {
         None => out.push(0),
         Some(IdempotencyKey::Producer(request)) => {
@@ -456,6 +463,7 @@ fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts 
             put_varint(out, u64::from(number));
         }
     }
+    put_publisher(out, publisher);
     // Reserve once, to avoid repeated reallocation.
     out.reserve(encoded_size_bound(messages));
     put_varint(out, to_u64(messages.len()));
@@ -475,8 +483,9 @@ pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result
         let queue = QueueId(input.varint_u32()?);
         Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
     })?;
+    let publisher = read_publisher(input)?;
     let messages = read_list(input, 1, |input| Ok(Content(payload.slice(input.byte_string()?))))?;
-    Ok(Publication { id, acks, messages, fanouts })
+    Ok(Publication { id, acks, messages, fanouts, publisher })
 }
 
 /// Encodes a `Move` command. The first byte is its kind: 0 for dead letters, 1 for ready messages in order,

@@ -128,6 +128,7 @@ fn commands() -> Vec<Command> {
             fanouts: [Fanout { queue, from: 0, count: 2 }, Fanout { queue: QueueId(8), from: 1, count: 1 }]
                 .into_iter()
                 .collect(),
+            publisher: bbq_types::PublisherName::new("me").unwrap(),
         }),
         Command::Publish(Publication {
             id: Some(IdempotencyKey::Producer(call())),
@@ -177,7 +178,7 @@ fn commands_match_golden_bytes_and_round_trip() {
         &[20, 3, b'a', b'/', b'b', 5, 3, 1, 4, 0xac, 2],
         &[22, 7],
         &[23, 7],
-        &[1, 0, 0, 1, 7, 0, 2, 2, 2, b'h', b'i', 0],
+        &[1, 0, 0, 1, 7, 0, 2, 0, 2, 2, b'h', b'i', 0],
         &[2, 7, 1, 2, 9, 0xe8, 7, 1, b'n', 1, b'p', 2, b'h', b'3', 1, 0xac, 2, 2, 1, 0],
         &[3, 7, 2, 1, 2, 3, 2, 2, 3],
         &[4, 7, 1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 2, 3, 1, 0xac, 2, 2, b'n', b'o'],
@@ -212,14 +213,22 @@ fn commands_match_golden_bytes_and_round_trip() {
         &[33, 1, b't', 7, 3, b'a', b'.', b'#', 1, 1, b'k', 1, b'v'],
         &[1, 2, 1, b'n', 2, b'm', b'e', 1, b'x', 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2],
         &[1, 7, 1, 1, 2, 3],
-        &[2, 7, 0, 2, 8, 1, 1],
+        &[2, 7, 0, 2, 8, 1, 1, 2, b'm', b'e'],
         &[2, 2, b'h', b'i', 0],
         &[1, 1, 2, b'm', b'e', 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2],
         &[0xac, 2, 4, 0, 0, 0, 0, 0, 0, 0, 9],
-        &[0, 0, 0],
+        &[0, 0, 0, 0],
     ];
     assert_eq!(bytes, golden.concat());
     assert_eq!(decode(&bytes), Ok((Timestamp(0x0102), commands())));
+}
+
+#[test]
+fn a_quota_namespace_matches_golden_bytes_and_round_trips() {
+    let commands = vec![Command::SetQuotaNamespace { queue: QueueId(7), namespace: "a".into() }];
+    let bytes = encode(1, &commands);
+    assert_eq!(bytes[9..], [50, 7, 1, b'a']);
+    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands)));
 }
 
 #[test]
