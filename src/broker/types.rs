@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bbq_engine::Depth;
 use bbq_types::{
-    Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, Published,
-    QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey,
-    RoutingPattern, Sequence, SettingsField, SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
+    Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, PackedAttributes,
+    Published, QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry,
+    RoutingKey, RoutingPattern, Sequence, SettingsField, SmallList, StoredMessage, SubQueue, Timestamp,
+    TopicName,
 };
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
@@ -255,7 +256,7 @@ pub struct Part {
     pub target: Target,
     pub messages: Vec<Content>,
     /// Each message's attributes, for matching topic bindings. Empty if the target is a queue.
-    pub attributes: Vec<Attributes>,
+    pub attributes: Vec<PackedAttributes>,
 }
 
 /// Where messages are published.
@@ -310,7 +311,7 @@ pub(crate) struct TargetRange {
     /// The index of the first message.
     pub(crate) from: u32,
     pub(crate) count: u32,
-    pub(crate) attributes: Vec<Attributes>,
+    pub(crate) attributes: Vec<PackedAttributes>,
 }
 
 impl PublishCall {

@@ -12,6 +12,8 @@ mod bounds;
 pub(crate) mod fuzzing;
 mod load;
 mod memory;
+#[cfg(test)]
+mod reference;
 pub mod trust;
 
 use std::collections::BTreeMap;

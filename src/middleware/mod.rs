@@ -59,7 +59,10 @@ mod tests {
             .layer(permission::layer(&[("/a/B", &[Permission::Publish])]))
             .layer(unauthenticated_calls::layer(10))
             .layer(shed::layer(10, 0))
-            .layer(upload::layer(10, Duration::from_secs(1)))
+            .layer(upload::layer(
+                upload::UploadLimits { total_bytes: 10, request_bytes: 1, idle: Duration::from_secs(1) },
+                upload::MemoryPressure::new(bbq_types::MemoryBudget::MIN),
+            ))
             .service(responding(|_| ok()));
         let request = call("/a/B").header("grpc-timeout", "1H");
         let authorized = request.header("authorization", format!("Bearer {}", secret.expose()));

@@ -57,7 +57,9 @@ impl Rig {
             Arc::clone(&authenticator),
             hooks,
         ))));
-        let stack = stack::build(&config, (&services, cluster), health, authenticator, Vec::new()).unwrap();
+        let uploads = stack::upload_layer(&config, MemoryPressure::new(config.budget));
+        let stack =
+            stack::build(&config, (&services, cluster), health, authenticator, Vec::new(), uploads).unwrap();
         Self { stack, handle, secret: secret.expose().to_owned() }
     }
 

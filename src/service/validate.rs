@@ -13,8 +13,8 @@ use std::time::Duration as StdDuration;
 use bbq_http3::codec::SizedCodec;
 use bbq_types::{
     Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, LEASE_MAX, LEASE_MIN, OrderingKey,
-    Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey, Sequence, SmallList,
-    TopicName,
+    PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey, Sequence,
+    SmallList, TopicName,
 };
 use bytes::{Buf as _, Bytes};
 use prost::Message;
@@ -84,7 +84,7 @@ pub(super) fn messages(
     messages: &[Bytes],
     limits: &RequestLimits,
     mut hasher: Option<&mut Xxh3>,
-) -> Result<(Vec<Content>, Vec<Attributes>), InvalidField> {
+) -> Result<(Vec<Content>, Vec<PackedAttributes>), InvalidField> {
     item_count("messages", messages.len(), limits.batch_items)?;
     let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
     let mut rest = messages;
@@ -109,7 +109,7 @@ pub(super) fn messages(
             parse_envelope(index, &decoded)?.encode(&mut buffer);
             buffer.extend_from_slice(encoded);
             sizes.push(buffer.len() - start);
-            attributes.push(decoded.attributes);
+            attributes.push(PackedAttributes::from(&decoded.attributes));
         }
         buffer.shrink_to_fit();
         let mut buffer = Bytes::from(buffer);
@@ -138,6 +138,12 @@ fn decode_message(
     encoded: &Bytes,
     limits: &RequestLimits,
 ) -> Result<DecodedMessage, InvalidField> {
+    // Decoding a map of short attributes takes twenty times their size. A field has at least two bytes.
+    let max = SMALL_REQUEST_FIELDS_MAX;
+    if encoded.len() > 2 * max && count_fields(encoded, false, max) > max {
+        let problem = format!("has more than {max} fields; send fewer attributes, and each field once");
+        return Err(InvalidField::over_limit(format!("messages[{index}]"), problem));
+    }
     let decoded = DecodedMessage::decode(encoded.clone()).map_err(|error| {
         InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;

@@ -1,4 +1,4 @@
-//! Attacks on a real server. During each, a well-behaved client must be served and memory must stay bounded.
+//! Attacks on a real server. During each, a well-behaved client must be served, within 256 MiB of memory.
 //!
 //! Attacks run one at a time, each against its own server, and print that client's latency next to its
 //! baseline. `BBQ_HOSTILE=full` (`make hostile`) scales them up tenfold. `BINARY=...` selects another build
@@ -15,6 +15,7 @@ mod h2;
 mod h2_streams;
 mod h3_streams;
 mod handshakes;
+mod loads;
 mod malformed;
 mod operations;
 mod probe;
@@ -27,6 +28,7 @@ use bbq_client::proto::{Grant, Permission, QueueSettings};
 use probe::Probe;
 use tokio::sync::Mutex;
 
+use crate::support::memory::MemoryLimit;
 use crate::support::raw::Raw;
 use crate::support::resource_usage::ResourceUsage;
 use crate::support::{Server, Setup, eventually};
@@ -34,11 +36,8 @@ use crate::support::{Server, Setup, eventually};
 /// Serializes the attacks, which would otherwise distort each other's measurements.
 static EXCLUSIVE: LazyLock<Mutex<()>> = LazyLock::new(|| Mutex::new(()));
 
-/// The limit on the server's resident memory during any attack. The baseline is 60 to 90 MiB. The long run
-/// legitimately leases a million messages at once, which takes 330 MiB.
-pub fn resident_max_kib() -> u64 {
-    if scale() == 1 { 512 << 10 } else { 1 << 20 }
-}
+/// The memory in which the server must survive every attack, in MiB.
+const MEMORY_MIB: u64 = 256;
 
 /// The factor by which attacks are scaled: 10 in the long run, otherwise 1.
 pub fn scale() -> usize {
@@ -59,7 +58,8 @@ pub async fn attack_on<T>(setup: Setup, name: &str, attacker: impl AsyncFnOnce(&
     let _exclusive = EXCLUSIVE.lock().await;
     // The attacker opens more connections than the server keeps.
     let _ = bbq::transport::descriptors::raise_limit();
-    let mut server = setup.start().await;
+    let limit = MemoryLimit::new(MEMORY_MIB);
+    let mut server = limit.apply(setup).start().await;
     let baseline = Probe::start(&server).await;
     baseline.rounds(60).await;
     let baseline = baseline.finish().await;
@@ -69,19 +69,13 @@ pub async fn attack_on<T>(setup: Setup, name: &str, attacker: impl AsyncFnOnce(&
     drop(held);
     let measured = probe.finish().await;
     println!(
-        "{name}: p99 {:.1} ms (baseline {:.1} ms, {:.1}x), max {:.1} ms, {} calls; peak RSS {} MiB",
+        "{name}: p99 {:.1} ms (baseline {:.1} ms, {:.1}x), max {:.1} ms, {} calls; peak {} MiB",
         measured.p99(),
         baseline.p99(),
         measured.p99() / baseline.p99(),
         measured.longest(),
         measured.calls(),
-        measured.resident_kib >> 10,
-    );
-    assert!(
-        measured.resident_kib < resident_max_kib(),
-        "{name}: the server grew to {} MiB, the bound is {} MiB",
-        measured.resident_kib >> 10,
-        resident_max_kib() >> 10
+        limit.check(&mut server),
     );
     assert!(server.stop().await.success(), "{name}: unclean shutdown: {}", server.log());
 }

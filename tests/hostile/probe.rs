@@ -1,10 +1,8 @@
-//! The probe: a well-behaved client on each transport, which measures latency during an attack, and a sampler
-//! of the server's resident memory.
+//! The probe: a well-behaved client on each transport, which measures latency during an attack.
 //!
 //! It has its own token, queues and thread, so that it measures the server and not the busy attackers in this
 //! process. Every call must succeed, and every message must be delivered exactly once.
 
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,9 +18,6 @@ use crate::support::{Server, eventually};
 /// The limit for any call of the probe.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often resident memory is sampled.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-
 /// The probe reconnects after this many rounds.
 const ROUNDS_PER_CONNECTION: u64 = 20;
 
@@ -34,14 +29,12 @@ pub struct Probe {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
     clients: Vec<JoinHandle<Vec<Duration>>>,
-    rss_sampler: JoinHandle<u64>,
 }
 
-/// The call latencies and the peak resident memory.
+/// The call latencies.
 pub struct Measurements {
     /// Sorted ascending.
     latencies: Vec<Duration>,
-    pub resident_kib: u64,
 }
 
 impl Probe {
@@ -76,9 +69,7 @@ impl Probe {
                 latencies
             }));
         }
-        let rss_sampler =
-            runtime.spawn(sample_peak_rss(server.process.pid().as_raw_nonzero().get(), Arc::clone(&stop)));
-        Self { _runtime: runtime, stop, rounds, clients, rss_sampler }
+        Self { _runtime: runtime, stop, rounds, clients }
     }
 
     /// Waits until the clients have started `count` more rounds in total.
@@ -98,7 +89,7 @@ impl Probe {
             latencies.extend(client.await.unwrap());
         }
         latencies.sort_unstable();
-        Measurements { latencies, resident_kib: self.rss_sampler.await.unwrap() }
+        Measurements { latencies }
     }
 }
 impl Measurements {
@@ -138,17 +129,4 @@ async fn timed<T>(latencies: &mut Vec<Duration>, what: &str, call: impl Future<O
     };
     latencies.push(started.elapsed());
     outcome
-}
-
-/// Samples a process's resident memory until `stop` is set. Returns the peak, in KiB.
-async fn sample_peak_rss(pid: i32, stop: Arc<AtomicBool>) -> u64 {
-    let mut peak = 0;
-    while !stop.load(Ordering::Relaxed) {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let now = line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok());
-        peak = peak.max(now.expect("the server runs"));
-        sleep(SAMPLE_INTERVAL).await;
-    }
-    peak
 }

@@ -289,7 +289,10 @@ impl Link for Client {
 }
 
 fn part(target: Target, messages: Vec<Message>) -> Part {
-    let attributes = messages.iter().map(|it| it.attributes.clone().into_iter().collect()).collect();
+    let attributes = messages
+        .iter()
+        .map(|it| (&it.attributes.clone().into_iter().collect::<Attributes>()).into())
+        .collect();
     Part { target, messages: messages.into_iter().map(encode).collect(), attributes }
 }
 

@@ -10,6 +10,7 @@ pub mod authority;
 pub mod bulk;
 pub mod command;
 pub mod issuer;
+pub mod memory;
 pub mod network;
 pub mod notices;
 pub mod pages;

@@ -117,6 +117,13 @@ impl Setup {
         self
     }
 
+    /// Like [`Self::wrapper`], but around the wrapper that is already set.
+    #[must_use]
+    pub fn wrap(mut self, wrapper: &[&str]) -> Self {
+        self.wrapper.splice(0..0, to_strings(wrapper));
+        self
+    }
+
     /// Runs another build, if `binary` is set.
     #[must_use]
     pub fn binary(mut self, binary: Option<PathBuf>) -> Self {

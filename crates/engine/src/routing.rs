@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq_types::{Attributes, PatternWord, RoutingKey, RoutingPattern};
+use bbq_types::{Attributes, PackedAttributes, PatternWord, RoutingKey, RoutingPattern};
 
 const ROOT: usize = 0;
 
@@ -102,8 +102,8 @@ impl PatternNode {
     }
 
     /// The bindings that require no attributes, or whose first required attribute matches.
-    fn candidates(&self, attributes: &Attributes) -> impl Iterator<Item = u64> {
-        let by_attribute = attributes.iter().filter(|_| !self.by_attribute.is_empty());
+    fn candidates(&self, attributes: &PackedAttributes) -> impl Iterator<Item = u64> {
+        let by_attribute = attributes.iter().take_while(|_| !self.by_attribute.is_empty());
         let by_attribute = by_attribute.filter_map(|(key, value)| self.by_attribute.get(key)?.get(value));
         self.unfiltered.iter().chain(by_attribute.flatten()).copied()
     }
@@ -159,7 +159,7 @@ impl RoutingTrie {
     pub(super) fn candidates_with_pattern(
         &self,
         pattern: &RoutingPattern,
-        attributes: &Attributes,
+        attributes: &PackedAttributes,
     ) -> impl Iterator<Item = u64> {
         let end = pattern.words().try_fold(ROOT, |index, word| self.nodes[index].child(word));
         end.into_iter().flat_map(|end| self.nodes[end].candidates(attributes))
@@ -206,7 +206,7 @@ impl RoutingTrie {
         let mut count = 0;
         for (binding_id, pattern, attributes) in bindings {
             assert!(
-                self.candidates_with_pattern(pattern, attributes).any(|found| found == binding_id),
+                self.candidates_with_pattern(pattern, &attributes.into()).any(|found| found == binding_id),
                 "binding {binding_id} is missing from the trie"
             );
             count += 1;
@@ -229,7 +229,7 @@ impl MatchedNodes<'_> {
 
     /// The id of each binding that may match, without repeats. Only a binding's first required attribute has
     /// been checked; the caller must check the others.
-    pub(super) fn candidates(&self, attributes: &Attributes) -> impl Iterator<Item = u64> {
+    pub(super) fn candidates(&self, attributes: &PackedAttributes) -> impl Iterator<Item = u64> {
         self.nodes.iter().flat_map(|node| node.candidates(attributes))
     }
 }
@@ -280,7 +280,7 @@ mod tests {
         for key in all_word_sequences(&["a", "b"], 5) {
             let parsed: RoutingKey = key.parse().expect("a key");
             let matched = routing.match_key(&parsed, &mut { u64::MAX }).expect("the budget is unlimited");
-            let found: Vec<_> = matched.candidates(&Attributes::new()).collect();
+            let found: Vec<_> = matched.candidates(&PackedAttributes::default()).collect();
             let found_once: BTreeSet<_> = found.iter().copied().collect();
             assert_eq!(found.len(), found_once.len(), "{key} finds a binding twice");
             let words: Vec<_> = parsed.words().collect();
@@ -308,7 +308,9 @@ mod tests {
         }
         let key = "orders.shop77.created".parse().expect("a key");
         let matched = routing.match_key(&key, &mut 19).expect("at most 19 nodes are visited");
-        let attributes = [("shop".to_owned(), "5".to_owned()), ("x".to_owned(), "y".to_owned())].into();
+        let attributes =
+            Attributes::from([("shop".to_owned(), "5".to_owned()), ("x".to_owned(), "y".to_owned())]);
+        let attributes = PackedAttributes::from(&attributes);
         assert_eq!(matched.candidates(&attributes).collect::<BTreeSet<_>>(), [77, 10_005].into());
     }
 

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, BindingKey, DirtyRecords, Fanout, QueueId, RoutingKey, Timestamp,
-    TopicCommand, TopicName,
+    BINDINGS_MAX, Binding, BindingKey, DirtyRecords, Fanout, PackedAttributes, QueueId, RoutingKey,
+    Timestamp, TopicCommand, TopicName,
 };
 
 use super::Engine;
@@ -140,7 +140,7 @@ impl Topic {
     fn matching_queues(
         &self,
         matched: &MatchedNodes<'_>,
-        attributes: &Attributes,
+        attributes: &PackedAttributes,
         budget: &mut u64,
     ) -> Result<BTreeSet<QueueId>, RouteError> {
         let mut queues = BTreeSet::new();
@@ -159,14 +159,14 @@ impl Topic {
     fn route(
         &self,
         key: &RoutingKey,
-        messages: &[Attributes],
+        messages: &[PackedAttributes],
         budget: &mut RouteBudget,
     ) -> Result<Vec<Fanout>, RouteError> {
         let RouteBudget { copies, comparisons } = budget;
         let matched = self.routing.match_key(key, comparisons).ok_or(RouteError::TooManyComparisons)?;
         if !matched.filters_by_attributes() {
             let count = u32::try_from(messages.len()).map_err(|_| RouteError::TooManyCopies)?;
-            let queues = self.matching_queues(&matched, &Attributes::new(), comparisons)?;
+            let queues = self.matching_queues(&matched, &PackedAttributes::default(), comparisons)?;
             let copy_count =
                 u64::from(count).checked_mul(queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
             spend_budget(copies, copy_count).ok_or(RouteError::TooManyCopies)?;
@@ -373,7 +373,7 @@ impl Engine {
         &self,
         topic: &TopicName,
         key: &RoutingKey,
-        messages: &[Attributes],
+        messages: &[PackedAttributes],
         budget: &mut RouteBudget,
     ) -> Result<Vec<Fanout>, RouteError> {
         self.topic(topic).ok_or(RouteError::NoTopic)?.route(key, messages, budget)

@@ -68,6 +68,6 @@ pub use settings::{
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};
 pub use token::{TokenChange, TokenRows};
 pub use topic::{
-    Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PatternWord, RoutingError, RoutingKey,
-    RoutingPattern, TopicName,
+    Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,
+    RoutingError, RoutingKey, RoutingPattern, TopicName,
 };

@@ -14,6 +14,38 @@ use super::{NameError, QueueId, QueueName};
 /// The attributes of a message, or those that a binding requires.
 pub type Attributes = BTreeMap<String, String>;
 
+/// The attributes of a message that waits to be routed, in key order. As a map, short attributes would take
+/// twenty times the size that they have in a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PackedAttributes {
+    /// All keys and values, one after the other.
+    text: Box<str>,
+    /// The lengths of each key and its value.
+    lengths: Box<[(u32, u32)]>,
+}
+
+impl PackedAttributes {
+    /// The keys and values, in key order.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.lengths.iter().scan(&*self.text, |rest, &(key_len, value_len)| {
+            let (key, after_key) = rest.split_at_checked(key_len as usize)?;
+            let (value, after_value) = after_key.split_at_checked(value_len as usize)?;
+            *rest = after_value;
+            Some((key, value))
+        })
+    }
+}
+
+impl From<&Attributes> for PackedAttributes {
+    fn from(attributes: &Attributes) -> Self {
+        let len = |text: &String| u32::try_from(text.len()).unwrap_or(u32::MAX);
+        Self {
+            text: attributes.iter().flat_map(|(key, value)| [key.as_str(), value.as_str()]).collect(),
+            lengths: attributes.iter().map(|(key, value)| (len(key), len(value))).collect(),
+        }
+    }
+}
+
 /// The maximum number of bindings per topic. The limit exists because bindings are kept in memory.
 pub const BINDINGS_MAX: usize = 10_000;
 /// The maximum total size of a topic's bindings, which must fit in one response.
@@ -159,8 +191,10 @@ impl fmt::Display for RoutingPattern {
 impl Binding {
     /// Whether `attributes` contains every key and value that the binding requires.
     #[must_use]
-    pub fn matches_attributes(&self, attributes: &Attributes) -> bool {
-        self.attributes.iter().all(|(key, value)| attributes.get(key) == Some(value))
+    pub fn matches_attributes(&self, attributes: &PackedAttributes) -> bool {
+        // Both are in key order, so one pass is enough.
+        let mut rest = attributes.iter();
+        self.attributes.iter().all(|(key, value)| rest.any(|pair| pair == (key.as_str(), value.as_str())))
     }
 
     /// The approximate size, as counted towards [`BINDINGS_BYTES_MAX`].

@@ -4,8 +4,8 @@
 
 use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, Command, Content, Fanout, Publication, QueueId, QueueSettings,
-    Timestamp, TopicCommand,
+    Attributes, BINDINGS_MAX, Binding, Command, Content, Fanout, PackedAttributes, Publication, QueueId,
+    QueueSettings, Timestamp, TopicCommand,
 };
 
 use super::harness::{budget, check};
@@ -251,8 +251,9 @@ fn consecutive_messages_for_a_queue_share_one_fanout() {
     for command in [bind(0, "a"), bind(1, "a"), bind(1, "b")] {
         fixture.apply(command);
     }
-    let messages: Vec<_> =
-        ["a", "a", "b", "c", "a"].map(|key| Attributes::from([("k".to_owned(), key.to_owned())])).into();
+    let messages: Vec<_> = ["a", "a", "b", "c", "a"]
+        .map(|key| PackedAttributes::from(&Attributes::from([("k".to_owned(), key.to_owned())])))
+        .into();
     let key = "x".parse().unwrap();
     let fanout = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
     let expected = vec![fanout(0, 0, 2), fanout(0, 4, 1), fanout(1, 0, 3), fanout(1, 4, 1)];
@@ -275,7 +276,7 @@ fn near_matches_are_charged_to_the_comparison_budget() {
     }
     let (topic, key) = ("t".parse().unwrap(), "x".parse().unwrap());
     let route = |messages: usize, comparisons| {
-        let messages = vec![attributes(0); messages];
+        let messages = vec![PackedAttributes::from(&attributes(0)); messages];
         fixture.engine.route(&topic, &key, &messages, &mut RouteBudget { copies: 10, comparisons })
     };
     // 2,000 comparisons for two messages, plus a few for the pattern.

@@ -2,7 +2,7 @@
 //!
 //! In a debug build, the broker itself asserts after each entry that it stayed within its work budget.
 
-use bbq_types::{Attributes, Command, TopicName};
+use bbq_types::{Attributes, Command, PackedAttributes, TopicName};
 
 use super::*;
 
@@ -137,7 +137,7 @@ async fn a_large_publish_does_not_share_an_entry_with_an_earlier_one() {
         rig.handle.bind(topic.clone(), binding).await.unwrap();
     }
     let messages = vec![Content(Bytes::from_static(b"m")); 500];
-    let attributes = vec![Attributes::new(); messages.len()];
+    let attributes = vec![PackedAttributes::default(); messages.len()];
     let part = Part { target: Target::Topic(topic, "a".parse().unwrap()), messages, attributes };
     let large = rig.handle.submit(Submission { parts: [part].into(), ..Submission::default() });
     let (_, results) = tokio::join!(rig.publish(&own, &["m"]), large);

@@ -1,6 +1,6 @@
 //! A nearly full disk: calls that add data are refused, and calls that free space still work.
 
-use bbq_types::{Attributes, Published, RoutingKey, SmallList, SubQueue, TopicName};
+use bbq_types::{Attributes, PackedAttributes, Published, RoutingKey, SmallList, SubQueue, TopicName};
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn one(target: Target) -> Part {
     Part {
         target,
         messages: vec![Content(Bytes::from_static(b"m"))],
-        attributes: vec![Attributes::default()],
+        attributes: vec![PackedAttributes::default()],
     }
 }
 

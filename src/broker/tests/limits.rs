@@ -1,13 +1,13 @@
 //! Queue limits on every way in, and the limit on tracked messages.
 
-use bbq_types::{Attributes, Ordering, RoutingKey, SettingsField, TopicName};
+use bbq_types::{Attributes, Ordering, PackedAttributes, RoutingKey, SettingsField, TopicName};
 
 use super::*;
 
 /// Messages without attributes.
 fn plain(target: Target, bodies: usize) -> Part {
     let messages = vec![Content(Bytes::from_static(b"m")); bodies];
-    Part { target, messages, attributes: vec![Attributes::default(); bodies] }
+    Part { target, messages, attributes: vec![PackedAttributes::default(); bodies] }
 }
 
 fn submission(part: Part, acks: Vec<Receipts>) -> Submission {

@@ -14,8 +14,8 @@ use bbq::broker::{
     Part, PartResult, Patch, Settlement, Submission, SubscriptionEvent, Target,
 };
 use bbq_types::{
-    Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey, Priority,
-    QueueSettings, Receipt, RoutingKey, SessionId, SettingsField, TopicName,
+    Attributes, Consumer, Content, DeduplicationId, Duration, Envelope, Ordering, OrderingKey,
+    PackedAttributes, Priority, QueueSettings, Receipt, RoutingKey, SessionId, SettingsField, TopicName,
 };
 use futures_util::FutureExt as _;
 use rand::rngs::SmallRng;
@@ -589,7 +589,7 @@ impl Run<'_> {
         let part = Part {
             target: queue.map_or(Target::Topic(topic(), RoutingKey::default()), |it| Target::Queue(name(it))),
             messages: jobs.iter().map(|(_, content)| content.clone()).collect(),
-            attributes: vec![Attributes::new(); jobs.len()],
+            attributes: vec![PackedAttributes::default(); jobs.len()],
         };
         let acks = ack.iter().map(|&(queue, receipt)| (name(queue), vec![Ok(receipt)])).collect();
         let result = handle.submit(Submission { id: None, acks, parts: [part].into() }).await;

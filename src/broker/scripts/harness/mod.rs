@@ -73,8 +73,8 @@ use bbq_engine::{
     StaleAck, TopicOutcome, Updated,
 };
 use bbq_types::{
-    Attributes, Binding, Command, Consumer, Content, DeliveryState, Duration, Envelope, Fanout,
-    IdempotencyKey, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, ProducerName, ProducerRequest,
+    Binding, Command, Consumer, Content, DeliveryState, Duration, Envelope, Fanout, IdempotencyKey,
+    LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, PackedAttributes, ProducerName, ProducerRequest,
     Publication, QueueId, Retry, Sequence, SessionId, StreamEnd, SubQueue, SubQueueId, Timestamp,
     TopicCommand, TransactionId, TransactionName,
 };
@@ -414,7 +414,7 @@ impl<S: ScriptStore> Script<S> {
         let key = if key == "-" { "" } else { key }.parse().expect("a key");
         let topic = topic.parse().expect(topic);
         self.effects = Effects::default();
-        let attributes = vec![attributes(given); words.len()];
+        let attributes = vec![PackedAttributes::from(&attributes(given)); words.len()];
         let Ok(fanouts) = self.engine.route(&topic, &key, &attributes, &mut budget(u64::MAX)) else {
             return required("no-topic");
         };
@@ -525,7 +525,7 @@ impl<S: ScriptStore> Script<S> {
                 }
                 ["send", topic, key, words @ ..] => {
                     let (topic, key) = (topic.parse().expect(topic), key.parse().expect("a key"));
-                    let none = vec![Attributes::new(); words.len()];
+                    let none = vec![PackedAttributes::default(); words.len()];
                     let fanouts = self.engine.route(&topic, &key, &none, &mut budget(u64::MAX));
                     (fanouts.expect("the topic exists"), words)
                 }

@@ -1,0 +1,113 @@
+//! Generates the table of settings in `docs/settings.md`.
+//!
+//! The descriptions are the doc comments of the sections' structs, the defaults those of [`Config`].
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+
+use toml::{Table, Value};
+
+use super::Config;
+
+const BEGIN: &str = "<!-- settings:begin -->\n";
+const END: &str = "<!-- settings:end -->";
+/// More settings than this are more than an operator can survey. Derive a new limit from `memory` instead.
+const SETTINGS_MAX: usize = 60;
+
+/// A public field of a struct, as its source declares it.
+struct Field {
+    name: String,
+    type_name: String,
+    doc: String,
+}
+
+/// The text of all Rust files below `directory`.
+fn read_sources(directory: &Path) -> String {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: &Path| match path.extension() {
+        Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
+        _ if path.is_dir() => read_sources(path),
+        _ => String::new(),
+    };
+    paths.map(|path| read(&path)).collect()
+}
+
+/// The fields of the section `struct_name` that are settings. `None` if that type is not a section.
+fn fields_of(sources: &str, struct_name: &str) -> Option<Vec<Field>> {
+    let (_, body) = sources.split_once(&format!("deny_unknown_fields)]\npub struct {struct_name} {{\n"))?;
+    let (mut fields, mut doc, mut is_skipped) = (Vec::new(), Vec::new(), false);
+    for line in body.lines().take_while(|&line| line != "}").map(str::trim) {
+        if let Some(text) = line.strip_prefix("/// ") {
+            doc.push(text);
+        } else if let Some((name, type_name)) =
+            line.strip_prefix("pub ").and_then(|rest| rest.split_once(": "))
+        {
+            if !is_skipped {
+                let type_name = type_name.trim_end_matches(',').to_owned();
+                fields.push(Field { name: name.to_owned(), type_name, doc: doc.join(" ") });
+            }
+            (doc, is_skipped) = (Vec::new(), false);
+        } else {
+            is_skipped |= line == "#[serde(skip)]";
+        }
+    }
+    Some(fields)
+}
+
+fn unit(Field { name, type_name, .. }: &Field) -> &'static str {
+    let by_name = [("_ms", "milliseconds"), ("_bytes", "bytes"), ("_bytes_per_second", "bytes a second")];
+    let by_type = [
+        ("Vec<", "list"),
+        ("Map<", "table"),
+        ("PathBuf", "path"),
+        ("Addr", "address"),
+        ("Memory", "size"),
+        ("usize", "count"),
+        ("u32", "count"),
+        ("u64", "count"),
+    ];
+    let by_name = by_name.into_iter().find(|(suffix, _)| name.ends_with(suffix));
+    by_name
+        .or_else(|| by_type.into_iter().find(|(part, _)| type_name.contains(part)))
+        .map_or("text", |it| it.1)
+}
+
+/// Appends a row for each setting of `fields`, whose keys start with `prefix`.
+fn write_rows(rows: &mut Vec<String>, sources: &str, prefix: &str, fields: Vec<Field>, defaults: &Table) {
+    for field in fields {
+        let (key, default) = (format!("{prefix}{}", field.name), defaults.get(&field.name));
+        let section = fields_of(sources, field.type_name.rsplit("::").next().unwrap());
+        if let (Some(fields), Some(Value::Table(defaults))) = (section, default) {
+            write_rows(rows, sources, &format!("{key}."), fields, defaults);
+            continue;
+        }
+        assert!(!field.doc.is_empty(), "{key} has no doc comment");
+        let default = default.map_or_else(|| "unset".to_owned(), |value| format!("`{value}`"));
+        rows.push(format!("| `{key}` | {} | {default} | {} |", unit(&field), field.doc));
+    }
+}
+
+fn key_count(table: &Table) -> usize {
+    table.values().map(|value| value.as_table().map_or(1, Table::len)).sum()
+}
+
+#[test]
+fn the_settings_page_is_current_and_short() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let sources = read_sources(&root.join("src")) + &read_sources(&root.join("crates/store/src"));
+    let (mut rows, defaults) = (Vec::new(), Table::try_from(Config::default()).unwrap());
+    write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
+    assert!((key_count(&defaults)..=SETTINGS_MAX).contains(&rows.len()), "{} settings", rows.len());
+    let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
+    rows.iter().for_each(|row| writeln!(table, "{row}").unwrap());
+
+    let path = root.join("docs/settings.md");
+    let page = fs::read_to_string(&path).unwrap();
+    let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
+    let (documented, after) = rest.split_once(END).expect("the end marker is missing");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        return fs::write(&path, [before, BEGIN, &table, END, after].concat()).unwrap();
+    }
+    assert!(documented == table, "docs/settings.md is stale; run `UPDATE_DOCS=1 cargo test --lib config::`");
+}
