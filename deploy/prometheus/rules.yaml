@@ -80,6 +80,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} is too full to publish."
           description: "Consuming and purging still work, and make room. Or delete other files on that disk. Publishing continues by itself."
 
+      - alert: BbqMemoryLow
+        expr: avg_over_time(bbq_memory_low[5m]) > 0.1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses publishes for lack of memory."
+          description: "Consuming still works, and clients retry. Raise the container's memory limit or the setting `memory`."
+
       - alert: BbqDiskStalled
         expr: bbq_disk_stalled == 1
         for: 30s

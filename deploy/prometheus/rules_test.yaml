@@ -19,6 +19,7 @@ tests:
       - { series: 'bbq_queue_limit_used_ratio{queue="mails"}', values: '0.9x120' }
       - { series: bbq_disk_free_bytes, values: '300000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '1x120' }
+      - { series: bbq_memory_low, values: '1x120' }
       - { series: bbq_disk_stalled, values: '1x120' }
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
@@ -43,6 +44,7 @@ tests:
           - { labels: '{alertname="BbqRedeliveries"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
           - { labels: '{alertname="BbqPublishesRefused"}', value: 1 }
+          - { labels: '{alertname="BbqMemoryLow"}', value: 1 }
           - { labels: '{alertname="BbqDiskStalled"}', value: 1 }
           - { labels: '{alertname="BbqSlowDisk"}', value: 1 }
           - { labels: '{alertname="BbqQueueNearlyFull"}', value: 1 }
@@ -116,6 +118,7 @@ tests:
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs-failed"}', values: '1x120' }
       - { series: bbq_disk_free_bytes, values: '100000000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '0x120' }
+      - { series: bbq_memory_low, values: '0x120' }
       - { series: bbq_disk_stalled, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }

@@ -101,7 +101,10 @@ impl Listener {
                     namespaces.push(topic.namespace());
                     check_routing_key(routing_key);
                     assert_eq!(per_message.len(), usize::try_from(*count).expect("the count fits in usize"));
-                    per_message.iter().for_each(|per_message| check_attributes(per_message, 64, 64 << 10));
+                    for packed in per_message {
+                        let pairs = packed.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+                        check_attributes(&pairs.collect(), 64, 64 << 10);
+                    }
                 }
             }
         }

@@ -48,7 +48,7 @@ async fn the_defaults_match_the_documentation() {
     assert_eq!(config["limits"]["request_bytes"].as_integer(), Some(16 << 20));
     assert_eq!(config["store"]["checkpoint_journal_bytes"].as_integer(), Some(64 << 20));
     assert_eq!(config["store"]["checkpoint_interval_ms"].as_integer(), Some(5000));
-    assert_eq!(config["store"]["sled_cache_bytes"].as_integer(), Some(64 << 20));
+    assert_eq!(config["memory"].as_str(), Some("auto"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

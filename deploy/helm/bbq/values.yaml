@@ -39,7 +39,10 @@ names: []
 terminationGracePeriodSeconds: 90
 
 podAnnotations: {}
-resources: {}
+# A node sizes itself to its memory limit, which must be 128Mi or more.
+resources:
+  limits:
+    memory: 1Gi
 nodeSelector: {}
 tolerations: []
 # Spreads the nodes over different machines if possible. DoNotSchedule makes that mandatory.
