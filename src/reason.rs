@@ -106,7 +106,7 @@ reasons! {
     DiskLow = "DISK_LOW", ResourceExhausted, None, ["free_bytes", "needed_bytes"],
         "The disk is nearly full. Consuming and deleting still work." => "Retry after space is freed.";
     TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
-        "The caller has used its share of delayed messages." => "Retry later, or raise the limit.";
+        "The caller has used its share of delayed messages." => "Retry later, or raise `memory`.";
     TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,
         ["queue", "limit", "key"],
         "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
@@ -116,9 +116,9 @@ reasons! {
     TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
         "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
     TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
-        "The caller has used its share of queues." => "Delete some, or raise the limit.";
+        "The caller has used its share of queues." => "Delete some, or raise `memory`.";
     TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
-        "The caller has used its share of topics and bindings." => "Delete some, or raise the limit.";
+        "The caller has used its share of topics and bindings." => "Delete some, or raise `memory`.";
     TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
         "The topic has reached its limit of bindings." => "Delete some.";
     TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],

@@ -23,7 +23,7 @@ tests:
       - { series: bbq_disk_stalled, values: '1x120' }
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
-      - { series: 'bbq_limit_used_ratio{setting="broker.queues_max"}', values: '0.9x120' }
+      - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.9x120' }
       - { series: bbq_certificate_expiry_timestamp_seconds, values: '1000000x120' }
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
@@ -122,7 +122,7 @@ tests:
       - { series: bbq_disk_stalled, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
-      - { series: 'bbq_limit_used_ratio{setting="broker.queues_max"}', values: '0.1x120' }
+      - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.1x120' }
       - { series: bbq_certificate_expiry_timestamp_seconds, values: '10000000x120' }
       # The server was restarted after its last backup.
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }

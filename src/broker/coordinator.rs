@@ -294,6 +294,11 @@ impl Coordinator {
             && (!streams.is_idle() || !purges.is_empty() || state.engine().has_old_streams())
     }
 
+    /// Whether the next step is likely to take milliseconds.
+    pub(crate) fn has_long_work(&self) -> bool {
+        self.publisher.has_large_publish() || self.has_chunked_work()
+    }
+
     /// The last stages of an entry: moves dead letters, trims overfull queues, then leases ready messages.
     pub(crate) fn deliver(&mut self, batch: &mut Batch) {
         batch.begin_stage(Stage::DeadLetters);
@@ -323,6 +328,7 @@ impl Coordinator {
         let (_, usage) = self.state.engine_and_usage();
         usage.start_totals_refresh();
         self.state.schedule_mut().on_tick();
+        self.state.retry_dead_letters_awaiting_memory();
     }
 
     /// Continues refreshing the totals across all queues. Returns whether new totals are available.

@@ -12,6 +12,7 @@ use bbq_types::{
     RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
+use super::state_share::StateExhausted;
 use crate::limits::QuotaExceeded;
 use crate::raft::replica::RecoveryError;
 
@@ -63,9 +64,7 @@ impl From<RecoveryError> for Stopped {
 
 /// Why a call to the broker failed.
 ///
-/// Under the *fair share* rule, a caller may not hold more of a resource than is still free. In the errors
-/// about fair shares, `own` is the caller's usage, `held` is the usage of all callers together, and `limit`
-/// is the configured maximum.
+/// Under the *fair share* rule, a lone caller can use half of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     #[error("there is no queue {0}; {advice}", advice = missing_queue_advice(.0))]
@@ -113,10 +112,10 @@ pub enum BrokerError {
     ClusterFull,
     /// The queue's tombstones (records of deleted messages) have used up its share of tracked messages.
     #[error(
-        "queue {queue} has {deleted} deleted or redriven messages behind older ones, and cannot track more \
-         (broker.tracked_messages_max); consume, delete or purge the older messages first"
+        "queue {queue} has {deleted} deleted or redriven messages behind older ones, and cannot track more: \
+         {share}; consume, delete or purge the older messages first, or raise `memory`"
     )]
-    TooManyDeleted { queue: QueueName, deleted: usize },
+    TooManyDeleted { queue: QueueName, deleted: usize, share: StateExhausted },
     #[error(transparent)]
     Quota(#[from] QuotaExceeded),
     #[error("queue {0} is full: {1}")]
@@ -152,32 +151,33 @@ pub enum BrokerError {
     )]
     TimeToLiveTooShort { queue: QueueName, time_to_live: Duration, delay: Duration },
     #[error(
-        "queue {queue}: fair share of delayed messages reached: {own} are yours, {held} of {limit} in total \
-         (broker.delayed_messages_max); publish without a delay, wait until some are consumed, or raise \
-         the limit"
+        "queue {queue}: your fair share has no room for more delayed messages: {share}; publish without a \
+         delay, wait until some are consumed, or raise `memory`"
     )]
-    TooManyDelayed { queue: QueueName, own: u64, held: usize, limit: usize },
+    TooManyDelayed { queue: QueueName, share: StateExhausted },
     #[error(
         "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
          with ordering BY_KEY"
     )]
     OrderingKeyNotSupported(QueueName),
     #[error(
-        "queue {queue}: fair share of deduplication ids reached: {own} are yours, {held} of {limit} in \
-         total (broker.deduplication_ids_max); publish without an id, wait until some expire, shorten the \
-         queue's window, or raise the limit"
+        "queue {queue}: your fair share has no room for more deduplication ids: {share}; publish without an \
+         id, wait until some expire, shorten the queue's window, or raise `memory`"
     )]
-    TooManyDeduplicationIds { queue: QueueName, own: u64, held: usize, limit: usize },
+    TooManyDeduplicationIds { queue: QueueName, share: StateExhausted },
+    #[error("your fair share has no room for this queue: {0}; delete unused queues, or raise `memory`")]
+    TooManyQueues(StateExhausted),
+    /// The fair share is that of the caller that created the topic.
     #[error(
-        "fair share of queues reached: {own} are yours, {held} of {limit} in total (broker.queues_max); \
-         delete unused queues, or raise the limit"
+        "the fair share of the topic's creator has no room for more topics and bindings: {0}; delete unused \
+         topics or bindings, or raise `memory`"
     )]
-    TooManyQueues { own: u64, held: usize, limit: usize },
+    TooManyTopics(StateExhausted),
     #[error(
-        "fair share of topics and bindings reached: {own} belong to the topic's owner, {held} of {limit} in \
-         total (broker.bindings_max); delete unused topics or bindings, or raise the limit"
+        "the access tokens would take more than {} of memory; revoke some, or raise `memory`",
+        format_mebibytes(*.limit)
     )]
-    TooManyTopics { own: u64, held: usize, limit: usize },
+    TooManyTokens { limit: u64 },
     #[error(
         "there is no topic {0}; list the topics with ListTopics (`bbq topic list`), or create it with \
          CreateTopic (`bbq topic create {0}`)"
@@ -259,7 +259,7 @@ pub enum BrokerError {
     /// `owner` is the name of the caller's access token.
     #[error(
         "token {owner} has {producers} producers that published within the last 10 minutes, and cannot have \
-         more; reuse one client for many calls, or leave producer_id unset"
+         more; reuse one client for many calls, leave producer_id unset, or raise the server's `memory`"
     )]
     TooManyProducers { owner: String, producers: usize },
     #[error("the server is shutting down; connect again in a moment")]
@@ -311,7 +311,7 @@ fn format_amounts(&LimitExceeded { unit, current, incoming, limit }: &LimitExcee
 }
 
 /// Rounds down, so that a value just below a limit is not displayed as equal to it.
-fn format_mebibytes(bytes: u64) -> String {
+pub(super) fn format_mebibytes(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }
 

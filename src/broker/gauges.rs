@@ -8,7 +8,6 @@ use std::time::Duration;
 use bbq_engine::Depth;
 use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
-use super::settings::BrokerSettings;
 use super::state::State;
 use crate::raft::PeerDiskSpace;
 
@@ -18,7 +17,7 @@ const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Sets the gauges for the totals across all queues.
 pub(crate) fn set_totals(state: &State) {
-    let (engine, store, settings) = (state.engine(), state.store(), state.settings());
+    let (engine, store) = (state.engine(), state.store());
     set_queue_gauges(
         state.usage().total_depth(),
         engine.queue_count() as u64,
@@ -28,38 +27,21 @@ pub(crate) fn set_totals(state: &State) {
         ("bbq_journal_bytes", store.journal_bytes()),
         ("bbq_memtable_bytes", store.memtable_bytes()),
     ]);
-    let used = [
-        engine.queue_count(),
-        engine.topic_and_binding_count(),
-        engine.deduplication_id_count(),
-        engine.scheduled_count(),
-        usize::try_from(engine.blocked_count()).unwrap_or(usize::MAX),
-        engine.tracked_count(),
-    ];
-    set_limit_ratios(used.map(|used| used as u64), settings);
+    let share = state.share();
+    set_state_memory(share.held(), share.limit());
 }
 
 /// Resets the leader-only gauges after losing leadership.
 pub(crate) fn clear_leader_gauges() {
     set_queue_gauges(Depth::default(), 0, 0);
     set_gauges([("bbq_publishes_refused", 0)]);
-    set_limit_ratios([0; 6], &BrokerSettings::default());
+    set_state_memory(0, 1);
 }
 
-/// Reports the used fraction of each server-wide limit.
+/// Reports the used fraction of the memory for state.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-fn set_limit_ratios([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], settings: &BrokerSettings) {
-    let limits = [
-        ("broker.queues_max", queues, settings.queues_max as u64),
-        ("broker.bindings_max", topics, settings.bindings_max as u64),
-        ("broker.deduplication_ids_max", ids, settings.deduplication_ids_max as u64),
-        ("broker.delayed_messages_max", delayed, settings.delayed_messages_max as u64),
-        ("broker.blocked_messages_max", blocked, settings.blocked_messages_max),
-        ("broker.tracked_messages_max", tracked, settings.tracked_messages_max as u64),
-    ];
-    for (setting, used, limit) in limits {
-        metrics::gauge!("bbq_limit_used_ratio", "setting" => setting).set(used as f64 / limit.max(1) as f64);
-    }
+fn set_state_memory(used: u64, limit: u64) {
+    metrics::gauge!("bbq_limit_used_ratio", "setting" => "memory").set(used as f64 / limit.max(1) as f64);
 }
 
 fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {

@@ -248,7 +248,8 @@ impl Handle {
         let permit = self.shared.inbox.reserve(&self.caller, bytes).await.map_err(|_| self.stop_error())?;
         let (reply, response) = oneshot::channel();
         let preconditions = self.preconditions.clone();
-        let call = PublishCall { id, preconditions, acks, targets, messages, reply, permit };
+        let call =
+            PublishCall { id, preconditions, acks, targets, messages, reply, permit, has_given_way: false };
         self.shared.inbox.enqueue_publish(&self.caller, call).map_err(|_| self.stop_error())?;
         self.wait(response).await
     }
@@ -438,6 +439,12 @@ impl SharedInbox {
         self.publishes.next(admit)
     }
 
+    /// Returns a publish that was just dequeued. It stays first for its destination, whose turn comes last.
+    pub(crate) fn put_back_publish(&self, caller: &CallerName, call: PublishCall) {
+        // A closed inbox drops the call, which tells its caller that the broker has stopped.
+        let _ = self.publishes.insert(caller, call.destination(), |queue| queue.push_front(call));
+    }
+
     pub(crate) fn next_request(&self) -> Option<(CallerName, Request)> {
         self.requests.next(|_| true).map(|(caller, (_, request))| (caller, request))
     }
@@ -519,12 +526,12 @@ struct CallerItems<T> {
 }
 
 impl<T> CallerItems<T> {
-    fn push(&mut self, destination: Destination, item: T) {
+    fn insert(&mut self, destination: Destination, add: impl FnOnce(&mut VecDeque<T>)) {
         let queue = self.by_destination.entry(destination).or_default();
         if queue.is_empty() {
             self.turns.push_back(destination);
         }
-        queue.push_back(item);
+        add(queue);
     }
 
     fn pop(&mut self) -> Option<T> {
@@ -553,16 +560,26 @@ impl<T> FairQueue<T> {
     }
 
     fn send(&self, caller: &CallerName, destination: Destination, item: T) -> Result<(), Closed> {
+        self.insert(caller, destination, |queue| queue.push_back(item))
+    }
+
+    /// Has `add` put one item into the queue of `destination`.
+    fn insert(
+        &self,
+        caller: &CallerName,
+        destination: Destination,
+        add: impl FnOnce(&mut VecDeque<T>),
+    ) -> Result<(), Closed> {
         let mut state = self.lock();
         if state.closed {
             return Err(Closed);
         }
         state.count += 1;
         if let Some(items) = state.items.get_mut(caller) {
-            items.push(destination, item);
+            items.insert(destination, add);
         } else {
             let mut items = CallerItems { by_destination: HashMap::new(), turns: VecDeque::new() };
-            items.push(destination, item);
+            items.insert(destination, add);
             state.items.insert(Arc::clone(caller), items);
             state.turns.push_back(Arc::clone(caller));
         }

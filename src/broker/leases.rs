@@ -3,7 +3,9 @@
 //! A lease gives one consumer a message until a deadline; the consumer refers to the lease by its *receipt*.
 //! Releasing the leases of a disconnected consumer is in `dispatch::streams`.
 
-use bbq_engine::Outcome;
+use std::sync::Arc;
+
+use bbq_engine::{Outcome, SHORT_TEXT_BYTES};
 use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Timestamp};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
@@ -28,6 +30,7 @@ pub(crate) fn settle(
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::Nack { retry, reason } => {
+            let reason = fit_reason(reason, requested, state.share().delivery_free());
             ("nack", Command::Nack { queue: id, lease_refs, retry, reason })
         }
         Settlement::Extend(duration) => (
@@ -47,6 +50,19 @@ pub(crate) fn settle(
         failures = rejected;
     }
     Ok(parsed.into_failures(failures))
+}
+
+/// Shortens the reason of a nack of `messages` if it needs more than `free` bytes. A nack cannot be refused,
+/// and a lease is only charged for a short text.
+fn fit_reason(reason: Arc<str>, messages: usize, free: u64) -> Arc<str> {
+    const CUT_MARK: &str = " [cut: low memory]";
+    // A dead letter has the text twice.
+    let needed = 2 * reason.len().saturating_sub(SHORT_TEXT_BYTES) as u64 * messages as u64;
+    if needed <= free {
+        return reason;
+    }
+    let kept = &reason[..reason.floor_char_boundary(SHORT_TEXT_BYTES - CUT_MARK.len())];
+    format!("{kept}{CUT_MARK}").into()
 }
 
 /// When the next lease or delay ends. `None` while the store is behind, because firing timers adds writes.

@@ -40,6 +40,7 @@ mod removals;
 mod schedule;
 mod settings;
 mod state;
+mod state_share;
 mod stats;
 mod task;
 mod types;
@@ -66,6 +67,7 @@ pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use removals::Dropped;
 pub use settings::BrokerSettings;
+pub use state_share::StateExhausted;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{

@@ -26,9 +26,9 @@ pub(crate) struct Schedule {
     awaiting_tick: BTreeSet<QueueId>,
     /// Queues that cannot lease until a checkpoint has flushed the memtable.
     awaiting_checkpoint: BTreeSet<QueueId>,
-    /// Queues that have used up their share of `broker.tracked_messages_max`.
+    /// Queues that have used up their share of the memory for tracked messages.
     parked_at_tracked_limit: ParkedQueues,
-    /// Queues that have used up their share of `broker.blocked_messages_max`.
+    /// Queues that have used up their share of the memory for blocked messages.
     parked_at_blocked_limit: ParkedQueues,
     /// Queues with dead messages to move.
     to_dead_letter: RoundRobinSet,
@@ -82,15 +82,14 @@ impl Schedule {
         self.parked_at_blocked_limit.park(queue, now)
     }
 
-    /// Records that `queue` may now have fewer tracked messages, which frees capacity for all queues. Unparks
-    /// `queue`, and returns whether it was parked.
+    /// Records that `queue` may now have fewer tracked messages. Unparks it, and returns whether it was parked.
     pub(crate) fn on_tracked_capacity_freed(&mut self, queue: QueueId) -> bool {
-        self.parked_at_tracked_limit.mark_all_for_recheck();
         self.parked_at_tracked_limit.unpark(queue)
     }
 
-    /// Records that fewer messages are blocked now, so that the queues parked at that limit are rechecked.
-    pub(crate) fn on_blocked_capacity_freed(&mut self) {
+    /// Records that the state takes less memory now, so that all parked queues are rechecked.
+    pub(crate) fn on_memory_freed(&mut self) {
+        self.parked_at_tracked_limit.mark_all_for_recheck();
         self.parked_at_blocked_limit.mark_all_for_recheck();
     }
 

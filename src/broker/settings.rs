@@ -42,32 +42,14 @@ pub struct BrokerSettings {
     /// at a time. Default: 64 MiB.
     #[serde(skip)]
     pub read_ahead_total_bytes: usize,
-    /// The maximum number of queues, by fair share. Each takes about 3.5 KB of memory. Default: 200,000.
+    /// The memory for queues, topics, deduplication ids, tracked messages and all other state, in bytes, by
+    /// fair share. Default: 4 GiB.
     #[serde(skip)]
-    pub queues_max: usize,
-    /// The maximum number of topics and bindings combined, by fair share. Each takes about 1 KB. Default:
-    /// 500,000.
+    pub state_bytes: u64,
+    /// A bound on the part of `state_bytes` that leased, dead and blocked messages may take, with which tests
+    /// reach that limit after a few messages. Default: none.
     #[serde(skip)]
-    pub bindings_max: usize,
-    /// The maximum number of deduplication ids across all queues, by fair share. Each takes about 350 bytes.
-    /// Above its share, a caller's publishes with an id are rejected. Default: 2,000,000.
-    #[serde(skip)]
-    pub deduplication_ids_max: usize,
-    /// The maximum number of messages published with a delay across all queues, by fair share. Each takes
-    /// about 330 bytes plus its body. Above its share, a caller's delayed publishes are rejected. Default:
-    /// 2,000,000.
-    #[serde(skip)]
-    pub delayed_messages_max: usize,
-    /// The maximum number of messages blocked behind an earlier message with the same ordering key, across
-    /// all queues. The fair share is that of the consuming caller. Each message takes about 100 bytes. Above
-    /// the share, a busy key stalls its whole queue. Default: 4,000,000.
-    #[serde(skip)]
-    pub blocked_messages_max: u64,
-    /// The maximum number of tracked (leased, requeued, delayed or dead) messages across all queues. The fair
-    /// share is that of the consuming caller. Each message takes about 330 bytes. Above the share, a queue
-    /// delivers only messages that are already tracked. Default: 8,000,000.
-    #[serde(skip)]
-    pub tracked_messages_max: usize,
+    pub tracked_bytes_max: u64,
     /// The maximum total size of the deliveries that no transport has taken yet, by fair share. Above its
     /// share, each of a caller's consumers gets one message at a time. Default: 1 GiB.
     #[serde(skip)]
@@ -100,12 +82,8 @@ impl Default for BrokerSettings {
             entries_in_flight: 3,
             read_ahead_bytes: 1 << 20,
             read_ahead_total_bytes: 64 << 20,
-            queues_max: 200_000,
-            bindings_max: 500_000,
-            deduplication_ids_max: 2_000_000,
-            delayed_messages_max: 2_000_000,
-            blocked_messages_max: 4_000_000,
-            tracked_messages_max: 8_000_000,
+            state_bytes: 4 << 30,
+            tracked_bytes_max: u64::MAX,
             unsent_bytes_max: 1 << 30,
             session_grace_ms: 15_000,
             session_reconnect_ms: 3000,
@@ -124,10 +102,6 @@ impl BrokerSettings {
         cap(&mut self.routed_bytes, budget.memtable());
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
         cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
-        cap(&mut self.queues_max, budget.state() / 3500);
-        cap(&mut self.bindings_max, budget.state() / 1000);
-        cap(&mut self.deduplication_ids_max, budget.state() / 350);
-        cap(&mut self.blocked_messages_max, budget.state() / 100);
-        cap(&mut self.tracked_messages_max, budget.state() / 330);
+        self.state_bytes = budget.state();
     }
 }

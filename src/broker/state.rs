@@ -6,7 +6,9 @@
 
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
-use bbq_types::{Change, Command, DeliveryStatus, QueueId, QueueName, SubQueueId, Timestamp, TopicName};
+use bbq_types::{
+    Change, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, SubQueueId, Timestamp, TopicName,
+};
 
 use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
@@ -17,6 +19,7 @@ use super::overflow::PendingDrops;
 use super::removals::{RemovalLog, RemovalReason};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
+use super::state_share::{StateExhausted, StateShare};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::usage::{Activity, RemainingCapacity, Usage};
 use crate::limits::CallerName;
@@ -65,7 +68,8 @@ impl State {
     ) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
-        let blocked_before = self.engine().blocked_count();
+        let memory_before = self.engine().memory();
+        self.usage.set_consumer_count(self.consumers.len());
         let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
         self.consumers
             .on_leases_restored(&effects.restored_leases, |queue| self.schedule.schedule_dispatch(queue));
@@ -85,8 +89,13 @@ impl State {
             self.track_limits(change);
         }
         effects.queues_with_ended_delays.iter().for_each(|&queue| self.schedule.schedule_dispatch(queue));
-        if self.engine().blocked_count() < blocked_before {
-            self.schedule.on_blocked_capacity_freed();
+        let memory = self.engine().memory();
+        // A nack can grow the total, and yet free a consumer's share: its message can be paged out.
+        if memory.total() < memory_before.total()
+            || memory.queues.tracked < memory_before.queues.tracked
+            || memory.queues.blocked < memory_before.queues.blocked
+        {
+            self.schedule.on_memory_freed();
         }
         for discarded in effects.discarded.chunk_by(|a, b| a == b) {
             self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
@@ -201,6 +210,10 @@ impl State {
         self.stalled.queues().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
     }
 
+    pub(crate) fn retry_dead_letters_awaiting_memory(&mut self) {
+        self.stalled.awaiting_memory().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
+    }
+
     /// Fails with the error of the first precondition that does not hold.
     pub(crate) fn check_preconditions(&self, preconditions: &[Precondition]) -> Result<(), BrokerError> {
         let fails = |precondition: &&Precondition| match self.engine().queue_by_name(&precondition.queue) {
@@ -215,6 +228,24 @@ impl State {
         self.usage.remaining_capacity(self.engine(), id, self.consumers.caller_of(id))
     }
 
+    /// See [`Usage::tombstone_capacity`].
+    pub(crate) fn tombstone_capacity(&self, queue: &Queue) -> Result<u64, StateExhausted> {
+        self.usage.tombstone_capacity(self.engine(), queue, self.consumers.caller_of(queue.record().id))
+    }
+
+    /// The use of the memory for state.
+    pub(crate) fn share(&self) -> StateShare {
+        self.usage.share(self.engine())
+    }
+
+    /// Logs how much memory retained results may take, if that has changed.
+    pub(crate) fn limit_retained_results(&mut self, batch: &mut Batch) {
+        let bytes = self.share().retained_results_limit();
+        if bytes != self.engine().record().retained_bytes_max.unwrap_or(RETAINED_BYTES_MAX) {
+            self.apply(batch, Command::LimitRetainedResults { bytes });
+        }
+    }
+
     /// Parks a queue that has used up its share of tracked messages.
     pub(crate) fn park_at_tracked_limit(&mut self, id: QueueId, now: Timestamp) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
@@ -223,11 +254,10 @@ impl State {
                 queue = %queue.record().name,
                 messages = queue.tracked_count(),
                 token = self.usage.caller_charged_for_tracked(id).map_or("", |name| &**name),
-                of_all_queues = self.engine().tracked_count(),
-                limit = self.settings.tracked_messages_max,
-                "delivery of new messages is paused: this token name has used up its share of leased, \
-                 requeued, delayed and dead messages; settle leased messages, or raise \
-                 broker.tracked_messages_max"
+                state_bytes = self.share().held(),
+                limit = self.settings.state_bytes,
+                "delivery of new messages is paused: this token name has used up its share of the memory \
+                 for leased, requeued and dead messages; settle leased messages, or raise `memory`"
             );
         }
     }
@@ -239,10 +269,10 @@ impl State {
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.blocked_count(),
-                of_all_queues = self.engine().blocked_count(),
-                limit = self.settings.blocked_messages_max,
+                state_bytes = self.share().held(),
+                limit = self.settings.state_bytes,
                 "one ordering key is stalling this queue: its token name has used up its share of blocked \
-                 messages; settle leased messages, or raise broker.blocked_messages_max"
+                 messages; settle leased messages, or raise `memory`"
             );
         }
     }

@@ -33,6 +33,8 @@ use crate::raft::{DriverEvent, RaftDriver};
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum time that one step spends taking requests from the inbox.
 const INBOX_TIME_MAX: Duration = Duration::from_millis(20);
+/// The duration of a step after which the task lets the transports catch up; see [`let_others_run`].
+const LONG_STEP: Duration = Duration::from_millis(4);
 
 /// The broker of one leadership term. [`run`](Self::run) it on a task of its own.
 pub struct Broker {
@@ -177,17 +179,29 @@ impl Broker {
         let interval = Duration::from_millis(self.replica().store.options().checkpoint_interval_ms.max(1));
         let mut checkpoints = tokio::time::interval(interval);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_step = Duration::ZERO;
         while !self.is_finished() && !self.is_deposed() {
             let wake = self.wait(&mut checkpoints).await;
             if let WakeReason::BrokerEvent(_) | WakeReason::Call = wake {
                 self.inbox.coalesce().await;
-            } else if let WakeReason::PendingWork = wake {
-                // Let the tasks that just received responses run between two chunks of background work.
+            }
+            let is_pending_work = matches!(wake, WakeReason::PendingWork);
+            let mut started = Instant::now();
+            let batch = self.begin_step(wake)?;
+            if self.is_deposed() {
+                break;
+            }
+            if last_step >= LONG_STEP || self.coordinator.has_long_work() {
+                let paused = Instant::now();
+                self.send_committed();
+                let_others_run().await;
+                started += paused.elapsed();
+            } else if is_pending_work {
                 tokio::task::yield_now().await;
             }
-            let started = Instant::now();
-            self.step(wake)?;
-            gauges::record_step(started.elapsed());
+            self.finish_step(batch)?;
+            last_step = started.elapsed();
+            gauges::record_step(last_step);
         }
         Ok(())
     }
@@ -237,8 +251,8 @@ impl Broker {
         }
     }
 
-    /// Runs one step: handles the wake-up, then fills and appends one entry if possible.
-    fn step(&mut self, wake: WakeReason) -> Result<(), Stopped> {
+    /// Begins a step: handles the wake-up and what the store and Raft have reported.
+    fn begin_step(&mut self, wake: WakeReason) -> Result<Batch, Stopped> {
         let mut batch = Batch::new(self.clock.now());
         self.driver.set_leader_time(batch.now);
         match wake {
@@ -269,9 +283,11 @@ impl Broker {
             self.on_store_event(Some(&event))?;
         }
         self.driver.advance(self.coordinator.replica_mut())?;
-        if self.is_deposed() {
-            return Ok(());
-        }
+        Ok(batch)
+    }
+
+    /// Fills and appends the step's entry, if possible.
+    fn finish_step(&mut self, mut batch: Batch) -> Result<(), Stopped> {
         if !self.is_backpressured() {
             self.fill_batch(&mut batch)?;
         }
@@ -448,6 +464,16 @@ pub(super) fn handle_store_event(
     }
     gauges::record_store_event(event);
     Ok(replica.handle(event)?)
+}
+
+/// Lets responses reach their sockets, and new calls the inbox, before a step that may be long.
+///
+/// A busy broker always has a commit to wake it, so it never waits. The task that it woke last cannot move to
+/// another thread, and while the other threads sleep, nobody polls the sockets. The first yield runs that
+/// task and polls the sockets; the second runs the calls that have arrived.
+async fn let_others_run() {
+    tokio::task::yield_now().await;
+    tokio::task::yield_now().await;
 }
 
 /// Whether a caller is waiting for this step to end, either because it has a call in the inbox or because its

@@ -303,6 +303,8 @@ pub(crate) struct PublishCall {
     pub(crate) messages: Vec<Content>,
     pub(crate) reply: Reply<SmallList<PartResult>>,
     pub(crate) permit: Permit<CallerName>,
+    /// Whether the call is large, and has already let the other waiting publishes go first.
+    pub(crate) has_given_way: bool,
 }
 
 /// The target of a contiguous range of [`PublishCall::messages`].

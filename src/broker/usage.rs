@@ -1,23 +1,25 @@
 //! Resource accounting: fair shares per caller, quotas per namespace, and counters per queue.
 //!
 //! Callers are identified by the name of their access token. Each caller is limited to a *fair share*: it may
-//! not hold more of a resource than remains free, so a lone caller can use half of the limit. The counts
-//! exist only on the leader and are updated from each command's effects, so nothing scans all queues.
+//! not hold more of a resource than remains free, so a lone caller can use half of the limit; see
+//! [`StateShare`]. The counts exist only on the leader and are updated from each command's effects, so nothing
+//! scans all queues.
 //! Resources that existed before this node became leader are charged to the next caller that uses their
 //! queue.
 
 use std::collections::{BTreeSet, HashMap};
 
-use bbq_engine::{Deduplicated, Depth, Effects, Engine, Queue};
-use bbq_types::{Change, QueueId, QueueName, TopicName, remaining_queue_share, remaining_share};
+use bbq_engine::{
+    BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
+    PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes,
+};
+use bbq_types::{Change, PAGE_ENTRIES_MAX, QueueId, QueueName, TopicName, remaining_queue_share};
 
 use super::error::BrokerError;
 use super::removals::Dropped;
 use super::settings::BrokerSettings;
-use crate::limits::{
-    CallerName, CallerUsage, NamespaceChange, NamespaceUsage, ResourceUsage,
-    tracked_count_excluding_scheduled,
-};
+use super::state_share::{StateExhausted, StateShare};
+use crate::limits::{CallerName, CallerUsage, NamespaceChange, NamespaceUsage};
 
 /// The maximum number of queues that one step of a [`DepthTotals`] refresh recounts. Recounting that many
 /// takes under a millisecond.
@@ -27,6 +29,8 @@ const QUEUES_PER_STEP: usize = 4096;
 pub(crate) struct Usage {
     settings: BrokerSettings,
     callers: CallerUsage,
+    /// The number of connected consumers.
+    consumers: usize,
     namespaces: NamespaceUsage,
     totals: DepthTotals,
     /// The message counters of each queue. Queues without any activity have no entry.
@@ -63,6 +67,7 @@ impl Usage {
             namespaces: NamespaceUsage::new(settings.quotas.clone()),
             settings,
             callers: CallerUsage::default(),
+            consumers: 0,
             totals: DepthTotals::default(),
             activity: HashMap::new(),
         }
@@ -89,12 +94,8 @@ impl Usage {
             if let Change::Stored { messages, .. } = change {
                 self.activity_mut(id).published += messages.len() as u64;
             } else if last_caller_refresh.replace(id) != Some(id) {
-                let (tracked, blocked) = engine.queue(id).map_or((0, 0), |queue| {
-                    (tracked_count_excluding_scheduled(queue), queue.blocked_count())
-                });
-                let caller = || consumer_of(id).cloned().unwrap_or_default();
-                self.callers.tracked.set(id, tracked, caller);
-                self.callers.blocked.set(id, blocked, caller);
+                let footprint = engine.queue(id).map(Queue::footprint).unwrap_or_default();
+                self.callers.refresh_messages(id, footprint, publisher, || consumer_of(id));
             }
             self.callers.record_change(change, publisher);
         }
@@ -113,8 +114,14 @@ impl Usage {
 
     /// Starts counting a queue that `caller` has just created.
     pub(crate) fn add_queue(&mut self, engine: &Engine, id: QueueId, name: &QueueName, caller: &CallerName) {
-        self.callers.queues.set(id, 1, || caller.clone());
+        self.refresh_queue(engine, id, caller);
         self.namespaces.add_queue(engine, id, name);
+    }
+
+    /// Recounts a queue whose settings have changed.
+    pub(crate) fn refresh_queue(&mut self, engine: &Engine, id: QueueId, caller: &CallerName) {
+        let bytes = engine.queue(id).map_or(0, |queue| queue_bytes(queue.record()));
+        self.callers.queues.set(id, bytes, || caller.clone());
     }
 
     pub(crate) fn remove_queue(&mut self, id: QueueId) {
@@ -123,12 +130,27 @@ impl Usage {
 
     /// Recounts a topic and its bindings. They are charged to `caller` unless already charged to someone.
     pub(crate) fn refresh_topic(&mut self, engine: &Engine, topic: &TopicName, caller: &CallerName) {
-        let entries = engine.topic(topic).map_or(0, |topic| 1 + topic.bindings().len() as u64);
-        self.callers.topics.set(topic.clone(), entries, || caller.clone());
+        let bytes = engine.topic(topic).map_or(0, Topic::memory_bytes);
+        self.callers.topics.set(topic.clone(), bytes, || caller.clone());
     }
 
-    /// A queue's remaining capacity. Uses the share of the caller that the queue is charged to, or the share
-    /// of `consumer` if the queue is not charged to anyone yet.
+    pub(crate) fn set_consumer_count(&mut self, consumers: usize) {
+        self.consumers = consumers;
+    }
+
+    pub(crate) fn share(&self, engine: &Engine) -> StateShare {
+        StateShare::new(&self.settings, engine.memory(), self.consumers)
+    }
+
+    /// The delivery state of the caller that a queue is charged to, or of `consumer` if the queue is not
+    /// charged to anyone yet.
+    fn delivery_state_of(&self, queue: &Queue, consumer: Option<&CallerName>) -> u64 {
+        let Footprint { tracked, blocked, .. } = queue.footprint();
+        let caller = self.callers.tracked.caller_of(&queue.record().id).or(consumer);
+        caller.map_or(0, |caller| self.callers.tracked.held_by(caller)).max(tracked + blocked)
+    }
+
+    /// A queue's remaining capacity.
     pub(crate) fn remaining_capacity(
         &self,
         engine: &Engine,
@@ -136,17 +158,35 @@ impl Usage {
         consumer: Option<&CallerName>,
     ) -> RemainingCapacity {
         let Some(queue) = engine.queue(id) else { return RemainingCapacity::default() };
-        let remaining = |usage: &ResourceUsage<QueueId>, limit, total, in_queue| {
-            let caller = usage.caller_of(&id).or(consumer);
-            let own = caller.map_or(0, |caller| usage.held_by(caller)).max(in_queue);
-            remaining_queue_share(remaining_share(limit, total, own), in_queue)
-        };
-        let (limit, total) = (self.settings.tracked_messages_max as u64, engine.tracked_count() as u64);
-        let tracked_messages =
-            remaining(&self.callers.tracked, limit, total, tracked_count_excluding_scheduled(queue));
-        let (limit, total) = (self.settings.blocked_messages_max, engine.blocked_count());
-        let blocked_messages = remaining(&self.callers.blocked, limit, total, queue.blocked_count());
-        RemainingCapacity { tracked_messages, blocked_messages }
+        let (share, own) = (self.share(engine), self.delivery_state_of(queue, consumer));
+        let Footprint { tracked, blocked, .. } = queue.footprint();
+        let tracked_messages = share.delivery_remaining(own, tracked + blocked).div_ceil(TRACKED_BYTES);
+        // Blocked messages count twice here, so that they leave room for the leases that unblock them.
+        let blocked_bytes = share.delivery_remaining(own + blocked, tracked + 2 * blocked) / 2;
+        // Only leases get rid of blocked messages and tombstones, so one lease is always possible.
+        let holds_none = tracked == queue.deleted_count() as u64 * TOMBSTONE_BYTES;
+        RemainingCapacity {
+            tracked_messages: tracked_messages.max(holds_none.into()),
+            blocked_messages: blocked_bytes.div_ceil(BLOCKED_BYTES),
+        }
+    }
+
+    /// How many more tombstones a queue may get, if each is later replaced by a tracked message.
+    ///
+    /// # Errors
+    /// If there is room for none.
+    pub(crate) fn tombstone_capacity(
+        &self,
+        engine: &Engine,
+        queue: &Queue,
+        consumer: Option<&CallerName>,
+    ) -> Result<u64, StateExhausted> {
+        let (share, own) = (self.share(engine), self.delivery_state_of(queue, consumer));
+        let Footprint { tracked, blocked, .. } = queue.footprint();
+        match share.delivery_remaining(own, tracked + blocked) {
+            0 => Err(share.exhausted(own)),
+            bytes => Ok(bytes.div_ceil(TRACKED_BYTES)),
+        }
     }
 
     /// Checks that `caller` may add the deduplication ids and delayed messages of one publish.
@@ -156,39 +196,65 @@ impl Usage {
         caller: &CallerName,
         publishes: impl IntoIterator<Item = (&'a Queue, &'a Deduplicated)>,
     ) -> Result<(), BrokerError> {
-        let CallerUsage { deduplication_ids: ids, scheduled: delays, .. } = &self.callers;
-        let limit = self.settings.deduplication_ids_max;
-        let mut id_share =
-            ShareUsage { limit, total: engine.deduplication_id_count(), own: ids.held_by(caller) };
-        let limit = self.settings.delayed_messages_max;
-        let mut delay_share =
-            ShareUsage { limit, total: engine.scheduled_count(), own: delays.held_by(caller) };
-        for (queue, Deduplicated { new_ids, delays: new_delays, .. }) in publishes {
+        let (share, mut added) = (self.share(engine), 0);
+        // Adds `bytes` to a queue that has `in_queue` of their kind, for a caller that held `own` before.
+        let mut try_add = |own: u64, in_queue: u64, bytes: u64| {
+            let remaining = share.with_standing(added).standing_remaining(own + added);
+            // Only an upper bound is known for the caller's usage within this queue.
+            let fits = bytes <= remaining_queue_share(remaining, own.min(in_queue));
+            added += bytes;
+            if fits { Ok(()) } else { Err(share.exhausted(own)) }
+        };
+        for (queue, Deduplicated { new_ids, delays, messages, .. }) in publishes {
             let (id, name) = (queue.record().id, || queue.record().name.clone());
-            let ShareUsage { limit, total, .. } = id_share;
-            if !new_ids.is_empty()
-                && let Err(own) =
-                    id_share.try_add(queue.deduplication_id_count(), ids.held_in(id), new_ids.len())
-            {
-                return Err(BrokerError::TooManyDeduplicationIds { queue: name(), own, held: total, limit });
+            let Footprint { deduplication_ids, pages, .. } = queue.footprint();
+            if !new_ids.is_empty() {
+                // The ids from before this node became leader count as the publisher's.
+                let uncharged = deduplication_ids.saturating_sub(self.callers.deduplication_ids.held_in(id));
+                let bytes = new_ids.len() as u64 * DEDUPLICATION_ID_BYTES;
+                try_add(self.callers.standing(caller) + uncharged, deduplication_ids, bytes)
+                    .map_err(|share| BrokerError::TooManyDeduplicationIds { queue: name(), share })?;
             }
-            let ShareUsage { limit, total, .. } = delay_share;
-            if !new_delays.is_empty()
-                && let Err(own) =
-                    delay_share.try_add(queue.scheduled_count(), delays.held_in(id), new_delays.len())
-            {
-                return Err(BrokerError::TooManyDelayed { queue: name(), own, held: total, limit });
+            if !delays.is_empty() {
+                // The messages are resident only until the pager has collected enough of them.
+                let own = self.callers.standing(self.callers.pages.caller_of(&id).unwrap_or(caller));
+                let bytes = delays.len().div_ceil(PAGE_ENTRIES_MAX) as u64 * PAGE_RECORD_BYTES;
+                try_add(own.max(pages), pages, bytes)
+                    .map_err(|share| BrokerError::TooManyDelayed { queue: name(), share })?;
+            }
+            // A queue's `delay` takes a little memory for each publish.
+            if *messages > 0 && queue.settings().delay.0 > 0 && share.standing_free() == 0 {
+                let share = share.exhausted(self.callers.standing(caller));
+                return Err(BrokerError::TooManyDelayed { queue: name(), share });
             }
         }
         Ok(())
     }
 
-    /// Checks that `caller` may create another queue.
-    pub(crate) fn check_new_queue(&self, engine: &Engine, caller: &CallerName) -> Result<(), BrokerError> {
-        let (limit, total) = (self.settings.queues_max, engine.queue_count());
-        let own = self.callers.queues.held_by(caller);
-        let fits = remaining_share(limit as u64, total as u64, own) > 0;
-        fits.then_some(()).ok_or(BrokerError::TooManyQueues { own, held: total, limit })
+    /// Checks that `caller` may add `bytes` of standing state.
+    pub(crate) fn check_standing(
+        &self,
+        engine: &Engine,
+        caller: &CallerName,
+        bytes: u64,
+    ) -> Result<(), StateExhausted> {
+        let (share, own) = (self.share(engine), self.callers.standing(caller));
+        if bytes <= share.standing_remaining(own) { Ok(()) } else { Err(share.exhausted(own)) }
+    }
+
+    /// Like [`Self::check_standing`], but regardless of the caller's fair share.
+    pub(crate) fn check_standing_free(
+        &self,
+        engine: &Engine,
+        caller: &CallerName,
+        bytes: u64,
+    ) -> Result<(), StateExhausted> {
+        let share = self.share(engine);
+        if bytes <= share.standing_free() {
+            Ok(())
+        } else {
+            Err(share.exhausted(self.callers.standing(caller)))
+        }
     }
 
     /// The caller that a queue is charged to. The default name, if it existed before this node became leader.
@@ -196,18 +262,17 @@ impl Usage {
         self.callers.queues.caller_of(&queue).cloned().unwrap_or_default()
     }
 
-    /// Checks that there is room for one more topic or binding. A new topic is charged to `caller`. A binding
-    /// is charged to the caller that its topic is already charged to, if any.
+    /// Checks that there is room for a topic or binding of `bytes`. A new topic is charged to `caller`. A
+    /// binding is charged to the caller that its topic is already charged to, if any.
     pub(crate) fn check_new_topic_or_binding(
         &self,
         engine: &Engine,
         topic: &TopicName,
         caller: &CallerName,
+        bytes: u64,
     ) -> Result<(), BrokerError> {
-        let (limit, total) = (self.settings.bindings_max, engine.topic_and_binding_count());
-        let own = self.callers.topics.held_by(self.callers.topics.caller_of(topic).unwrap_or(caller));
-        let fits = remaining_share(limit as u64, total as u64, own) > 0;
-        fits.then_some(()).ok_or(BrokerError::TooManyTopics { own, held: total, limit })
+        let caller = self.callers.topics.caller_of(topic).unwrap_or(caller);
+        self.check_standing(engine, caller, bytes).map_err(BrokerError::TooManyTopics)
     }
 
     /// Whether the queue's namespace has a quota.
@@ -253,32 +318,6 @@ impl Usage {
     /// Runs one step of the refresh in progress, if any. Returns whether that step completed it.
     pub(crate) fn refresh_totals(&mut self, engine: &Engine) -> bool {
         self.totals.is_refreshing && self.totals.refresh(engine)
-    }
-}
-
-/// One caller's use of a limited resource, updated while a publish is checked queue by queue.
-#[derive(Clone, Copy)]
-struct ShareUsage {
-    limit: usize,
-    total: usize,
-    own: u64,
-}
-
-impl ShareUsage {
-    /// Adds `amount` to a queue that already holds `in_queue` of the resource. `attributed` is the part of
-    /// `in_queue` that is charged to some caller; the rest existed before this node became leader and counts
-    /// as the publisher's. If `amount` does not fit, returns the publisher's usage as the error.
-    fn try_add(&mut self, in_queue: usize, attributed: u64, amount: usize) -> Result<(), u64> {
-        let own = self.own + (in_queue as u64).saturating_sub(attributed);
-        // Only an upper bound is known for the caller's usage within this queue.
-        let own_in_queue = own.min(in_queue as u64);
-        let remaining = remaining_share(self.limit as u64, self.total as u64, own);
-        if amount as u64 > remaining_queue_share(remaining, own_in_queue) {
-            return Err(own);
-        }
-        self.total += amount;
-        self.own += amount as u64;
-        Ok(())
     }
 }
 

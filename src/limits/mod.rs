@@ -21,7 +21,7 @@ pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
-pub(crate) use usage::{CallerUsage, MemtableUsage, ResourceUsage, tracked_count_excluding_scheduled};
+pub(crate) use usage::{CallerUsage, MemtableUsage};
 
 /// The name of a caller's token. Tokens with the same name share their limits.
 pub(crate) type CallerName = std::sync::Arc<str>;

@@ -7,81 +7,79 @@
 //! Invariant: the callers' counts never add up to more than the engine's totals.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::sync::Arc;
 
-use bbq_engine::{Engine, Queue};
+use bbq_engine::{DEDUPLICATION_ID_BYTES, Engine, Footprint, StateMemory};
 use bbq_store::drop_in_background;
-use bbq_types::{Change, FairShare, QueueId, Sequence, TopicName};
+use bbq_types::{Change, FairShare, QueueId, TopicName};
 
 use super::CallerName;
 
+/// The memory that is charged to each caller, in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct CallerUsage {
-    /// Messages whose delivery state the engine keeps in memory, excluding those published with a delay.
+    /// Tracked and blocked messages that cannot be paged out, and tombstones. Charged to the consumer.
     pub(crate) tracked: ResourceUsage<QueueId>,
-    /// Messages blocked behind others with the same ordering key.
-    pub(crate) blocked: ResourceUsage<QueueId>,
-    /// Messages that were published with a delay.
-    pub(crate) scheduled: PublisherUsage,
+    /// The records of pages. Charged to the caller that first made a message of the queue wait.
+    pub(crate) pages: ResourceUsage<QueueId>,
     pub(crate) deduplication_ids: PublisherUsage,
     pub(crate) queues: ResourceUsage<QueueId>,
-    /// Topics and bindings: each topic counts as one, plus one for each of its bindings.
+    /// Topics with their bindings.
     pub(crate) topics: ResourceUsage<TopicName>,
 }
 
 impl CallerUsage {
-    /// Accounts for one change. New delayed messages and deduplication ids are charged to `publisher`.
+    /// Everything that is charged to `caller`, except `tracked`.
+    pub(crate) fn standing(&self, caller: &CallerName) -> u64 {
+        let Self { pages, deduplication_ids, queues, topics, .. } = self;
+        pages.held_by(caller)
+            + deduplication_ids.held_by(caller)
+            + queues.held_by(caller)
+            + topics.held_by(caller)
+    }
+
+    /// Recounts the messages of a queue. `publisher` is empty unless the command was a publish.
+    pub(crate) fn refresh_messages<'a>(
+        &mut self,
+        queue: QueueId,
+        Footprint { scheduled, pages, tracked, blocked, .. }: Footprint,
+        publisher: &CallerName,
+        consumer: impl Fn() -> Option<&'a CallerName>,
+    ) {
+        // Resident messages count as one byte, which settles who is charged for their pages.
+        self.pages.set(queue, pages.max(scheduled.min(1)), || {
+            let consumer = self.tracked.caller_of(&queue).cloned().or_else(|| consumer().cloned());
+            consumer.filter(|_| publisher.is_empty()).unwrap_or_else(|| Arc::clone(publisher))
+        });
+        self.tracked.set(queue, tracked + blocked, || consumer().cloned().unwrap_or_default());
+    }
+
+    /// Accounts for one change. New deduplication ids are charged to `publisher`.
     pub(crate) fn record_change(&mut self, change: &Change, publisher: &CallerName) {
-        match change {
-            Change::Stored { queue, first, sub_queues, .. } => {
-                let delayed_count = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed()).count();
-                if delayed_count > 0 {
-                    self.scheduled.add(*queue, publisher, *first, delayed_count as u64);
-                }
-            }
-            Change::DeduplicationIdAdded { queue, sequence, .. } => {
-                self.deduplication_ids.add(*queue, publisher, *sequence, 1);
-            }
-            Change::Settled { queue, sub_queue, sequence } if sub_queue.is_delayed() => {
-                self.scheduled.remove(*queue, *sequence);
-            }
-            Change::Deleted { queue } => {
-                drop_in_background((
-                    self.scheduled.remove_queue(*queue),
-                    self.deduplication_ids.remove_queue(*queue),
-                ));
-                self.queues.set(*queue, 0, CallerName::default);
-            }
-            Change::Settled { .. }
-            | Change::Tracked { .. }
-            | Change::Purged { .. }
-            | Change::PagedOut { .. }
-            | Change::PageUpdated { .. } => {}
+        if let Change::DeduplicationIdAdded { queue, .. } = change {
+            self.deduplication_ids.add(*queue, publisher, DEDUPLICATION_ID_BYTES);
+        } else if let Change::Deleted { queue } = change {
+            drop_in_background(self.deduplication_ids.remove_queue(*queue));
+            self.queues.set(*queue, 0, CallerName::default);
         }
     }
 
     /// Accounts for the deduplication ids that `queue` has pruned.
     pub(crate) fn record_pruning(&mut self, engine: &Engine, queue: QueueId) {
-        let remaining = engine.queue(queue).map_or(0, Queue::deduplication_id_count);
-        self.deduplication_ids.keep_newest(queue, remaining as u64);
+        let remaining = engine.queue(queue).map_or(0, |queue| queue.footprint().deduplication_ids);
+        self.deduplication_ids.keep_newest(queue, remaining);
     }
 
-    /// Whether every count is at most the engine's total.
+    /// Whether every amount is at most the engine's total.
     pub(crate) fn is_consistent_with(&self, engine: &Engine) -> bool {
-        self.tracked.held() + engine.scheduled_count() as u64 <= engine.tracked_count() as u64
-            && self.blocked.held() <= engine.blocked_count()
-            && self.scheduled.held() <= engine.scheduled_count() as u64
-            && self.deduplication_ids.held() <= engine.deduplication_id_count() as u64
-            && self.queues.held() <= engine.queue_count() as u64
-            && self.topics.held() <= engine.topic_and_binding_count() as u64
+        let StateMemory { queues, topics, .. } = engine.memory();
+        self.tracked.held() <= queues.tracked + queues.blocked
+            && self.pages.held() <= queues.pages + queues.scheduled
+            && self.deduplication_ids.held() <= queues.deduplication_ids
+            && self.topics.held() <= topics
     }
-}
-
-/// The number of a queue's tracked messages, excluding those published with a delay.
-pub(crate) fn tracked_count_excluding_scheduled(queue: &Queue) -> u64 {
-    (queue.tracked_count() - queue.scheduled_count()) as u64
 }
 
 /// Usage by resource `K`, a queue or a topic. A resource's whole usage is charged to one caller at a time:
@@ -142,7 +140,7 @@ impl<K: Eq + Hash> ResourceUsage<K> {
     }
 }
 
-/// Usage that is charged to the publisher of each message. Used for delayed messages and deduplication ids.
+/// Usage that is charged to the publisher of each message, and released oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct PublisherUsage {
     callers: FairShare<CallerName>,
@@ -153,10 +151,9 @@ pub(crate) struct PublisherUsage {
 /// The publishers of one queue's charged messages.
 #[derive(Debug, Default)]
 pub(crate) struct QueuePublishers {
-    /// Runs of consecutive charged messages from one publisher. The key is the run's first sequence; the
-    /// value is the publisher and the number of messages that are still charged.
-    runs: BTreeMap<Sequence, (CallerName, u64)>,
-    callers: FairShare<CallerName>,
+    /// Runs of consecutive charged messages from one publisher, oldest first, with the amount of each.
+    runs: VecDeque<(CallerName, u64)>,
+    held: u64,
 }
 
 impl PublisherUsage {
@@ -172,60 +169,45 @@ impl PublisherUsage {
 
     /// The usage in `queue` that is charged to any caller.
     pub(crate) fn held_in(&self, queue: QueueId) -> u64 {
-        self.queues.get(&queue).map_or(0, |publishers| publishers.callers.held())
+        self.queues.get(&queue).map_or(0, |publishers| publishers.held)
     }
 
-    /// Charges `count` messages of a publish that starts at `first`. Must be called in sequence order.
-    pub(crate) fn add(&mut self, queue: QueueId, caller: &CallerName, first: Sequence, count: u64) {
-        let QueuePublishers { runs, callers } = self.queues.entry(queue).or_default();
-        match runs.values_mut().next_back() {
-            Some((last_caller, held)) if last_caller == caller => *held += count,
-            Some(_) | None => _ = runs.insert(first, (Arc::clone(caller), count)),
+    pub(crate) fn add(&mut self, queue: QueueId, caller: &CallerName, amount: u64) {
+        let QueuePublishers { runs, held } = self.queues.entry(queue).or_default();
+        match runs.back_mut() {
+            Some((last_caller, run)) if last_caller == caller => *run += amount,
+            Some(_) | None => runs.push_back((Arc::clone(caller), amount)),
         }
-        callers.add(Arc::clone(caller), count);
-        self.callers.add(Arc::clone(caller), count);
+        *held += amount;
+        self.callers.add(Arc::clone(caller), amount);
     }
 
-    /// Releases the charge for one message.
-    pub(crate) fn remove(&mut self, queue: QueueId, sequence: Sequence) {
-        let runs = self.queues.get(&queue).map(|publishers| &publishers.runs);
-        let first = runs.and_then(|runs| runs.range(..=sequence).next_back()).map(|(&first, _)| first);
-        if let Some(first) = first {
-            self.release_run(queue, first, 1);
-        }
-    }
-
-    /// Releases the oldest charges in `queue` until at most `remaining` are left.
+    /// Releases the oldest charges in `queue` until at most `remaining` is left.
     pub(crate) fn keep_newest(&mut self, queue: QueueId, remaining: u64) {
-        while let Some(QueuePublishers { runs, callers }) = self.queues.get(&queue)
-            && callers.held() > remaining
-            && let Some((&first, &(_, held))) = runs.first_key_value()
+        let Some(QueuePublishers { runs, held }) = self.queues.get_mut(&queue) else { return };
+        while *held > remaining
+            && let Some((caller, run)) = runs.front_mut()
         {
-            let count = held.min(callers.held() - remaining);
-            self.release_run(queue, first, count);
+            let amount = (*held - remaining).min(*run);
+            self.callers.release(caller, amount);
+            *held -= amount;
+            *run -= amount;
+            if *run == 0 {
+                runs.pop_front();
+            }
+        }
+        if runs.is_empty() {
+            self.queues.remove(&queue);
+        } else if runs.len() < runs.capacity() / 4 {
+            runs.shrink_to(2 * runs.len());
         }
     }
 
     /// Releases all charges in `queue`. The result can be large, so drop it on a background thread.
     pub(crate) fn remove_queue(&mut self, queue: QueueId) -> Option<QueuePublishers> {
         let removed = self.queues.remove(&queue)?;
-        removed.callers.owners().for_each(|(caller, held)| self.callers.release(caller, held));
+        removed.runs.iter().for_each(|(caller, amount)| self.callers.release(caller, *amount));
         Some(removed)
-    }
-
-    /// Releases `count` charges of the run that starts at `first`.
-    fn release_run(&mut self, queue: QueueId, first: Sequence, count: u64) {
-        let Some(QueuePublishers { runs, callers }) = self.queues.get_mut(&queue) else { return };
-        let Some((caller, held)) = runs.get_mut(&first) else { return };
-        callers.release(caller, count);
-        self.callers.release(caller, count);
-        *held -= count;
-        if *held == 0 {
-            runs.remove(&first);
-        }
-        if runs.is_empty() {
-            self.queues.remove(&queue);
-        }
     }
 }
 
@@ -282,30 +264,13 @@ mod tests {
 
     const QUEUE: QueueId = QueueId(1);
 
-    /// Two callers take turns publishing three messages each, starting at sequence 10.
+    /// Two callers take turns publishing three messages each.
     fn interleaved_publishes() -> (PublisherUsage, [CallerName; 2]) {
         let (mut usage, callers) = (PublisherUsage::default(), ["a", "b"].map(CallerName::from));
-        for (turn, caller) in callers.iter().cycle().take(4).enumerate() {
-            usage.add(QUEUE, caller, Sequence(10 + 3 * turn as u64), 3);
+        for caller in callers.iter().cycle().take(4) {
+            usage.add(QUEUE, caller, 3);
         }
         (usage, callers)
-    }
-
-    #[test]
-    fn each_caller_is_charged_for_its_own_messages_in_any_removal_order() {
-        let (mut usage, [a, b]) = interleaved_publishes();
-        assert_eq!((usage.held_by(&a), usage.held_by(&b)), (6, 6));
-        // Remove all of b's second publish, then one message of its first.
-        for sequence in [20, 19, 21, 13] {
-            usage.remove(QUEUE, Sequence(sequence));
-        }
-        assert_eq!((usage.held_by(&a), usage.held_by(&b)), (6, 2));
-        usage.remove(QUEUE, Sequence(9));
-        assert_eq!(usage.held_by(&a), 6, "message 9 was never charged");
-        for sequence in [10, 11, 12, 14, 15, 16, 17, 18] {
-            usage.remove(QUEUE, Sequence(sequence));
-        }
-        assert_eq!((usage.held(), usage.queues.len()), (0, 0), "entries leaked");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::jwks;
-use crate::broker::{Handle, wall_clock};
+use crate::broker::{BrokerError, Handle, wall_clock};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::middleware::auth::Authenticator;
@@ -53,9 +53,12 @@ impl TokenWriter {
             let committed = broker.change_tokens(changes).await;
             table.update(broker.tokens());
             drop(lock);
-            committed.map_err(|error| error.to_string())
+            committed.map_err(|error| match error {
+                BrokerError::TooManyTokens { .. } => TokenError::TooMany(error.to_string()),
+                _ => TokenError::Store(error.to_string()),
+            })
         });
-        committed.await.unwrap_or_else(|error| Err(error.to_string())).map_err(TokenError::Store)?;
+        committed.await.unwrap_or_else(|error| Err(TokenError::Store(error.to_string())))?;
         Ok(result)
     }
 }

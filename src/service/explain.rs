@@ -246,10 +246,10 @@ impl Subject<'_> {
             BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
                 format!(
-                    "{subject_text} is blocked because the server has reached its limit of leased, delayed \
-                     and dead messages (broker.tracked_messages_max)."
+                    "{subject_text} is blocked because its consumer has used up its share of the memory for \
+                     leased, requeued and dead messages."
                 ),
-                "Have consumers settle their messages, or raise the limit.".to_owned(),
+                "Have consumers settle their messages, or raise the server's `memory`.".to_owned(),
             ),
             BlockedReason::WaitingForCheckpoint => (
                 proto::BlockedReason::Limit,

@@ -66,7 +66,7 @@ impl From<BrokerError> for Status {
         let message = error.to_string();
         let with_reason = |reason: Reason| reason.error(&message);
         let bad_delay = |reason| with_reason(reason).with("field", "delay").violation("delay", &message);
-        let over_share = |reason, key: &str| with_reason(reason).with("key", key);
+        let over_share = |reason| with_reason(reason).with("key", "memory");
         let error = match error {
             BrokerError::NoQueue(queue) => with_reason(Reason::QueueNotFound).with("queue", queue),
             BrokerError::SettingsConflict(queue, _) => with_reason(Reason::QueueExists).with("queue", queue),
@@ -84,7 +84,7 @@ impl From<BrokerError> for Status {
                 with_reason(Reason::DiskLow).with("free_bytes", free).with("needed_bytes", needed)
             }
             BrokerError::TooManyDeleted { queue, .. } => {
-                over_share(Reason::TooManyDeletedMessages, "broker.tracked_messages_max").with("queue", queue)
+                over_share(Reason::TooManyDeletedMessages).with("queue", queue)
             }
             BrokerError::ClusterFull => with_reason(Reason::DiskLow),
             BrokerError::Quota(quota) => {
@@ -110,22 +110,15 @@ impl From<BrokerError> for Status {
                 .with("field", "time_to_live")
                 .violation("time_to_live", &message)
                 .with("queue", queue),
-            BrokerError::TooManyDelayed { queue, limit, .. } => {
-                over_share(Reason::TooManyDelayedMessages, "broker.delayed_messages_max")
-                    .with("queue", queue)
-                    .with("limit", limit)
+            BrokerError::TooManyDelayed { queue, share } => {
+                over_share(Reason::TooManyDelayedMessages).with("queue", queue).with("limit", share.limit)
             }
-            BrokerError::TooManyDeduplicationIds { queue, limit, .. } => {
-                over_share(Reason::TooManyDeduplicationIds, "broker.deduplication_ids_max")
-                    .with("queue", queue)
-                    .with("limit", limit)
+            BrokerError::TooManyDeduplicationIds { queue, share } => {
+                over_share(Reason::TooManyDeduplicationIds).with("queue", queue).with("limit", share.limit)
             }
-            BrokerError::TooManyQueues { limit, .. } => {
-                over_share(Reason::TooManyQueues, "broker.queues_max").with("limit", limit)
-            }
-            BrokerError::TooManyTopics { limit, .. } => {
-                over_share(Reason::TooManyTopics, "broker.bindings_max").with("limit", limit)
-            }
+            BrokerError::TooManyQueues(share) => over_share(Reason::TooManyQueues).with("limit", share.limit),
+            BrokerError::TooManyTopics(share) => over_share(Reason::TooManyTopics).with("limit", share.limit),
+            BrokerError::TooManyTokens { .. } => with_reason(Reason::TooManyTokens),
             BrokerError::NoTopic(topic) => with_reason(Reason::TopicNotFound).with("topic", topic),
             BrokerError::NoBinding { topic, queue, .. } => {
                 with_reason(Reason::BindingNotFound).with("topic", topic).with("queue", queue)

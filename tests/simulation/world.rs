@@ -177,8 +177,8 @@ impl World {
             entry_bytes: 1024 << rng.random_range(0..8),
             entries_in_flight: rng.random_range(1..4),
             read_ahead_bytes: 1024 << rng.random_range(0..6),
-            blocked_messages_max: if few { rng.random_range(1..20) } else { 10_000 },
-            tracked_messages_max: if few { rng.random_range(20..200) } else { 100_000 },
+            tracked_bytes_max: bbq_engine::TRACKED_BYTES
+                * if few { rng.random_range(4..200) } else { 100_000 },
             state_hashes: Some(self.scratch.join("hashes")),
             ..BrokerSettings::default()
         };
@@ -208,12 +208,12 @@ impl World {
         if last {
             disk.crash_after(CrashPoint::Any(u64::MAX), self.crash);
             // Nobody drains the unchecked queues, so their messages must not use up this limit.
-            settings.tracked_messages_max = BrokerSettings::default().tracked_messages_max;
+            settings.tracked_bytes_max = BrokerSettings::default().tracked_bytes_max;
             steps = DRAIN_STEPS;
         } else if self.faults.inject_error(&disk, self.bugs.bug.and_then(Bug::hides)) {
             steps = steps.max(ERROR_STEPS);
         }
-        if settings.tracked_messages_max < BrokerSettings::default().tracked_messages_max {
+        if settings.tracked_bytes_max < BrokerSettings::default().tracked_bytes_max {
             self.shared.workload.history.record(Event::TrackingLimited);
         }
         let phase = match last {

@@ -46,7 +46,7 @@ pub use catalog::DeadLetterTarget;
 use index::{LeaseOwners, Timers};
 pub use memory::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
-    StateMemory, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
+    StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
 };
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, RestoredLease,

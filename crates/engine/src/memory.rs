@@ -32,7 +32,8 @@ pub const SHORT_TEXT_BYTES: usize = 64;
 const FAILED_CONSUMER_BYTES: u64 = 128;
 /// A message that is blocked behind its ordering key.
 pub const BLOCKED_BYTES: u64 = 128;
-const TOMBSTONE_BYTES: u64 = 48;
+/// The record of a message that was deleted while untracked.
+pub const TOMBSTONE_BYTES: u64 = 48;
 /// The record of a page, which stands for up to 512 messages.
 pub const PAGE_RECORD_BYTES: u64 = 384;
 /// The first nodes of the indexes of a queue's pages.

@@ -100,7 +100,7 @@ pub enum BlockedReason {
         /// Why it cannot move. `None` if it is about to.
         stall_reason: Option<StallReason>,
     },
-    /// The queue has used up its share of `broker.tracked_messages_max`.
+    /// The queue has used up its share of the memory for tracked messages.
     TrackingLimit,
     /// No new leases are granted until a checkpoint has flushed the memtable.
     WaitingForCheckpoint,

@@ -10,7 +10,7 @@ pub(super) mod topics;
 
 use std::collections::HashMap;
 
-use bbq_engine::{Created, Depth, Outcome, Queue, Updated};
+use bbq_engine::{Created, Depth, Outcome, Queue, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
     Attributes, Command, DeliveryState, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId, QueueName,
@@ -41,19 +41,19 @@ pub(crate) fn create(
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => check_new_queue(state, caller, &name)?,
+        None => check_new_queue(state, &name)?,
     }
+    let record = QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now);
+    let fits = state.usage().check_standing(state.engine(), caller, queue_bytes(&record));
+    fits.map_err(BrokerError::TooManyQueues)?;
     match mode {
-        RunMode::Dry => {
-            let record = QueueRecord::new(QueueId(0), name, settings, batch.now);
-            Ok(QueueView {
-                record,
-                depth: Depth::default(),
-                consumers: 0,
-                activity: Activity::default(),
-                is_dead_letter_queue: false,
-            })
-        }
+        RunMode::Dry => Ok(QueueView {
+            record,
+            depth: Depth::default(),
+            consumers: 0,
+            activity: Activity::default(),
+            is_dead_letter_queue: false,
+        }),
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
             state.retry_stalled_dead_letters();
@@ -67,14 +67,9 @@ pub(crate) fn create(
     }
 }
 
-/// Checks that the disk, the fair share of `caller` and the namespace's quota have room for a queue.
-pub(crate) fn check_new_queue(
-    state: &State,
-    caller: &CallerName,
-    name: &QueueName,
-) -> Result<(), BrokerError> {
+/// Checks that the disk and the namespace's quota have room for a queue.
+pub(crate) fn check_new_queue(state: &State, name: &QueueName) -> Result<(), BrokerError> {
     state.check_disk_space()?;
-    state.usage().check_new_queue(state.engine(), caller)?;
     state.usage().check_quota(&NamespaceChange::new_queue(name))
 }
 
@@ -104,11 +99,17 @@ pub(crate) fn update(
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
+    let updated = QueueRecord { settings: settings.clone(), ..queue.record().clone() };
+    let (creator, growth) =
+        (state.usage().creator_of(id), queue_bytes(&updated).saturating_sub(queue_bytes(queue.record())));
+    state.usage().check_standing(state.engine(), &creator, growth).map_err(BrokerError::TooManyQueues)?;
     if mode == RunMode::Dry {
         let view = state.queue_view(queue);
-        return Ok(QueueView { record: QueueRecord { settings, ..view.record }, ..view });
+        return Ok(QueueView { record: updated, ..view });
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
+    let (engine, usage) = state.engine_and_usage();
+    usage.refresh_queue(engine, id, &creator);
     state.schedule_mut().schedule_dispatch(id);
     state.retry_stalled_dead_letters();
     state.queue_by_name(&name).map(|queue| state.queue_view(queue))
@@ -211,12 +212,14 @@ pub(crate) fn list(
 /// Checks that individual messages may be removed from the middle of the queue.
 ///
 /// Deleting an untracked message (one that has no delivery state yet) leaves a tombstone until delivery
-/// reaches that message. Tombstones count towards `broker.tracked_messages_max`.
+/// reaches that message. Tombstones take memory from the share of the queue's consumer.
 fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), BrokerError> {
     let queue = state.queue_by_name(name)?;
     let deleted = queue.deleted_count();
-    if deleted > 0 && state.remaining_capacity(queue.record().id).tracked_messages == 0 {
-        return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted });
+    if deleted > 0
+        && let Err(share) = state.tombstone_capacity(queue)
+    {
+        return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted, share });
     }
     Ok(())
 }

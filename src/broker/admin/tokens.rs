@@ -1,11 +1,13 @@
 //! Writes and deletes the rows of access tokens. The server's token table decides which changes are allowed.
 //!
 //! A change is accepted even when the disk is nearly full, because an admin must always be able to revoke or
-//! replace a leaked token. The number of tokens is bounded, so they cannot fill the reserve.
+//! replace a leaked token. The number of tokens is bounded, so they cannot fill the reserve. For the same
+//! reason they may take a quarter of the memory for state, however much of it other things use.
 
 use bbq_types::{Command, TokenChange};
 
-use crate::broker::batch::{Batch, Outgoing};
+use crate::broker::batch::{Batch, Outgoing, prepare_response};
+use crate::broker::error::BrokerError;
 use crate::broker::state::State;
 use crate::broker::types::Reply;
 
@@ -16,6 +18,11 @@ pub(crate) fn change(
     changes: Vec<TokenChange>,
     reply: Reply<()>,
 ) -> Outgoing {
+    let (engine, limit) = (state.engine(), state.settings().state_bytes / 4);
+    let is_new = |change: &TokenChange| change.row.is_some() && engine.tokens().get(&change.id).is_none();
+    if engine.memory().tokens >= limit && changes.iter().all(is_new) {
+        return prepare_response(reply, Err(BrokerError::TooManyTokens { limit }));
+    }
     state.apply(batch, Command::ChangeTokens(changes));
     let (committed, rows) = (state.replica().committed_tokens().clone(), state.engine().tokens().clone());
     Outgoing::Response(Box::new(move || {

@@ -1,9 +1,9 @@
 //! Administrative requests for topics and their bindings.
 //!
 //! A binding routes a topic's matching messages to one queue; see `publish::route`. A topic and all of its
-//! bindings count towards the limit (`broker.bindings_max`) of the caller that created the topic.
+//! bindings count towards the fair share of the caller that created the topic.
 
-use bbq_engine::{Outcome, Topic, TopicOutcome};
+use bbq_engine::{Outcome, Topic, TopicOutcome, binding_bytes_max, topic_bytes};
 use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName};
 
 use crate::broker::batch::Batch;
@@ -24,7 +24,7 @@ pub(crate) fn create(
 ) -> Result<TopicView, BrokerError> {
     if state.engine().topic(&topic).is_none() {
         state.check_disk_space()?;
-        state.usage().check_new_topic_or_binding(state.engine(), &topic, caller)?;
+        state.usage().check_new_topic_or_binding(state.engine(), &topic, caller, topic_bytes(&topic))?;
     }
     state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
     refresh_usage(state, &topic, caller);
@@ -56,7 +56,12 @@ pub(crate) fn bind(
         state.check_disk_space()?;
         let existing = state.engine().topic(topic);
         if !existing.is_some_and(|existing| existing.has_binding(&resolved)) {
-            state.usage().check_new_topic_or_binding(state.engine(), topic, caller)?;
+            state.usage().check_new_topic_or_binding(
+                state.engine(),
+                topic,
+                caller,
+                binding_bytes_max(&resolved),
+            )?;
             if existing.is_some_and(|existing| existing.bytes() + resolved.bytes() > BINDINGS_BYTES_MAX) {
                 return Err(BrokerError::TooManyBindings { topic: topic.clone(), limit: BINDINGS_MAX });
             }

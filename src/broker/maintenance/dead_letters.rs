@@ -12,12 +12,12 @@
 
 use std::ops::Range;
 
-use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue};
+use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, queue_bytes};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
     Attributes, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure, LimitExceeded,
-    MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, REASON_TIME_TO_LIVE, Sequence,
-    StoredMessage, SubQueue, SubQueueId, Timestamp,
+    MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord, QueueSettings,
+    REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -254,7 +254,11 @@ fn create_default(
     name: &QueueName,
 ) -> Result<Option<QueueId>, BrokerError> {
     let creator = state.usage().creator_of(id);
-    check_new_queue(state, &creator, name)?;
+    check_new_queue(state, name)?;
+    // The creator's fair share does not apply: dead letters that stay would use up that of the consumer.
+    let record = QueueRecord::new(id, name.clone(), QueueSettings::for_dead_letters(), batch.now);
+    let fits = state.usage().check_standing_free(state.engine(), &creator, queue_bytes(&record));
+    fits.map_err(BrokerError::TooManyQueues)?;
     let outcome = state.apply(batch, Command::CreateDeadLetterQueue { queue: id });
     let Outcome::Created(Created::New(target)) = outcome else { return Ok(None) };
     let (engine, usage) = state.engine_and_usage();

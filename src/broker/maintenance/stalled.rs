@@ -1,7 +1,8 @@
 //! The queues whose dead letters cannot move, and why.
 //!
 //! Invariant: a stalled queue is retried whenever its stall reason may be gone: after any queue was created,
-//! updated or deleted, and after a message left the full dead-letter queue that it waits for.
+//! updated or deleted, and after a message left the full dead-letter queue that it waits for. One that
+//! waits for memory is retried periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +93,14 @@ impl StalledQueues {
     /// Takes the queues that wait for room in `target`.
     pub(crate) fn take_awaiting_room(&mut self, target: QueueId) -> BTreeSet<QueueId> {
         self.awaiting_room.remove(&target).unwrap_or_default()
+    }
+
+    /// The queues whose default dead-letter queue could not be created for lack of memory.
+    pub(crate) fn awaiting_memory(&self) -> impl Iterator<Item = QueueId> {
+        self.stall_reasons.iter().filter_map(|(&queue, reason)| {
+            let StallReason::NotCreated(_, error) = reason else { return None };
+            matches!(**error, BrokerError::TooManyQueues(_)).then_some(queue)
+        })
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {

@@ -62,6 +62,10 @@ impl Publisher {
         self.held_responses.is_empty() && self.deferred_large.is_none()
     }
 
+    pub(crate) fn has_large_publish(&self) -> bool {
+        self.deferred_large.is_some()
+    }
+
     /// Whether `caller` may publish now. Once the memtable is half full, a caller must wait for a checkpoint
     /// if its own bytes in the memtable exceed the free space.
     pub(crate) fn admits(&self, state: &State, caller: &CallerName) -> bool {
@@ -76,8 +80,9 @@ impl Publisher {
 
     /// Takes the next publish from the inbox that may go into `batch`.
     ///
-    /// A publish to thousands of queues takes tens of milliseconds and cannot be split. It starts only once
-    /// all earlier entries are durable, so that it does not delay their responses.
+    /// A publish to thousands of queues takes tens of milliseconds and cannot be split. It lets the other
+    /// callers and destinations have one turn, and starts only once all earlier entries are durable, so that
+    /// it does not delay their responses.
     pub(crate) fn admit_next(
         &mut self,
         inbox: &SharedInbox,
@@ -89,7 +94,16 @@ impl Publisher {
             let publish = self.deferred_large.take_if(|publish| publish.after_index <= commit_index)?;
             return Some((publish.caller, publish.call));
         }
-        let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
+        let (caller, call) = loop {
+            let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
+            if copies_bound(state, &call) <= LARGE_PUBLISH_COPIES {
+                return Some((caller, call));
+            }
+            if call.has_given_way {
+                break (caller, call);
+            }
+            inbox.put_back_publish(&caller, PublishCall { has_given_way: true, ..call });
+        };
         let after_index = state.replica().last_id().index + u64::from(!batch.is_empty());
         if after_index > commit_index && is_large_publish(state, &call) {
             self.deferred_large = Some(LargePublish { caller, call, after_index });
@@ -116,6 +130,9 @@ impl Publisher {
     ) {
         if let Err(error) = state.check_preconditions(&call.preconditions) {
             return send_response(batch, call, Err(error), Durability::Synced);
+        }
+        if call.id.is_some() {
+            state.limit_retained_results(batch);
         }
         let memtable_before = state.store().memtable_bytes();
         let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
@@ -325,7 +342,8 @@ fn check_limits(
         return Err(BrokerError::TooManyRoutedBytes { bytes, limit });
     }
     let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
-    if publication.is_simple() && !has_quota && state.check_disk_space().is_ok() {
+    let has_memory = state.share().standing_free() > 0;
+    if publication.is_simple() && !has_quota && has_memory && state.check_disk_space().is_ok() {
         // Fast path: only the queue limits can fail, and the engine checks those itself.
         return check_result_size(publication, 0);
     }
@@ -481,8 +499,8 @@ fn stale_receipt_error(
     }
 }
 
-/// Whether a call stores more than `LARGE_PUBLISH_COPIES` message copies.
-fn is_large_publish(state: &State, call: &PublishCall) -> bool {
+/// An upper bound on the number of message copies that a call stores, which needs no routing.
+fn copies_bound(state: &State, call: &PublishCall) -> u64 {
     let upper_bound = |TargetRange { target, count, .. }: &TargetRange| match target {
         Target::Queue(_) => u64::from(*count),
         Target::Topic(topic, _) => {
@@ -490,9 +508,12 @@ fn is_large_publish(state: &State, call: &PublishCall) -> bool {
             bindings as u64 * u64::from(*count)
         }
     };
-    // The cheap upper bound rules out most calls without routing them.
-    call.targets.iter().map(upper_bound).sum::<u64>() > LARGE_PUBLISH_COPIES
-        && route(state, call).is_ok_and(|fanouts| {
-            fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_PUBLISH_COPIES
-        })
+    call.targets.iter().map(upper_bound).sum()
+}
+
+/// Whether a call stores more than `LARGE_PUBLISH_COPIES` message copies.
+fn is_large_publish(state: &State, call: &PublishCall) -> bool {
+    route(state, call).is_ok_and(|fanouts| {
+        fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_PUBLISH_COPIES
+    })
 }

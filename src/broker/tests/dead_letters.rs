@@ -336,7 +336,7 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
     let quota = NamespaceQuota { queues: Some(2), ..NamespaceQuota::default() };
     for settings in [
         BrokerSettings { quotas: [(String::new(), quota)].into(), ..BrokerSettings::default() },
-        BrokerSettings { queues_max: 4, ..BrokerSettings::default() },
+        with_room_for(2, 300),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let rig = without_checkpoints(dir.path(), settings).await;

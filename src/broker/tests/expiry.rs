@@ -230,7 +230,7 @@ async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() 
 async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it() {
     for ordering in [Ordering::Unordered, Ordering::Fifo, Ordering::ByKey] {
         let dir = tempfile::tempdir().unwrap();
-        let settings = BrokerSettings { tracked_messages_max: 8000, ..BrokerSettings::default() };
+        let settings = tracking_at_most(8000);
         let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
         let queue = rig.create(QueueSettings { ordering, ..QueueSettings::default() }).await;
         for round in 1..=6 {
@@ -251,7 +251,7 @@ async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it()
 #[tokio::test]
 async fn tombstones_leave_room_for_leases() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = BrokerSettings { tracked_messages_max: 100, ..BrokerSettings::default() };
+    let settings = tracking_at_most(100);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish_timed(&queue, &[("stays", 0, None)]).await;
@@ -410,12 +410,11 @@ async fn a_ttl_that_ends_before_the_queues_delay_is_rejected() {
     rig.stop().await;
 }
 
-/// The limits on delayed and tracked messages are far below the backlog.
+/// The limit on tracked messages is far below the backlog.
 #[tokio::test]
 async fn a_backlog_that_the_queues_delay_holds_back_stays_on_disk_and_in_order() {
     let dir = tempfile::tempdir().unwrap();
-    let settings =
-        || BrokerSettings { delayed_messages_max: 10, tracked_messages_max: 400, ..Default::default() };
+    let settings = || tracking_at_most(400);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let delayed = QueueSettings { ordering: Ordering::Fifo, delay: Duration(HOUR_MS), ..Default::default() };
     let queue = rig.create(delayed).await;

@@ -1,8 +1,6 @@
 //! Fair shares: however many queues one caller uses, capacity remains for the others.
 
-use std::collections::BTreeSet;
-
-use bbq_types::{Attributes, TopicName};
+use bbq_types::{Attributes, IdempotencyKey, TopicName, TransactionId, TransactionName};
 
 use super::*;
 
@@ -43,66 +41,147 @@ async fn fill(handle: &Handle, queue: &QueueName, envelope: impl Fn(u128) -> Env
 #[tokio::test]
 async fn one_caller_with_many_queues_gets_half_of_the_tracked_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = BrokerSettings { tracked_messages_max: 64, ..BrokerSettings::default() };
+    let settings = tracking_at_most(64);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let (honest, mut held) = (rig.queue_of_ten("honest").await, Vec::new());
     for queue in rig.queues(&QueueSettings::default()).await {
         rig.publish(&queue, &["m"; 10]).await;
         held.extend(rig.take("greedy", &queue).await.into_iter().map(|it| (queue.clone(), it.receipt)));
     }
-    assert_eq!(held.len(), 32, "half");
-    assert_eq!(rig.take("honest", &honest).await.len(), 10, "other callers are unaffected");
-    // Messages nacked with a delay still count for the caller. Settling them for good frees its share.
-    let queues: BTreeSet<_> = held.iter().map(|(queue, _)| queue.clone()).collect();
+    assert_eq!(held.len(), 32 + (QUEUES - 4), "half from four queues, and one from each of the others");
+    assert!(rig.take("honest", &honest).await.len() >= 5, "other callers get half of the rest");
+    let last = held.last().unwrap().0.clone();
+    assert_eq!(rig.take("greedy", &last).await.len(), 0);
     for (queue, receipt) in held {
-        assert_eq!(rig.settle(&queue, receipt, nack(Retry::After(Duration::seconds(3600)))).await, None);
+        assert_eq!(rig.settle(&queue, receipt, Settlement::Ack).await, None);
     }
-    let last = queues.last().unwrap();
-    assert_eq!(rig.take("greedy", last).await.len(), 0);
-    for queue in &queues {
-        rig.handle.purge(queue.clone()).await.unwrap();
+    assert_eq!(rig.take("greedy", &last).await.len(), 9);
+    rig.stop().await;
+}
+
+/// Retries of an ordered queue cannot be paged out, so they count for the consumer.
+#[tokio::test]
+async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(24));
+    let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
+    rig.publish(&queue, &["m"; 20]).await;
+    let held = rig.take("worker", &queue).await;
+    assert_eq!(held.len(), 12);
+    for delivery in held {
+        let retry = Retry::After(Duration::seconds(3600));
+        let nack = Settlement::Nack { retry, reason: "e".repeat(1000).into() };
+        assert_eq!(rig.settle(&queue, delivery.receipt, nack).await, None);
     }
-    rig.publish(last, &["m"; 10]).await;
-    assert_eq!(rig.take("greedy", last).await.len(), 10);
+    assert_eq!(rig.take("worker", &queue).await.len(), 0);
+    let request = PageRequest { from: Sequence(0), count: 12 };
+    let page = rig.handle.peek(queue, request, None, usize::MAX).await.unwrap();
+    let errors: Vec<_> = page.items.iter().map(|item| &item.last_failure.as_ref().unwrap().error).collect();
+    assert_eq!(errors[0].len(), 1000);
+    assert!(errors[11].len() <= 64 && errors[11].ends_with("e [cut: low memory]"), "{}", errors[11]);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn consumers_go_on_when_queues_and_ids_have_filled_the_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
+    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
+    let queue = rig.create(window).await;
+    for number in 0..20 {
+        let caller = rig.handle.for_caller(&number.to_string());
+        let _ = caller.create(format!("q{number}").parse().unwrap(), QueueSettings::default()).await;
+        let id =
+            |count| Envelope { deduplication: Some((number << 32 | count).into()), ..Envelope::default() };
+        fill(&caller, &queue, id).await;
+    }
+    let refused =
+        rig.handle.for_caller("late").create("late".parse().unwrap(), QueueSettings::default()).await;
+    assert!(matches!(refused, Err(BrokerError::TooManyQueues(_))), "{refused:?}");
+    rig.publish(&queue, &["no id"]).await;
+    assert!(rig.take("0", &queue).await.len() >= 15);
+    rig.stop().await;
+}
+
+/// After a restart with less memory, the blocked messages alone are above the limit.
+#[tokio::test]
+async fn blocked_messages_cannot_keep_their_key_from_being_leased() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
+    let keyed = Content::new(&Envelope { key: Some(1.into()), ..Envelope::default() }, b"m");
+    rig.handle.publish(queue.clone(), vec![keyed; 30]).await.unwrap();
+    let head = rig.receive(&queue, 1).await.remove(0);
+    assert!(rig.receive(&queue, 1).await.is_empty());
+    assert_eq!(rig.settle(&queue, head.receipt, Settlement::Ack).await, None);
+    assert_eq!(rig.depth(&queue).await.blocked, 28);
+    rig.stop().await;
+
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(1));
+    for _ in 0..29 {
+        let head = rig.receive(&queue, 1).await.remove(0);
+        assert_eq!(rig.settle(&queue, head.receipt, Settlement::Ack).await, None);
+    }
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn retained_results_are_evicted_to_fit_the_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(10, 0));
+    let queue = rig.create(QueueSettings::default()).await;
+    let transact = async |rig: &Rig, id: u32| {
+        let name = TransactionName { namespace: String::new(), owner: "a".to_owned(), id: id.to_string() };
+        let id = Some(IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] }));
+        let (target, messages) = (Target::Queue(queue.clone()), vec![Content("m".into())]);
+        let part = Part { target, messages, attributes: Default::default() };
+        rig.handle.submit(Submission { id, acks: Vec::new(), parts: [part].into() }).await.unwrap();
+        rig.depth(&queue).await.ready
+    };
+    for id in 0..50 {
+        transact(&rig, id).await;
+    }
+    rig.task.abort();
+    let _ = rig.task.await;
+
+    // The replay evicts the same results, although this server has more memory.
+    let rig = Rig::open(dir.path());
+    assert_eq!(transact(&rig, 49).await, 50, "the newest result is retained");
+    assert_eq!(transact(&rig, 0).await, 51, "the oldest was evicted");
     rig.stop().await;
 }
 
 /// Shares are per caller even within one queue.
 #[tokio::test]
-async fn one_caller_gets_half_of_the_delay_and_id_limits() {
+async fn deduplication_ids_and_delayed_messages_draw_on_the_callers_share() {
     let dir = tempfile::tempdir().unwrap();
-    let settings =
-        BrokerSettings { delayed_messages_max: 64, deduplication_ids_max: 64, ..BrokerSettings::default() };
-    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queues = rig.queues(&window).await;
     let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
     let delay = |_| Envelope { delay: Duration::seconds(3600), ..Envelope::default() };
     let id = |number: u128| Envelope { deduplication: Some(number.into()), ..Envelope::default() };
 
-    let (mut delays, mut ids) = (0, 0);
+    let mut ids = 0;
     for queue in &queues {
-        delays += fill(&greedy, queue, delay).await.0;
         ids += fill(&greedy, queue, |number| id(1000 + number)).await.0;
     }
-    assert_eq!((delays, ids), (32, 32), "half");
-    let (count, error) = fill(&honest, &queues[0], delay).await;
-    assert!(count >= 15 && error.to_string().contains("broker.delayed_messages_max"), "{count}: {error}");
+    let (count, error) = fill(&greedy, &queues[0], delay).await;
+    assert!(count == 0 && error.to_string().contains("delayed messages"), "{count}: {error}");
     let (count, error) = fill(&honest, &queues[0], id).await;
-    assert!(count >= 15 && error.to_string().contains("broker.deduplication_ids_max"), "{count}: {error}");
+    assert!(count >= ids / 4 && count < ids / 2, "{count} after {ids}");
+    assert!(error.to_string().contains("deduplication ids") && error.to_string().contains("raise `memory`"));
 
-    // Removing a caller's messages frees its share.
-    rig.handle.purge(queues[0].clone()).await.unwrap();
-    assert!(fill(&greedy, &queues[1], delay).await.0 > 0);
+    // Removing a caller's ids frees its share.
     rig.handle.delete(queues[0].clone()).await.unwrap();
-    assert!(fill(&honest, &queues[2], id).await.0 >= 15);
+    assert!(fill(&greedy, &queues[2], id).await.0 >= ids / 2);
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
+async fn one_caller_gets_half_of_the_memory_for_queues_and_bindings() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = BrokerSettings { queues_max: 8, bindings_max: 8, ..BrokerSettings::default() };
+    let settings = with_room_for(4, 0);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let name = |text: &str| text.parse::<QueueName>().unwrap();
     let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
@@ -113,11 +192,17 @@ async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
         create(&greedy, queue).await.unwrap();
     }
     let rejected = create(&greedy, "e").await;
-    assert_eq!(rejected, Err(BrokerError::TooManyQueues { own: 4, held: 4, limit: 8 }));
+    assert!(matches!(rejected, Err(BrokerError::TooManyQueues(share)) if share.own == share.held));
     assert_eq!(create(&greedy, "a").await, Ok(()), "the queue already exists");
     assert_eq!(create(&honest, "e").await, Ok(()));
     honest.delete(name("a")).await.unwrap();
+    assert!(create(&greedy, "a").await.is_err(), "less is free than before");
+    honest.delete(name("b")).await.unwrap();
     assert_eq!(create(&greedy, "a").await, Ok(()), "a deletion by any caller frees the creator's share");
+    rig.stop().await;
+
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
+    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
 
     let topic = |text: &str| text.parse::<TopicName>().unwrap();
     let binding = |pattern: &str| NamedBinding {
@@ -126,12 +211,14 @@ async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
         attributes: Attributes::default(),
     };
     greedy.create_topic(topic("t")).await.unwrap();
-    for pattern in ["a", "b", "c"] {
-        greedy.bind(topic("t"), binding(pattern)).await.unwrap();
+    greedy.bind(topic("t"), binding("a")).await.unwrap();
+    let long_pattern = ["x"; 128].join(".");
+    assert!(greedy.bind(topic("t"), binding(&long_pattern)).await.is_err(), "each word takes memory");
+    for number in 0..100 {
+        let _ = greedy.bind(topic("t"), binding(&number.to_string())).await;
     }
-    let rejected = BrokerError::TooManyTopics { own: 4, held: 4, limit: 8 };
-    assert_eq!(greedy.bind(topic("t"), binding("d")).await, Err(rejected.clone()));
-    assert_eq!(greedy.create_topic(topic("u")).await.map(|_| ()), Err(rejected));
+    assert!(matches!(greedy.bind(topic("t"), binding("d")).await, Err(BrokerError::TooManyTopics(_))));
+    assert!(matches!(greedy.create_topic(topic("u")).await, Err(BrokerError::TooManyTopics(_))));
     assert_eq!(greedy.bind(topic("t"), binding("a")).await, Ok(()), "the binding already exists");
     honest.create_topic(topic("u")).await.unwrap();
     honest.bind(topic("u"), binding("a")).await.unwrap();

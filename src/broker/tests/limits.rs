@@ -215,11 +215,7 @@ async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
 #[tokio::test]
 async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
     let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::with(
-        dir.path(),
-        &StoreOptions::default(),
-        BrokerSettings { tracked_messages_max: 5, ..BrokerSettings::default() },
-    );
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(5));
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
     let mut stream = rig.handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
@@ -249,7 +245,7 @@ impl Rig {
 #[tokio::test]
 async fn a_throttled_queue_resumes_when_another_caller_frees_capacity() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = BrokerSettings { tracked_messages_max: 12, ..BrokerSettings::default() };
+    let settings = tracking_at_most(12);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let (first, second) = (rig.queue_of_ten("first").await, rig.queue_of_ten("second").await);
     let held = rig.receive(&first, 10).await;

@@ -150,6 +150,19 @@ fn pairs(bodies: &[&str], attempt: u32) -> Vec<(String, u32)> {
     bodies.iter().map(|&body| (body.to_owned(), attempt)).collect()
 }
 
+/// Settings under which all callers together may hold `messages` leases.
+fn tracking_at_most(messages: u64) -> BrokerSettings {
+    BrokerSettings { tracked_bytes_max: messages * bbq_engine::TRACKED_BYTES, ..BrokerSettings::default() }
+}
+
+/// Settings under which a lone caller may have `queues` queues with short names, and `bytes` of other state.
+fn with_room_for(queues: u64, bytes: u64) -> BrokerSettings {
+    let (name, settings) = ("short-name".parse().unwrap(), QueueSettings::default());
+    let record = bbq_types::QueueRecord::new(bbq_types::QueueId(0), name, settings, Default::default());
+    let state_bytes = 2 * (queues * bbq_engine::queue_bytes(&record) + bytes);
+    BrokerSettings { state_bytes, ..BrokerSettings::default() }
+}
+
 #[tokio::test]
 async fn the_messages_of_a_dropped_stream_are_redelivered_immediately() {
     let dir = tempfile::tempdir().unwrap();
@@ -430,7 +443,7 @@ async fn drop_oldest_drops_from_memory_and_from_disk() {
 #[tokio::test]
 async fn deduplication_ids_survive_a_restart_and_are_limited() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = || BrokerSettings { deduplication_ids_max: 5, ..BrokerSettings::default() };
+    let settings = || with_room_for(1, 3 * bbq_engine::DEDUPLICATION_ID_BYTES + 100);
     let publish = async |rig: &Rig, queue: &QueueName, ids: &[u128]| {
         let envelope = |id: &u128| Envelope { deduplication: Some((*id).into()), ..Envelope::default() };
         let messages = ids.iter().map(|id| Content::new(&envelope(id), b"m")).collect();
@@ -447,8 +460,8 @@ async fn deduplication_ids_survive_a_restart_and_are_limited() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     assert_eq!(publish(&rig, &queue, &[2, 3]).await, Ok(vec![(2, true), (3, false)]));
-    let rejected = BrokerError::TooManyDeduplicationIds { queue: queue.clone(), own: 3, held: 3, limit: 5 };
-    assert_eq!(publish(&rig, &queue, &[4]).await, Err(rejected));
+    let rejected = publish(&rig, &queue, &[4, 5, 6, 7, 8, 9]).await;
+    assert!(matches!(rejected, Err(BrokerError::TooManyDeduplicationIds { .. })), "{rejected:?}");
     assert_eq!(
         publish(&rig, &queue, &[3, 1]).await,
         Ok(vec![(3, true), (1, true)]),
