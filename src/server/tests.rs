@@ -57,7 +57,8 @@ impl Rig {
             Arc::clone(&authenticator),
             hooks,
         ))));
-        let uploads = stack::upload_layer(&config, MemoryPressure::new(config.budget));
+        let uploads =
+            stack::upload_layer(&config, crate::middleware::upload::MemoryPressure::new(config.budget));
         let stack =
             stack::build(&config, (&services, cluster), health, authenticator, Vec::new(), uploads).unwrap();
         Self { stack, handle, secret: secret.expose().to_owned() }
