@@ -69,6 +69,13 @@ impl BlobFiles {
         Ok(Some(row))
     }
 
+    /// Starts to fetch the value that `row` points to from the disk, without waiting for it.
+    pub(crate) fn prefetch(&self, key: &[u8], row: &[u8]) {
+        if let Some(Pointer { file, offset, bytes, .. }) = Pointer::decode(key, row) {
+            self.disk.prefetch(&self.path(file), offset.into(), bytes.into());
+        }
+    }
+
     /// Reads a value and verifies it.
     pub(crate) fn read(&self, key: &[u8], pointer: &Pointer) -> Result<Vec<u8>, ReadError> {
         let offset = u64::from(pointer.offset);

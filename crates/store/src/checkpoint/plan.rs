@@ -2,8 +2,8 @@
 //!
 //! `pack_new_messages` writes chunks (runs of messages stored as one value) for new messages right away.
 //! Everything else is collected in a `Plan`. `merge_changes` adds the updated delivery records, which hold
-//! the delivery states of a chunk's messages, and the dead chunks, which have no live message left. `commit`
-//! applies the plan in one sled transaction.
+//! the delivery states of a chunk's messages, the bitmaps of paged messages, and the dead chunks, which have
+//! no live message left. `commit` applies the plan in one sled transaction.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +18,12 @@ use crate::ReadError;
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{producer, topic, transaction};
+use crate::encoding::{bitmap, producer, topic, transaction};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
+use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
 
@@ -34,13 +35,18 @@ pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub(super) struct Plan {
     pub(super) queues: RowWrites,
     pub(super) records: RowWrites,
+    pub(super) page_records: RowWrites,
+    pub(super) paged: RowWrites,
+    pub(super) paged_in: RowWrites,
     pub(super) topics: RowWrites,
     pub(super) bindings: RowWrites,
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
     pub(super) tokens: RowWrites,
-    /// Chunks before the cursor that have no delivery record left.
+    /// Chunks before the cursor that have no live message left.
     pub(super) dead_chunks: Vec<ChunkInfo>,
+    /// Chunks whose only live messages are paged ones, and few enough for `ChunkCompactor`.
+    pub(super) sparse_chunks: Vec<ChunkKey>,
     pub(super) sweeps: Vec<Sweep>,
     /// Checksum deltas for rows that were written ahead of the transaction.
     pub(super) checksums: Checksums,
@@ -123,58 +129,45 @@ pub(super) fn commit(
     plan: &Plan,
 ) -> Result<(), CheckpointError> {
     let meta = rows::encode_state(applied, engine);
-    let StateDb {
-        queues,
-        chunks,
-        records,
-        parts,
-        sweeps,
-        topics,
-        bindings,
-        transactions,
-        producers,
-        tokens,
-        ..
-    } = state;
     let trees = [
         &state.meta,
-        queues,
-        chunks,
-        records,
-        parts,
-        sweeps,
-        topics,
-        bindings,
-        transactions,
-        producers,
-        tokens,
+        &state.chunks,
+        &state.parts,
+        &state.sweeps,
+        // These have checksums, and are in the order of `checksummed`.
+        &state.queues,
+        &state.topics,
+        &state.bindings,
+        &state.transactions,
+        &state.producers,
+        &state.tokens,
+        &state.records,
+        &state.page_records,
+        &state.paged,
+        &state.paged_in,
+    ];
+    let checksummed = [
+        ("queues", &plan.queues),
+        ("topics", &plan.topics),
+        ("bindings", &plan.bindings),
+        ("transactions", &plan.transactions),
+        ("producers", &plan.producers),
+        ("tokens", &plan.tokens),
+        ("records", &plan.records),
+        ("page_records", &plan.page_records),
+        ("paged", &plan.paged),
+        ("paged_in", &plan.paged_in),
     ];
     let result = tree::transaction(trees, |trees| {
-        let [
-            meta_tree,
-            queues,
-            chunks,
-            records,
-            parts,
-            sweeps,
-            topics,
-            bindings,
-            transactions,
-            producers,
-            tokens,
-        ] = trees;
+        let [meta_tree, chunks, parts, sweeps, checksummed_trees @ ..] = trees;
         meta_tree.insert(rows::STATE_KEY, meta.clone())?;
         if let Some(index) = plan.config_index {
             meta_tree.insert(rows::CONFIG_INDEX_KEY, index.to_be_bytes().to_vec())?;
         }
         let mut checksums = plan.checksums.clone();
-        apply_row_writes(&queues, ("queues", &plan.queues), &mut checksums)?;
-        apply_row_writes(&topics, ("topics", &plan.topics), &mut checksums)?;
-        apply_row_writes(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
-        apply_row_writes(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
-        apply_row_writes(&producers, ("producers", &plan.producers), &mut checksums)?;
-        apply_row_writes(&tokens, ("tokens", &plan.tokens), &mut checksums)?;
-        apply_row_writes(&records, ("records", &plan.records), &mut checksums)?;
+        for (tree, writes) in checksummed_trees.iter().zip(checksummed) {
+            apply_row_writes(tree, writes, &mut checksums)?;
+        }
         checksums.write(&meta_tree)?;
         for chunk in &plan.dead_chunks {
             state.remove_chunk([&chunks, &parts], *chunk)?;
@@ -320,7 +313,7 @@ impl RecordSplitter<'_> {
         let Some((&lowest, _)) = states.first_key_value() else { return Ok(()) };
         match first {
             Some(first) if first <= lowest => {
-                plan.put_record(ChunkKey::new(self.id, first), record::encode(first, &states), 0);
+                put_record(&mut plan.records, ChunkKey::new(self.id, first), &states, 0);
                 Ok(())
             }
             _ => Err(CheckpointError::Failed(format!(
@@ -331,15 +324,13 @@ impl RecordSplitter<'_> {
     }
 }
 
-impl Plan {
-    /// Plans to replace a record of `old_count` pieces with `pieces`. An empty `pieces` deletes the record.
-    pub(super) fn put_record(&mut self, key: ChunkKey, pieces: Vec<Vec<u8>>, old_count: u16) {
-        let piece_key =
-            |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
-        let count = u16::try_from(pieces.len()).expect("a chunk has few messages");
-        self.records.extend((0..).map(piece_key).zip(pieces.into_iter().map(Some)));
-        self.records.extend((count..old_count).map(|piece| (piece_key(piece), None)));
-    }
+/// Plans to replace a delivery record of `old_count` pieces. Empty `states` delete the record.
+fn put_record(writes: &mut RowWrites, key: ChunkKey, states: &DeliveryStates, old_count: u16) {
+    let pieces = if states.is_empty() { Vec::new() } else { record::encode(key.first, states) };
+    let piece_key = |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
+    let count = u16::try_from(pieces.len()).expect("a record has few messages");
+    writes.extend((0..).map(piece_key).zip(pieces.into_iter().map(Some)));
+    writes.extend((count..old_count).map(|piece| (piece_key(piece), None)));
 }
 
 /// If a purged range spans more sequences than this, a background sweep removes its chunks. The checkpoint
@@ -369,8 +360,8 @@ type ChunksBySequence = BTreeMap<Sequence, ChunkInfo>;
 /// `new`.
 ///
 /// A chunk is visited if one of its messages changed state, or if the cursor moved into or past it. Its
-/// delivery record is rewritten. If the record becomes empty and the chunk lies before the cursor, the chunk
-/// is dead.
+/// delivery record is rewritten. If the record becomes empty, no bitmap marks a message of the chunk, and the
+/// chunk lies before the cursor, the chunk is dead.
 pub(super) fn merge_changes(
     state: &StateDb,
     plan: &mut Plan,
@@ -380,7 +371,8 @@ pub(super) fn merge_changes(
     new: SubQueueBounds,
 ) -> Result<(), CheckpointError> {
     let mut chunks = ChunksBySequence::new();
-    collect_changed_chunks(state, id, changes, old, &mut chunks)?;
+    let mut bitmaps = merge_paged_messages(state, plan, id, changes)?;
+    collect_changed_chunks(state, id, changes, old, &bitmaps, &mut chunks)?;
     collect_chunks_passed_by_cursor(
         state,
         plan,
@@ -391,11 +383,11 @@ pub(super) fn merge_changes(
     )?;
     for chunk in chunks.values() {
         let (mut states, pieces) = state.delivery_record(chunk.key)?;
-        let deltas = changes.deltas.range(chunk.key.first..=chunk.last);
-        for (&sequence, delta) in deltas {
+        for (&sequence, delta) in changes.deltas.range(chunk.sequences()) {
             match delta {
+                Delta::Tracked(_) if bitmaps.contains(sequence) => None,
                 Delta::Tracked(delivery_state) => states.insert(sequence, delivery_state.clone()),
-                Delta::Settled => states.remove(&sequence),
+                Delta::PagedOut | Delta::Settled => states.remove(&sequence),
             };
         }
         // A tombstone (the state of a message deleted ahead of the cursor) is no longer needed once the
@@ -403,39 +395,81 @@ pub(super) fn merge_changes(
         states.retain(|&sequence, delivery_state| {
             sequence >= new.cursor || delivery_state.status != DeliveryStatus::Deleted
         });
-        if !states.is_empty() {
-            plan.put_record(chunk.key, record::encode(chunk.key.first, &states), pieces);
-            continue;
-        }
-        if pieces > 0 {
-            plan.put_record(chunk.key, Vec::new(), pieces);
-        }
-        if chunk.last < new.cursor {
-            plan.dead_chunks.push(*chunk);
+        put_record(&mut plan.records, chunk.key, &states, pieces);
+        if states.is_empty() && chunk.last < new.cursor {
+            bitmaps.load(state, id, &chunk.sequences())?;
+            match bitmaps.count(&chunk.sequences()) {
+                0 => plan.dead_chunks.push(*chunk),
+                live if chunk.is_half_settled(live) => plan.sparse_chunks.push(chunk.key),
+                _ => {}
+            }
         }
     }
     Ok(())
 }
 
-/// Collects the chunks of messages whose delivery state changed.
+/// Plans the rows of `paged` and `paged_in`; see `crate::state::paged`. Returns the new version of each
+/// bitmap that covers a changed message.
+fn merge_paged_messages(
+    state: &StateDb,
+    plan: &mut Plan,
+    id: SubQueueId,
+    changes: &SubQueueChanges,
+) -> Result<Bitmaps, CheckpointError> {
+    let mut bitmaps = Bitmaps::default();
+    let mut deltas = changes.deltas.iter().peekable();
+    while let Some(&(&sequence, _)) = deltas.peek() {
+        let key = bitmap::key(id, sequence);
+        let old = state.bitmap(key)?;
+        let (mut states, pieces) =
+            if old.is_empty() { (DeliveryStates::new(), 0) } else { state.paged_in_record(key)? };
+        let (mut new, mut states_changed) = (old.clone(), false);
+        while let Some((&sequence, delta)) = deltas.next_if(|&(&sequence, _)| sequence <= old.last()) {
+            match delta {
+                Delta::Tracked(delivery_state) if old.contains(sequence) => {
+                    states.insert(sequence, delivery_state.clone());
+                    states_changed = true;
+                    continue;
+                }
+                Delta::Tracked(_) => continue,
+                Delta::PagedOut => new.insert(sequence),
+                Delta::Settled => new.remove(sequence),
+            }
+            states_changed |= states.remove(&sequence).is_some();
+        }
+        if states_changed {
+            put_record(&mut plan.paged_in, key, &states, pieces);
+        }
+        if new != old {
+            plan.paged.push((key.encode().to_vec(), (!new.is_empty()).then(|| new.encode())));
+        }
+        bitmaps.insert(new);
+    }
+    Ok(bitmaps)
+}
+
+/// Collects the chunks of messages whose delivery state changed, except for messages that were paged in.
 fn collect_changed_chunks(
     state: &StateDb,
     id: SubQueueId,
     changes: &SubQueueChanges,
     old: SubQueueBounds,
+    bitmaps: &Bitmaps,
     chunks: &mut ChunksBySequence,
 ) -> Result<(), CheckpointError> {
     let mut current: Option<ChunkInfo> = None;
     for (&sequence, delta) in changes.deltas.range(..old.next) {
-        let contains = |chunk: &ChunkInfo| (chunk.key.first..=chunk.last).contains(&sequence);
-        if current.as_ref().is_some_and(contains) {
+        let contains = |chunk: &ChunkInfo| chunk.sequences().contains(&sequence);
+        if current.as_ref().is_some_and(contains)
+            || matches!(delta, Delta::Tracked(_)) && bitmaps.contains(sequence)
+        {
             continue;
         }
         current = chunk_info_at_or_before(state, id, sequence)?.filter(contains);
         match (current, delta) {
             (Some(chunk), _) => _ = chunks.insert(chunk.key.first, chunk),
             (None, Delta::Settled) => {}
-            (None, Delta::Tracked(_)) => {
+            (None, Delta::Tracked(_) | Delta::PagedOut) => {
                 return Err(CheckpointError::Damaged(format!(
                     "message {sequence} of queue {} was leased but is not stored",
                     id.queue.0

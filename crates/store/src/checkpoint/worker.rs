@@ -29,7 +29,7 @@ use crate::memtable::{Memtable, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{SharedStateDb, StateDb, compaction, deduplication, recovery};
-use crate::{ReadError, StoreEvent, StoreOptions};
+use crate::{StoreEvent, StoreOptions};
 
 /// How many expired deduplication ids a checkpoint may remove per queue. A checkpoint that wrote many new
 /// ids may remove more.
@@ -110,9 +110,7 @@ impl CheckpointWorker {
         mut requests: UnboundedReceiver<CheckpointRequest>,
     ) -> Result<(), CheckpointError> {
         let mut blob_gc = BlobGc::start(&self.state)?;
-        for row in &self.state.records {
-            self.chunk_compactor.add_candidate(&row.map_err(ReadError::from)?.0)?;
-        }
+        self.chunk_compactor = ChunkCompactor::start(&self.state)?;
         loop {
             let next = match self.postponed_requests.pop_front() {
                 Some(request) => Action::Request(request),
@@ -345,6 +343,7 @@ impl CheckpointWorker {
         let sled_blobs = self.state.persist()?;
         let mut written_records = plan.records.iter().filter(|(_, record)| record.is_some());
         written_records.try_for_each(|(key, _)| self.chunk_compactor.add_candidate(key))?;
+        self.chunk_compactor.add_candidates(plan.sparse_chunks.iter().copied());
         self.yield_point().await;
         self.remove_expired_ids(&memtable, &dirty)?;
         self.yield_point().await;

@@ -4,6 +4,7 @@
 //! varint length or count prefix. Decoders accept any input without panicking and return `Malformed` for
 //! invalid data.
 
+pub(crate) mod bitmap;
 pub(crate) mod chunk;
 pub(crate) mod entry;
 mod ledger;

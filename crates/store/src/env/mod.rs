@@ -11,6 +11,7 @@ use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use std::thread::JoinHandle;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use faulty::{FaultyDisk, Frozen, Operation};
-use rustix::fs::FallocateFlags;
+use rustix::fs::{Advice, FallocateFlags};
 
 /// A background task of the store.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -51,6 +52,8 @@ pub trait Disk: Debug + Send + Sync {
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
     /// Opens a file for reading at the offset `from`.
     fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>>;
+    /// A hint that `bytes` bytes at the offset `from` will be read soon.
+    fn prefetch(&self, _file: &Path, _from: u64, _bytes: u64) {}
     /// Creates or replaces a file with `bytes`. Does not fsync.
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()>;
     /// Creates or truncates a file and opens it for writing.
@@ -169,6 +172,13 @@ impl Disk for OsEnv {
         let mut file = File::open(file)?;
         file.seek(SeekFrom::Start(from))?;
         Ok(Box::new(file))
+    }
+
+    fn prefetch(&self, file: &Path, from: u64, bytes: u64) {
+        // The read that follows reports any error.
+        if let Ok(file) = File::open(file) {
+            _ = rustix::fs::fadvise(&file, from, NonZeroU64::new(bytes), Advice::WillNeed);
+        }
     }
 
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {

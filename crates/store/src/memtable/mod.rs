@@ -33,6 +33,8 @@ const BACKGROUND_DROP_MIN: usize = 50_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Delta {
     Tracked(DeliveryState),
+    /// The delivery state has moved to a page.
+    PagedOut,
     Settled,
 }
 

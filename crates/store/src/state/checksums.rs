@@ -6,7 +6,8 @@
 //! ```text
 //! key                value   meaning
 //! "sum"              u64     checksum of queues, topics, bindings, transactions, producers and tokens
-//! "sum", queue u32   u64     checksum of the queue's rows in the tree records; omitted if 0
+//! "sum", queue u32   u64     checksum of the queue's rows in records, page_records, paged and paged_in;
+//!                            omitted if 0
 //! "ids"              empty   marks the per-queue "ids" checksums as valid
 //! "ids", queue u32   u64     checksum of the queue's live rows in the tree ids; omitted if 0
 //! ```
@@ -19,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbq_types::{QueueId, QueueRecord};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{StateDb, chunk_key};
+use super::StateDb;
 use crate::ReadError;
-use crate::encoding::{put_bytes, rows};
+use crate::encoding::{Input, put_bytes, rows};
 use crate::env::tree::{TransactionResult, TransactionalTree};
 
 const SUM_KEY: &[u8] = b"sum";
@@ -60,7 +61,7 @@ impl Checksums {
             return;
         };
         let per_queue = match tree {
-            RECORDS_TREE => Some(&mut self.records),
+            RECORDS_TREE | "page_records" | "paged" | "paged_in" => Some(&mut self.records),
             IDS_TREE => Some(&mut self.ids),
             _ => None,
         };
@@ -140,12 +141,20 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
             computed.record_row_change(name, &key, None, Some(&value));
         }
     }
-    for row in &state.records {
-        let (key, value) = row?;
-        let queue = chunk_key(&key)?.sub_queue.queue;
-        // The records of a deleted queue are awaiting a sweep.
-        if queues.binary_search_by_key(&queue, |record| record.id).is_ok() {
-            computed.record_row_change(RECORDS_TREE, &key, None, Some(&value));
+    let per_queue_trees = [
+        (RECORDS_TREE, &state.records),
+        ("page_records", &state.page_records),
+        ("paged", &state.paged),
+        ("paged_in", &state.paged_in),
+    ];
+    for (name, tree) in per_queue_trees {
+        for row in tree {
+            let (key, value) = row?;
+            let queue = Input::new(&key).u32().map_err(|error| ReadError::Damaged(format!("invalid key: {error}")))?;
+            // The rows of a deleted queue are awaiting a sweep.
+            if queues.binary_search_by_key(&QueueId(queue), |record| record.id).is_ok() {
+                computed.record_row_change(name, &key, None, Some(&value));
+            }
         }
     }
     computed.records.retain(|_, sum| *sum != 0);

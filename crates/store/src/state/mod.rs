@@ -11,12 +11,14 @@ pub(crate) mod checksums;
 pub(crate) mod compaction;
 mod database;
 pub(crate) mod deduplication;
+pub(crate) mod paged;
 pub(crate) mod reader;
 pub(crate) mod recovery;
 pub(crate) mod sweep;
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -52,6 +54,10 @@ pub(crate) struct StateDb {
     pub(crate) chunks: Tree,
     pub(crate) records: Tree,
     pub(crate) parts: Tree,
+    pub(crate) pages: Tree,
+    pub(crate) page_records: Tree,
+    pub(crate) paged: Tree,
+    pub(crate) paged_in: Tree,
     pub(crate) sweeps: Tree,
     pub(crate) topics: Tree,
     pub(crate) bindings: Tree,
@@ -79,6 +85,19 @@ pub(crate) struct ChunkInfo {
     pub(crate) key: ChunkKey,
     pub(crate) last: Sequence,
     pub(crate) parts: u16,
+    /// The number of messages in it, including settled ones.
+    pub(crate) messages: usize,
+}
+
+impl ChunkInfo {
+    pub(crate) fn sequences(&self) -> RangeInclusive<Sequence> {
+        self.key.first..=self.last
+    }
+
+    /// Whether at least half of its messages are settled, if `live` of them are not.
+    pub(crate) fn is_half_settled(&self, live: usize) -> bool {
+        live <= self.messages / 2
+    }
 }
 
 impl StateDb {
@@ -148,6 +167,10 @@ impl StateDb {
             chunks: tree("chunks")?,
             records: tree("records")?,
             parts: tree("parts")?,
+            pages: tree("pages")?,
+            page_records: tree("page_records")?,
+            paged: tree("paged")?,
+            paged_in: tree("paged_in")?,
             sweeps: tree("sweeps")?,
             topics: tree("topics")?,
             bindings: tree("bindings")?,
@@ -192,13 +215,17 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 12] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 16] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
             ("chunks", &self.chunks),
             ("records", &self.records),
             ("parts", &self.parts),
+            ("pages", &self.pages),
+            ("page_records", &self.page_records),
+            ("paged", &self.paged),
+            ("paged_in", &self.paged_in),
             ("sweeps", &self.sweeps),
             ("topics", &self.topics),
             ("bindings", &self.bindings),
@@ -378,17 +405,26 @@ impl StateDb {
 
     /// A chunk's delivery record and its piece count, which is 0 if there is no record.
     pub(crate) fn delivery_record(&self, key: ChunkKey) -> Result<(DeliveryStates, u16), ReadError> {
-        let mut states = DeliveryStates::new();
-        let Some(value) = self.records.get(key.encode())? else { return Ok((states, 0)) };
-        let damaged = |malformed| corrupt("records", key, malformed);
-        let pieces = record::decode(&value, key, &mut states).map_err(damaged)?;
-        for piece in 1..pieces {
-            let value = self.records.get(key.part(piece))?;
-            let value = value.ok_or(Malformed("a piece is missing")).map_err(damaged)?;
-            record::decode(&value, key, &mut states).map_err(damaged)?;
-        }
-        Ok((states, pieces))
+        read_delivery_record("records", &self.records, key)
     }
+}
+
+/// Joins the pieces of a delivery record in `tree`. Also returns their number, or 0 if there is no record.
+fn read_delivery_record(
+    name: &'static str,
+    tree: &Tree,
+    key: ChunkKey,
+) -> Result<(DeliveryStates, u16), ReadError> {
+    let mut states = DeliveryStates::new();
+    let Some(value) = tree.get(key.encode())? else { return Ok((states, 0)) };
+    let damaged = |malformed| corrupt(name, key, malformed);
+    let pieces = record::decode(&value, key, &mut states).map_err(damaged)?;
+    for piece in 1..pieces {
+        let value = tree.get(key.part(piece))?;
+        let value = value.ok_or(Malformed("a piece is missing")).map_err(damaged)?;
+        record::decode(&value, key, &mut states).map_err(damaged)?;
+    }
+    Ok((states, pieces))
 }
 
 /// Reads a chunk's header from its row, without touching a blob file.
@@ -397,7 +433,7 @@ pub(crate) fn chunk_info(key: ChunkKey, row: &[u8]) -> Result<ChunkInfo, ReadErr
     let value = pointer.as_ref().map_or(row, |pointer| &pointer.chunk_header);
     let chunk::ChunkExtent { last, parts } =
         chunk::extent(value).map_err(|malformed| corrupt("chunks", key, malformed))?;
-    Ok(ChunkInfo { key, last, parts })
+    Ok(ChunkInfo { key, last, parts, messages: chunk::count(value) })
 }
 
 pub(crate) fn corrupt(tree: &'static str, key: ChunkKey, malformed: Malformed) -> ReadError {

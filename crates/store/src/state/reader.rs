@@ -30,6 +30,12 @@ struct ReadTransaction {
     state: Arc<StateDb>,
 }
 
+/// Requested sequences, and the row of the only chunk that can hold them.
+struct ChunkGroup<'a> {
+    chunk: Option<(ChunkKey, IVec)>,
+    sequences: &'a [Sequence],
+}
+
 impl Reader {
     pub(crate) fn new(shared: Arc<SharedStateDb>) -> Self {
         Self { shared }
@@ -184,37 +190,44 @@ impl ReadTransaction {
         sub_queue: SubQueueId,
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
-        let mut chunk: Option<(ChunkKey, IVec, DecodedChunk)> = None;
+        let groups = self.group_by_chunk(sub_queue, sequences)?;
+        // Delayed messages and retries are scattered. Let the disk work on all their chunks at once.
+        for (key, row) in groups.iter().skip(1).filter_map(|group| group.chunk.as_ref()) {
+            self.state.blobs.prefetch(&key.encode(), row);
+        }
         let mut results = Vec::with_capacity(sequences.len());
-        for &sequence in sequences {
-            let contains = |(key, _, decoded): &(ChunkKey, IVec, DecodedChunk)| {
-                let last = decoded.slots.last().map_or(key.first, |slot| slot.sequence);
-                (key.first..=last).contains(&sequence)
+        for ChunkGroup { chunk, sequences } in groups {
+            let Some((key, value)) = chunk.map_or(Ok(None), |row| self.load_chunk(row))? else {
+                results.extend(sequences.iter().map(|_| None));
+                continue;
             };
-            if !chunk.as_ref().is_some_and(contains) {
-                let located = self
-                    .state
-                    .chunk_at_or_before(sub_queue, sequence)?
-                    .map_or(Ok(None), |row| self.load_chunk(row))?;
-                let decode_chunk = |(key, value): (ChunkKey, IVec)| {
-                    let decoded = decode(key, &value)?;
-                    Ok::<_, ReadError>((key, value, decoded))
-                };
-                chunk = located.map(decode_chunk).transpose()?;
+            let decoded = decode(key, &value)?;
+            for sequence in sequences {
+                let index = decoded.slots.binary_search_by_key(sequence, |slot| slot.sequence);
+                let slot = index.map_or(&[][..], |index| &decoded.slots[index..=index]);
+                let messages = self.copy_messages(key, decoded.data(&value), slot)?;
+                results.push(messages.and_then(|mut messages| messages.pop()));
             }
-            let message = match &chunk {
-                Some((key, value, decoded)) => {
-                    let slots = &decoded.slots;
-                    let index = slots.binary_search_by_key(&sequence, |slot| slot.sequence);
-                    let slot = index.map_or(&[][..], |index| &slots[index..=index]);
-                    self.copy_messages(*key, decoded.data(value), slot)?
-                        .and_then(|mut messages| messages.pop())
-                }
-                None => None,
-            };
-            results.push(message);
         }
         Ok(results)
+    }
+
+    /// Splits `sequences` wherever the chunk changes.
+    fn group_by_chunk<'a>(
+        &self,
+        sub_queue: SubQueueId,
+        mut sequences: &'a [Sequence],
+    ) -> Result<Vec<ChunkGroup<'a>>, ReadError> {
+        let mut groups = Vec::new();
+        while let Some(&first) = sequences.first() {
+            let chunk = self.state.chunk_at_or_before(sub_queue, first)?;
+            let info = chunk.as_ref().map(|(key, row)| chunk_info(*key, row)).transpose()?;
+            let in_chunk = |sequence: &&Sequence| info.is_some_and(|info| info.sequences().contains(*sequence));
+            let (group, rest) = sequences.split_at(sequences.iter().take_while(in_chunk).count().max(1));
+            groups.push(ChunkGroup { chunk, sequences: group });
+            sequences = rest;
+        }
+        Ok(groups)
     }
 
     /// Copies the messages of consecutive slots into one allocation. Returns `None` if the chunk was removed

@@ -2,14 +2,16 @@
 //! message. A sweep resumes after a restart.
 //!
 //! A sweep covers a range of a sub-queue (a queue's messages of one priority) that delivery has already
-//! passed. Every live message there is listed in a delivery record, and the sweep skips chunks that have such
-//! a record, so it is idempotent and safe at any time. A whole queue is swept after the queue is deleted.
+//! passed. Every live message there is listed in a delivery record or in a bitmap of paged messages. The
+//! sweep skips the chunks of those, so it is idempotent and safe at any time. A whole queue is swept after
+//! the queue is deleted.
 //!
 //! Invariant: a sweep's row in the `sweeps` tree is removed only after its removals are durable.
 
 use bbq_types::{QueueId, Sequence, SubQueueId};
 use sled::transaction::TransactionError;
 
+use super::paged::Bitmaps;
 use super::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
 use crate::ReadError;
 use crate::encoding::rows::{self, ChunkKey};
@@ -17,6 +19,8 @@ use crate::env::tree;
 
 /// The value of `Sweep::until` that stands for all sub-queues of a deleted queue.
 const WHOLE_QUEUE: Sequence = Sequence(u64::MAX);
+/// The maximum number of chunks that one step examines, because dead ones can be few and far apart.
+const CHUNKS_PER_STEP: usize = 10_000;
 
 /// A range of a sub-queue to remove. If `until` is `WHOLE_QUEUE`, the whole queue is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,15 +98,20 @@ pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError
 
 fn remove_batch_in_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
     let mut removed_rows = 0;
-    for row in state.chunks_between(sweep.sub_queue, sweep.resume_at, sweep.until) {
+    let mut bitmaps = Bitmaps::default();
+    for (examined, row) in (1..).zip(state.chunks_between(sweep.sub_queue, sweep.resume_at, sweep.until)) {
         let (key, value) = row?;
         let chunk = chunk_info(key, &value)?;
         sweep.resume_at = key.first.next();
-        if chunk.last < sweep.until && !state.records.contains_key(key.encode())? {
+        bitmaps.load(state, sweep.sub_queue, &chunk.sequences())?;
+        if chunk.last < sweep.until
+            && bitmaps.count(&chunk.sequences()) == 0
+            && !state.records.contains_key(key.encode())?
+        {
             remove_chunk_and_parts(state, chunk)?;
             removed_rows += 1 + usize::from(chunk.parts);
         }
-        if removed_rows >= REMOVALS_PER_FLUSH {
+        if removed_rows >= REMOVALS_PER_FLUSH || examined >= CHUNKS_PER_STEP {
             state.flush()?;
             return Ok(true);
         }
@@ -124,9 +133,10 @@ fn remove_chunk_and_parts(state: &StateDb, chunk: ChunkInfo) -> Result<(), ReadE
 }
 
 fn remove_batch_of_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadError> {
-    let start = ChunkKey::new(queue, Sequence(0)).encode().to_vec();
-    let end = [&queue.0.to_be_bytes()[..], &[u8::MAX]].concat();
-    for tree in [&state.chunks, &state.records, &state.parts] {
+    let start = rows::queue_key(queue).to_vec();
+    let end = [&start[..], &[u8::MAX; ChunkKey::PART_BYTES]].concat();
+    let StateDb { chunks, records, parts, pages, page_records, paged, paged_in, .. } = state;
+    for tree in [chunks, records, parts, pages, page_records, paged, paged_in] {
         let keys: Vec<_> = tree
             .range(start.clone()..=end.clone())
             .keys()
