@@ -73,6 +73,7 @@ pub struct Replica {
 
 fn restore_engine(snapshot: Snapshot) -> Engine {
     let mut engine = Engine::restore(snapshot.engine, snapshot.queues, snapshot.tracked)
+        .with_pages(snapshot.pages)
         .with_topics(snapshot.topics, snapshot.bindings)
         .with_transactions(snapshot.transactions)
         .with_producers(snapshot.producers)

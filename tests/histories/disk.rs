@@ -123,6 +123,7 @@ impl Disk {
             engine,
             queues,
             tracked,
+            pages,
             topics,
             bindings,
             transactions,
@@ -131,6 +132,7 @@ impl Disk {
             deduplication_ids,
         } = snapshot;
         let mut engine = Engine::restore(engine, queues, tracked)
+            .with_pages(pages)
             .with_topics(topics, bindings)
             .with_transactions(transactions)
             .with_producers(producers)

@@ -7,9 +7,10 @@ use bbq_types::Sequence;
 use bytes::Bytes;
 
 use crate::backup::fuzzing::RepairLevel;
+use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
-use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{chunk, entry, producer, token, topic, transaction};
+use crate::encoding::rows::{self, ChunkKey, PageKey};
+use crate::encoding::{chunk, entry, page, producer, token, topic, transaction};
 use crate::state::deduplication;
 use crate::{backup, journal};
 
@@ -37,11 +38,17 @@ pub fn keys(bytes: &[u8]) {
 pub fn records(bytes: &[u8]) {
     let [tree_selector, key_length, rest @ ..] = bytes else { return };
     let (key, value) = rest.split_at(usize::from(*key_length).min(rest.len()));
+    if let Ok(page_key) = PageKey::decode(key) {
+        pages(page_key, value);
+    }
     match tree_selector % 8 {
         0 => {
             if let Ok(key) = ChunkKey::decode(key) {
-                let _ =
-                    record::decode(&chunk::with_checksum(value, key.first), key, &mut DeliveryStates::new());
+                let value = chunk::with_checksum(value, key.first);
+                let _ = record::decode(&value, key, &mut DeliveryStates::new());
+                if let Ok(bitmap) = Bitmap::decode(&value, key.first) {
+                    assert_eq!(Bitmap::decode(&bitmap.encode(), key.first), Ok(bitmap));
+                }
             }
         }
         1 => {
@@ -77,6 +84,16 @@ pub fn records(bytes: &[u8]) {
                 );
             }
         }
+    }
+}
+
+/// Any page or page record that decodes must round-trip.
+fn pages(key: PageKey, value: &[u8]) {
+    if let Ok(entries) = page::decode(&chunk::with_checksum(value, key.id), key.id) {
+        assert_eq!(page::decode(&page::encode(key.id, &entries), key.id), Ok(entries));
+    }
+    if let Ok((queue, record)) = page::decode_record(&key.encode(), value) {
+        assert_eq!(page::decode_record(&key.encode(), &page::encode_record(&record)), Ok((queue, record)));
     }
 }
 

@@ -10,12 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_types::{
-    Change, DirtyRecords, EngineRecord, LogId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Change, DirtyRecords, EngineRecord, LogId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue,
+    SubQueueId,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
 
 use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
+use crate::encoding::rows::PageKey;
 use crate::encoding::to_u64;
 use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
@@ -111,6 +113,13 @@ impl Store {
             }
         }
         Lookup::Cold
+    }
+
+    /// All entries of a page, live or not, if a memtable holds it. Otherwise use [`Reader::read_page`].
+    #[must_use]
+    pub fn hot_page(&self, queue: QueueId, id: PageId) -> Option<Arc<[PageEntry]>> {
+        let key = PageKey { queue, id };
+        self.active.pages.entries(key).or_else(|| self.frozen_memtable()?.pages.entries(key))
     }
 
     /// The sequence after the last message of a sub-queue that a checkpoint has stored, or 0 if there is

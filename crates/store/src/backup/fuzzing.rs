@@ -15,7 +15,7 @@ use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockBuilder, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{advance_epoch, insert_block};
 use crate::encoding::chunk;
-use crate::encoding::rows::ChunkKey;
+use crate::encoding::rows::Seed;
 use crate::env::{Env, KvStore, OsEnv, Row, RowChange, Spool};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::reader::Reader;
@@ -73,7 +73,7 @@ pub(crate) fn restore(file: &[u8]) -> Option<usize> {
 
 /// Recovers the state as at startup, then reads all messages and returns their count.
 fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
-    let Snapshot { queues, tracked, .. } = recovery::recover(&state)?.0.snapshot;
+    let Snapshot { queues, tracked, pages, .. } = recovery::recover(&state)?.0.snapshot;
     let reader = Reader::new(Arc::new(SharedStateDb::new(state)));
     let mut messages = 0;
     for queue in &queues {
@@ -85,6 +85,9 @@ fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
     }
     for (queue, sequence, delivery_state) in tracked {
         reader.get_many(SubQueueId::new(queue, delivery_state.sub_queue), &[sequence])?;
+    }
+    for (queue, page) in pages {
+        reader.read_page(queue, page.id)?;
     }
     Ok(messages)
 }
@@ -117,8 +120,10 @@ pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
 
 /// Recomputes the leading checksum of a value, in the trees whose values have one.
 fn repair_value(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
-    match (tree, ChunkKey::decode(key), value.get(8..)) {
-        ("chunks" | "parts" | "records", Ok(key), Some(content)) => chunk::with_checksum(content, key.first),
+    match (tree, Seed::of_key(key), value.get(8..)) {
+        ("chunks" | "parts" | "records" | "pages" | "paged" | "paged_in", Ok(seed), Some(content)) => {
+            chunk::with_checksum(content, seed)
+        }
         _ => value,
     }
 }

@@ -1,8 +1,8 @@
 //! Online backups: a consistent copy of the state at one journal entry, taken while the server runs.
 //!
 //! sled has no snapshots, so a backup starts on the checkpoint thread, between two checkpoints. The trees
-//! that are updated in place are copied to a temporary file (the spool) right away. The trees that hold the
-//! messages, `chunks` and `parts`, are streamed afterwards. Meanwhile the backup pins them, which means that
+//! that are updated in place are copied to a temporary file (the spool) right away. The large trees,
+//! `chunks`, `parts` and `pages`, are streamed afterwards. Meanwhile the backup pins them, which means that
 //! none of their rows is removed, and it skips the rows added since it started. A slow reader therefore
 //! blocks neither checkpoints nor publishers.
 
@@ -11,7 +11,7 @@ mod file;
 pub(super) mod fuzzing;
 mod restore;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::{Arc, Weak};
 
@@ -25,12 +25,13 @@ pub use restore::{
 };
 use tokio::sync::oneshot;
 
-use crate::encoding::{chunk, to_u64};
+use crate::encoding::rows::PageKey;
+use crate::encoding::{Malformed, chunk, to_u64};
 use crate::env::Spool;
 use crate::env::tree::Tree;
 use crate::error::catch_panic;
 use crate::event::DamageReporter;
-use crate::state::{StateDb, chunk_key, corrupt};
+use crate::state::{StateDb, chunk_key, corrupt, invalid_key, pages};
 use crate::{ReadError, blobs};
 
 /// Pins data against removal until the last clone is dropped.
@@ -39,7 +40,7 @@ pub type PinGuard = Arc<()>;
 /// A request for a backup, handled by the checkpoint thread.
 #[derive(Debug)]
 pub struct BackupRequest {
-    /// Keeps the rows of `chunks` and `parts` from being removed. The `Backup` takes over this guard.
+    /// Keeps the rows of `chunks`, `parts` and `pages` from being removed. The `Backup` takes over this guard.
     pub data_pin: PinGuard,
     /// Pins the journal after the last entry in the backup, for a follower that catches up from there.
     pub journal_pin: Option<PinGuard>,
@@ -64,6 +65,8 @@ pub struct Backup {
     encoder: Encoder,
     /// Each queue's next sequence when the backup started. Chunks at or after it are newer and are skipped.
     next_sequences: BTreeMap<QueueId, Sequence>,
+    /// The pages that had a record when the backup started, and are not copied yet.
+    pages: VecDeque<PageKey>,
     stage: BackupStage,
     total_bytes: u64,
     _pin: PinGuard,
@@ -77,6 +80,7 @@ enum BackupStage {
     Chunks(Vec<u8>),
     /// The `parts` tree, from this key on.
     Parts(Vec<u8>),
+    Pages,
     Trailer,
     Done,
 }
@@ -104,7 +108,7 @@ impl Backup {
         let mut encoder = Encoder::default();
         spool.write_all(&encoder.header(header)).map_err(spool_error)?;
         for (name, tree) in state.trees()? {
-            if name == "chunks" || name == "parts" {
+            if ["chunks", "parts", "pages"].contains(&name.as_str()) {
                 continue;
             }
             let mut rows = BlockBuilder::new(&name);
@@ -126,8 +130,13 @@ impl Backup {
         }
         let spooled_bytes = spool.stream_position().map_err(spool_error)?;
         spool.seek(SeekFrom::Start(0)).map_err(spool_error)?;
-        let next_sequences =
+        let next_sequences: BTreeMap<_, _> =
             state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
+        let mut pages = VecDeque::new();
+        for key in state.page_records.iter().keys() {
+            let key = PageKey::decode(&key?).map_err(invalid_key)?;
+            pages.extend(next_sequences.contains_key(&key.queue).then_some(key));
+        }
         let total_bytes = spooled_bytes + messages_bytes;
         Ok(Self {
             state: Arc::downgrade(state),
@@ -136,6 +145,7 @@ impl Backup {
             spooled_bytes,
             encoder,
             next_sequences,
+            pages,
             stage: BackupStage::Spool,
             total_bytes,
             _pin: pin,
@@ -172,9 +182,10 @@ impl Backup {
                 BackupStage::Parts(from) => {
                     let NextBlock { block, resume_key } =
                         self.next_block(state, "parts", &state.parts, from)?;
-                    self.stage = resume_key.map_or(BackupStage::Trailer, BackupStage::Parts);
+                    self.stage = resume_key.map_or(BackupStage::Pages, BackupStage::Parts);
                     block
                 }
+                BackupStage::Pages => self.next_block_of_pages(state)?,
                 BackupStage::Trailer => {
                     self.stage = BackupStage::Done;
                     Some(self.encoder.trailer())
@@ -196,6 +207,22 @@ impl Backup {
             return Ok(None);
         }
         Ok(Some(bytes))
+    }
+
+    fn next_block_of_pages(&mut self, state: &StateDb) -> Result<Option<Vec<u8>>, ReadError> {
+        let mut rows = BlockBuilder::new("pages");
+        while !rows.is_full()
+            && let Some(key) = self.pages.pop_front()
+        {
+            let damaged = |malformed| pages::damaged(key, malformed);
+            let value = state.page_value(key)?.ok_or_else(|| damaged(Malformed("it is missing")))?;
+            chunk::verify_checksum(&value, key.id).map_err(damaged)?;
+            rows.push(&key.encode(), &value);
+        }
+        if self.pages.is_empty() {
+            self.stage = BackupStage::Trailer;
+        }
+        Ok((!rows.is_empty()).then(|| self.encoder.block(&rows)))
     }
 
     /// Encodes the next block of `tree`, starting at the key `from`.

@@ -16,7 +16,7 @@ use sled::transaction::TransactionError;
 
 use super::file::{Block, DecodeError, Decoder, VERSION};
 use crate::directory::{self, Directory};
-use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::env::tree;
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::Context as _;
@@ -337,7 +337,9 @@ pub(super) fn insert_block(
     let mut written_bytes = 0;
     for (key, value) in block.rows {
         match (block.tree.as_str(), key.len()) {
-            ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) => writer.put(&key, value)?,
+            ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) | ("pages", PageKey::BYTES) => {
+                writer.put(&key, value)?
+            }
             ("meta", _) if key.starts_with(blobs::LAST_FILE_KEY) => {}
             _ => {
                 written_bytes += key.len() + value.len();

@@ -5,7 +5,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::encoding::rows::ChunkKey;
+use crate::encoding::rows::Seed;
 use crate::encoding::{Input, Malformed, chunk, put_bytes};
 
 pub(super) const HEADER_BYTES: usize = 16;
@@ -32,17 +32,17 @@ pub(crate) struct Pointer {
 }
 
 impl Pointer {
-    pub(crate) fn encode(&self, key: ChunkKey) -> Vec<u8> {
+    pub(crate) fn encode(&self, seed: Seed) -> Vec<u8> {
         let Self { chunk_header, file, offset, bytes } = self;
         let fields =
             [&chunk_header[..], &file.to_be_bytes(), &offset.to_be_bytes(), &bytes.to_be_bytes()].concat();
-        [&(!xxh3_64_with_seed(&fields, key.first.0)).to_be_bytes()[..], &fields].concat()
+        [&(!xxh3_64_with_seed(&fields, seed.0)).to_be_bytes()[..], &fields].concat()
     }
 
     /// Returns `None` if the row holds an inline value.
     pub(crate) fn decode(key: &[u8], row: &[u8]) -> Option<Self> {
         let (checksum, fields) = row.split_first_chunk().filter(|_| row.len() == POINTER_BYTES)?;
-        if !u64::from_be_bytes(*checksum) != xxh3_64_with_seed(fields, ChunkKey::decode(key).ok()?.first.0) {
+        if !u64::from_be_bytes(*checksum) != xxh3_64_with_seed(fields, Seed::of_key(key).ok()?.0) {
             return None;
         }
         let (&chunk_header, location) = fields.split_first_chunk()?;
@@ -59,7 +59,7 @@ impl Pointer {
         if !value.starts_with(&self.chunk_header) {
             return Err(Malformed("the value does not match its pointer"));
         }
-        chunk::verify_checksum(value, ChunkKey::decode(key)?.first).map(drop)
+        chunk::verify_checksum(value, Seed::of_key(key)?).map(drop)
     }
 }
 
@@ -115,12 +115,13 @@ mod tests {
     use bbq_types::{QueueId, Sequence};
 
     use super::*;
+    use crate::encoding::rows::ChunkKey;
 
     #[test]
     fn pointer_matches_golden_bytes_and_differs_from_any_inline_value() {
         let key = ChunkKey::new(QueueId(1), Sequence(7));
         let pointer = Pointer { chunk_header: [9; 19], file: 2, offset: 0x0304, bytes: 0x0506 };
-        let row = pointer.encode(key);
+        let row = pointer.encode(key.first.into());
         assert_eq!(row[8..], [&[9; 19][..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 3, 4, 5, 6]].concat());
         assert_eq!(Pointer::decode(&key.part(1), &row), Some(pointer));
         let last_part = chunk::with_checksum(&row[8..], key.first);

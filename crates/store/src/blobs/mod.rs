@@ -1,6 +1,6 @@
-//! Blob files (`bodies/` on disk) hold the large values of the `chunks` and `parts` trees; sled stores only a
-//! `Pointer` to each. This is key-value separation as in RocksDB's BlobDB: sled rewrites a value whenever its
-//! page changes, which would double the size of a backlog on disk.
+//! Blob files (`bodies/` on disk) hold the large values of the trees `chunks`, `parts` and `pages`; sled
+//! stores only a `Pointer` to each. This is key-value separation as in RocksDB's BlobDB: sled rewrites a
+//! value whenever one of its neighbours changes, which would double the size of a backlog on disk.
 //!
 //! Invariants:
 //! - A file is complete and fsynced before any row points into it, and is never modified.

@@ -17,10 +17,10 @@ use super::CheckpointError;
 use crate::ReadError;
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
-use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{bitmap, producer, topic, transaction};
+use crate::encoding::rows::{self, ChunkKey, PageKey};
+use crate::encoding::{bitmap, page, producer, to_u64, topic, transaction};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
-use crate::memtable::{Delta, SequenceRange, SubQueueChanges};
+use crate::memtable::{Delta, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
 use crate::state::paged::Bitmaps;
@@ -47,6 +47,8 @@ pub(super) struct Plan {
     pub(super) dead_chunks: Vec<ChunkInfo>,
     /// Chunks whose only live messages are paged ones, and few enough for `ChunkCompactor`.
     pub(super) sparse_chunks: Vec<ChunkKey>,
+    /// Pages whose records the transaction deletes.
+    pub(super) dead_pages: Vec<PageKey>,
     pub(super) sweeps: Vec<Sweep>,
     /// Checksum deltas for rows that were written ahead of the transaction.
     pub(super) checksums: Checksums,
@@ -247,6 +249,25 @@ impl<'a> ChunkPacker<'a> {
         }
         self.write_chunk(key, value)
     }
+}
+
+/// Writes new pages ahead of the checkpoint's transaction, like chunks, and plans the changed page records.
+pub(super) fn pack_pages(
+    packer: &mut ChunkPacker<'_>,
+    plan: &mut Plan,
+    pages: &PageChanges,
+) -> Result<(), CheckpointError> {
+    for (key, change) in pages.iter() {
+        if let Some(entries) = &change.entries {
+            let value = page::encode(key.id, entries);
+            packer.stats.bytes += to_u64(value.len());
+            packer.writer.put(&key.encode(), value)?;
+        }
+        let is_live = !change.record.live.is_empty();
+        plan.page_records.push((key.encode().to_vec(), is_live.then(|| page::encode_record(&change.record))));
+        plan.dead_pages.extend((!is_live).then_some(key));
+    }
+    Ok(())
 }
 
 /// Packs the new messages of a sub-queue (sequence `next` and up) and plans their delivery records.

@@ -1,8 +1,8 @@
 //! The checkpoint thread, which is the only writer of the state database while the store is open.
 //!
 //! Requests (checkpoint, rollback, backup) take priority. Between them the thread does maintenance in bounded
-//! steps: sweeps (bulk removal of chunks that hold no live message), chunk compaction, blob garbage
-//! collection and compaction of the database itself.
+//! steps: sweeps (bulk removal of chunks that hold no live message), removal of dead pages, chunk compaction,
+//! blob garbage collection and compaction of the database itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bbq_types::{QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
+use bbq_types::{PageId, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
@@ -21,14 +21,15 @@ use super::chunk_compactor::ChunkCompactor;
 use super::plan::{self, Plan};
 use super::{CheckpointError, CheckpointJob, CheckpointRequest};
 use crate::backup::{Backup, BackupHeader, BackupRequest, PinGuard};
-use crate::encoding::{rows, to_u64, to_usize};
+use crate::encoding::rows::{self, PageKey};
+use crate::encoding::{to_u64, to_usize};
 use crate::env::{Disk, yield_point};
 use crate::error::{catch_panic, with_advice};
 use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
 use crate::memtable::{Memtable, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::sweep::{self, Sweep};
-use crate::state::{SharedStateDb, StateDb, compaction, deduplication, recovery};
+use crate::state::{SharedStateDb, StateDb, compaction, deduplication, pages, recovery};
 use crate::{StoreEvent, StoreOptions};
 
 /// How many expired deduplication ids a checkpoint may remove per queue. A checkpoint that wrote many new
@@ -53,6 +54,8 @@ pub(super) struct CheckpointWorker {
     recycler: SegmentRecycler,
     sweeps: Vec<Sweep>,
     chunk_compactor: ChunkCompactor,
+    /// Pages that have lost their records. They are removed once no backup is in progress.
+    dead_pages: Vec<PageKey>,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Requests that arrived while a checkpoint was waiting for the journal.
@@ -78,6 +81,7 @@ impl CheckpointWorker {
             recycler,
             sweeps,
             chunk_compactor: ChunkCompactor::default(),
+            dead_pages: Vec::new(),
             progress,
             events,
             postponed_requests: VecDeque::new(),
@@ -111,6 +115,7 @@ impl CheckpointWorker {
     ) -> Result<(), CheckpointError> {
         let mut blob_gc = BlobGc::start(&self.state)?;
         self.chunk_compactor = ChunkCompactor::start(&self.state)?;
+        self.remove_pages_without_records(PageId(0))?;
         loop {
             let next = match self.postponed_requests.pop_front() {
                 Some(request) => Action::Request(request),
@@ -163,8 +168,10 @@ impl CheckpointWorker {
         requests: &mut UnboundedReceiver<CheckpointRequest>,
     ) -> Action {
         let timeout = match (self.sweeps.is_empty(), self.pins.has_backup()) {
-            (true, _) if blob_gc.is_due() || self.may_compact_chunks() => None,
-            (true, _) if self.chunk_compactor.is_due() => Some(PINNED_POLL_INTERVAL),
+            (true, _) if blob_gc.is_due() || self.may_compact_chunks() || self.may_remove_pages() => None,
+            (true, _) if self.chunk_compactor.is_due() || !self.dead_pages.is_empty() => {
+                Some(PINNED_POLL_INTERVAL)
+            }
             (true, _)
                 if self.is_disk_low()
                     || blob_gc.is_waiting_for_space()
@@ -267,7 +274,21 @@ impl CheckpointWorker {
             && ChunkCompactor::has_space(&self.state, &self.options)
     }
 
+    fn may_remove_pages(&self) -> bool {
+        !self.dead_pages.is_empty() && !self.pins.has_backup()
+    }
+
+    /// Removes the pages from the id `from` on that a crash or an abandoned checkpoint has left behind.
+    fn remove_pages_without_records(&self, from: PageId) -> Result<(), CheckpointError> {
+        Ok(catch_panic(|| pages::remove(&self.state, &pages::without_records(&self.state, from)?))?)
+    }
+
     async fn reclaim_space(&mut self, blob_gc: &mut BlobGc) -> Result<(), CheckpointError> {
+        if self.may_remove_pages() {
+            self.yield_point().await;
+            let dead_pages = std::mem::take(&mut self.dead_pages);
+            catch_panic(|| pages::remove(&self.state, &dead_pages))?;
+        }
         if self.may_compact_chunks() {
             self.yield_point().await;
             catch_panic(|| self.chunk_compactor.step(&self.state, &self.options, &self.shared.damage))?;
@@ -281,6 +302,8 @@ impl CheckpointWorker {
         self.yield_point().await;
         let (recovered, sweeps) = catch_panic(|| recovery::recover(&self.state))?;
         self.sweeps = sweeps;
+        // A backup may still need the dead pages with lower ids.
+        self.remove_pages_without_records(self.state.applied()?.1.next_page)?;
         _ = self.events.send(StoreEvent::RolledBack(Arc::new(recovered)));
         Ok(())
     }
@@ -303,6 +326,7 @@ impl CheckpointWorker {
             self.yield_point().await;
             catch_panic(|| self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan))?;
         }
+        plan::pack_pages(&mut packer, &mut plan, &memtable.pages)?;
         for &id in &memtable.deleted_queues {
             if self.state.queue(id)?.is_some() {
                 plan.queues.push((rows::queue_key(id).to_vec(), None));
@@ -344,6 +368,7 @@ impl CheckpointWorker {
         let mut written_records = plan.records.iter().filter(|(_, record)| record.is_some());
         written_records.try_for_each(|(key, _)| self.chunk_compactor.add_candidate(key))?;
         self.chunk_compactor.add_candidates(plan.sparse_chunks.iter().copied());
+        self.dead_pages.append(&mut plan.dead_pages);
         self.yield_point().await;
         self.remove_expired_ids(&memtable, &dirty)?;
         self.yield_point().await;
@@ -435,7 +460,7 @@ enum Action {
 /// The data that backups and Raft snapshots in progress have pinned against removal.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
-    /// While any of these pins is alive, no chunk is removed or rewritten.
+    /// While any of these pins is alive, no chunk or page is removed or rewritten.
     backups: Vec<Weak<()>>,
     /// While one of these pins is alive, the journal is kept from the paired index onwards.
     journals: Vec<(Weak<()>, u64)>,

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use lz4_flex::block;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::rows::Seed;
 use super::{Input, Malformed, put_bytes, put_varint, to_u64};
 use crate::encoding;
 
@@ -154,18 +155,18 @@ pub(crate) fn encode_large(message: &StoredMessage) -> (Vec<u8>, Vec<Vec<u8>>) {
 }
 
 /// Prefixes `content` with its checksum.
-pub(crate) fn with_checksum(content: &[u8], first: Sequence) -> Vec<u8> {
-    let mut value = xxh3_64_with_seed(content, first.0).to_be_bytes().to_vec();
+pub(crate) fn with_checksum(content: &[u8], seed: impl Into<Seed>) -> Vec<u8> {
+    let mut value = xxh3_64_with_seed(content, seed.into().0).to_be_bytes().to_vec();
     value.extend_from_slice(content);
     value
 }
 
 /// Verifies the checksum of a value and returns the bytes after it.
-pub(crate) fn verify_checksum(value: &[u8], first: Sequence) -> Result<&[u8], Malformed> {
+pub(crate) fn verify_checksum(value: &[u8], seed: impl Into<Seed>) -> Result<&[u8], Malformed> {
     let mut input = Input::new(value);
     let checksum = input.u64()?;
     let content = &value[8..];
-    if xxh3_64_with_seed(content, first.0) != checksum {
+    if xxh3_64_with_seed(content, seed.into().0) != checksum {
         return Err(Malformed("checksum mismatch"));
     }
     Ok(content)

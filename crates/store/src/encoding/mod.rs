@@ -8,6 +8,7 @@ pub(crate) mod bitmap;
 pub(crate) mod chunk;
 pub(crate) mod entry;
 mod ledger;
+pub(crate) mod page;
 pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;

@@ -22,8 +22,10 @@
 //!
 //! Numbers without a width are varints, and an optional part follows a byte 1 or is replaced by a byte 0. The
 //! status byte also carries `HAS_KEY_FLAG` and `HAS_HISTORY_FLAG`. A record above 32 KiB is split into pieces
-//! of this same layout. If delivery has advanced past a message and no record lists it, the message is
-//! settled: it was acked or otherwise removed.
+//! of this same layout. If delivery has advanced past a message, and neither a record nor a bitmap of paged
+//! messages lists it, the message is settled: it was acked or otherwise removed.
+//!
+//! The records in the `paged_in` tree have the same layout, but each covers the sequences of a bitmap.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -51,10 +53,10 @@ pub(crate) type DeliveryStates = BTreeMap<Sequence, DeliveryState>;
 
 /// Encodes a record as one or more pieces. The first piece is stored under the chunk's own key.
 pub(crate) fn encode(first: Sequence, states: &DeliveryStates) -> Vec<Vec<u8>> {
-    let mut pieces = vec![RecordPiece::default()];
+    let mut pieces = vec![StateList::default()];
     for (sequence, delivery_state) in states {
         if !pieces.last_mut().is_some_and(|piece| piece.push(first, *sequence, delivery_state)) {
-            let mut piece = RecordPiece::default();
+            let mut piece = StateList::default();
             piece.push(first, *sequence, delivery_state);
             pieces.push(piece);
         }
@@ -63,8 +65,9 @@ pub(crate) fn encode(first: Sequence, states: &DeliveryStates) -> Vec<Vec<u8>> {
     pieces.into_iter().map(|piece| piece.finish(first, count)).collect()
 }
 
+/// A list of states that is being encoded, and the list of their consumers. Pages use it too.
 #[derive(Default)]
-struct RecordPiece {
+pub(super) struct StateList {
     consumers: Vec<u8>,
     /// The position of each consumer in `consumers`.
     consumer_indexes: HashMap<Arc<Consumer>, u64>,
@@ -72,21 +75,27 @@ struct RecordPiece {
     count: u64,
 }
 
-impl RecordPiece {
+impl StateList {
     /// Appends a message's state. If it does not fit, returns false and leaves the piece unchanged.
     fn push(&mut self, first: Sequence, sequence: Sequence, delivery_state: &DeliveryState) -> bool {
         let (consumers_len, consumer_count) = (self.consumers.len(), to_u64(self.consumer_indexes.len()));
         let states_len = self.states.len();
-        put_varint(&mut self.states, sequence.0 - first.0);
-        self.put_state(delivery_state);
-        if HEADER_BYTES + self.consumers.len() + self.states.len() > VALUE_BYTES_MAX && self.count > 0 {
+        self.append(&[sequence.0 - first.0], delivery_state);
+        if HEADER_BYTES + self.consumers.len() + self.states.len() > VALUE_BYTES_MAX && self.count > 1 {
             self.consumers.truncate(consumers_len);
             self.consumer_indexes.retain(|_, &mut index| index < consumer_count);
             self.states.truncate(states_len);
+            self.count -= 1;
             return false;
         }
-        self.count += 1;
         true
+    }
+
+    /// Appends the varints that identify a message, and its state.
+    pub(super) fn append(&mut self, identity: &[u64], delivery_state: &DeliveryState) {
+        identity.iter().for_each(|&number| put_varint(&mut self.states, number));
+        self.put_state(delivery_state);
+        self.count += 1;
     }
 
     fn put_state(&mut self, delivery_state: &DeliveryState) {
@@ -159,11 +168,16 @@ impl RecordPiece {
     fn finish(self, first: Sequence, pieces: u16) -> Vec<u8> {
         let mut body = vec![VERSION];
         body.extend_from_slice(&pieces.to_be_bytes());
-        put_varint(&mut body, to_u64(self.consumer_indexes.len()));
-        body.extend_from_slice(&self.consumers);
-        put_varint(&mut body, self.count);
-        body.extend_from_slice(&self.states);
+        self.write_to(&mut body);
         with_checksum(&body, first)
+    }
+
+    /// Writes the list of consumers, then the list of states.
+    pub(super) fn write_to(self, out: &mut Vec<u8>) {
+        put_varint(out, to_u64(self.consumer_indexes.len()));
+        out.extend_from_slice(&self.consumers);
+        put_varint(out, self.count);
+        out.extend_from_slice(&self.states);
     }
 }
 
@@ -184,10 +198,7 @@ pub(crate) fn decode(value: &[u8], key: ChunkKey, states: &mut DeliveryStates) -
     let mut input = Input::new(verify_checksum(value, first)?);
     input.version(VERSION)?;
     let pieces = input.u16()?;
-    let count = input.count(3)?;
-    let consumers = (0..count)
-        .map(|_| encoding::read_consumer(&mut input).map(Arc::new))
-        .collect::<Result<Vec<_>, _>>()?;
+    let consumers = read_consumers(&mut input)?;
     for _ in 0..input.count(6)? {
         let delta = input.varint()?;
         let sequence = Sequence(first.0.checked_add(delta).ok_or(Malformed("a sequence is too large"))?);
@@ -198,7 +209,11 @@ pub(crate) fn decode(value: &[u8], key: ChunkKey, states: &mut DeliveryStates) -
     Ok(pieces)
 }
 
-fn read_delivery_state(
+pub(super) fn read_consumers(input: &mut Input<'_>) -> Result<Vec<Arc<Consumer>>, Malformed> {
+    encoding::read_list(input, 3, |input| encoding::read_consumer(input).map(Arc::new))
+}
+
+pub(super) fn read_delivery_state(
     input: &mut Input<'_>,
     sub_queue: SubQueue,
     consumers: &[Arc<Consumer>],

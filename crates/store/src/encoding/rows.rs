@@ -3,8 +3,8 @@
 //! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
 
 use bbq_types::{
-    ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, Priority, QueueId, QueueOrigin, QueueRecord,
-    Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
+    ClockOffset, DelayedRun, EngineRecord, Epoch, Ledger, LogId, PageId, Priority, QueueId, QueueOrigin,
+    QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, SubQueues, Timestamp,
 };
 
 use super::ledger::{put_ledger, read_ledger};
@@ -59,6 +59,61 @@ impl ChunkKey {
     }
 }
 
+/// Identifies a page. The key of `pages` and `page_records`.
+///
+/// ```text
+/// | queue u32 | page id u64 |
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PageKey {
+    pub(crate) queue: QueueId,
+    pub(crate) id: PageId,
+}
+
+impl PageKey {
+    pub(crate) const BYTES: usize = 12;
+
+    pub(crate) fn encode(self) -> [u8; Self::BYTES] {
+        let mut key = [0; Self::BYTES];
+        key[..4].copy_from_slice(&self.queue.0.to_be_bytes());
+        key[4..].copy_from_slice(&self.id.0.to_be_bytes());
+        key
+    }
+
+    pub(crate) fn decode(key: &[u8]) -> Result<Self, Malformed> {
+        let mut input = Input::new(key);
+        let decoded = Self { queue: QueueId(input.u32()?), id: PageId(input.u64()?) };
+        input.finish().map(|()| decoded)
+    }
+}
+
+/// The seed of a value's checksum: the sequence or the page id in its key. A value under the wrong key
+/// therefore does not verify.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Seed(pub(crate) u64);
+
+impl Seed {
+    /// The seed for a key of `chunks`, `parts` or `pages`.
+    pub(crate) fn of_key(key: &[u8]) -> Result<Self, Malformed> {
+        match key.len() {
+            PageKey::BYTES => PageKey::decode(key).map(|key| key.id.into()),
+            _ => ChunkKey::decode(key).map(|key| key.first.into()),
+        }
+    }
+}
+
+impl From<Sequence> for Seed {
+    fn from(sequence: Sequence) -> Self {
+        Self(sequence.0)
+    }
+}
+
+impl From<PageId> for Seed {
+    fn from(id: PageId) -> Self {
+        Self(id.0)
+    }
+}
+
 /// Key of the `queues` tree.
 pub(crate) fn queue_key(queue: QueueId) -> [u8; 4] {
     queue.0.to_be_bytes()
@@ -105,9 +160,10 @@ pub(crate) const CONFIG_INDEX_KEY: &[u8] = b"config";
 /// ```text
 /// | version u8 = 1 | term u64 | index u64 | next queue u32 | epoch u32 | now u64 | clock offset i64 |
 /// | end of the session grace period u64 | memory for retained results u64, or all ones if not set |
+/// | next page id u64 |
 /// ```
 pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
-    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max, .. } =
+    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until, retained_bytes_max, next_page } =
         engine;
     let mut out = vec![STATE_VERSION];
     out.extend_from_slice(&applied.term.to_be_bytes());
@@ -118,6 +174,7 @@ pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
     out.extend_from_slice(&clock_offset.0.to_be_bytes());
     out.extend_from_slice(&sessions_until.0.to_be_bytes());
     out.extend_from_slice(&retained_bytes_max.unwrap_or(u64::MAX).to_be_bytes());
+    out.extend_from_slice(&next_page.0.to_be_bytes());
     out
 }
 
@@ -137,7 +194,7 @@ pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
         clock_offset,
         sessions_until,
         retained_bytes_max,
-        ..EngineRecord::default()
+        next_page: PageId(input.u64()?),
     };
     input.finish()?;
     Ok((applied, engine))
@@ -326,14 +383,14 @@ mod tests {
             clock_offset: ClockOffset(-2),
             sessions_until: Timestamp(7),
             retained_bytes_max: Some(8),
-            ..EngineRecord::default()
+            next_page: PageId(9),
         };
         let bytes = encode_state(applied, engine);
         let golden = [1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3];
         assert_eq!(bytes[..17], golden);
         assert_eq!(bytes[17..33], [0, 0, 0, 4, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6]);
         assert_eq!(bytes[33..49], [255, 255, 255, 255, 255, 255, 255, 254, 0, 0, 0, 0, 0, 0, 0, 7]);
-        assert_eq!(bytes[49..], [0, 0, 0, 0, 0, 0, 0, 8]);
+        assert_eq!(bytes[49..], [0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 9]);
         assert_eq!(decode_state(&bytes), Ok((applied, engine)));
         (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
     }

@@ -6,6 +6,8 @@
 //! - A memtable's information about a message shadows that of older layers (the frozen memtable and the state
 //!   database).
 
+mod pages;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::sync::mpsc::{self, Sender};
@@ -16,6 +18,7 @@ use bbq_types::{
     Timestamp,
 };
 
+pub(crate) use self::pages::PageChanges;
 use crate::encoding::to_u64;
 
 /// A conservative estimate of the memory that a message uses in addition to its content.
@@ -90,6 +93,7 @@ pub(crate) struct Memtable {
     pub(crate) deleted_queues: BTreeSet<QueueId>,
     /// New deduplication ids.
     pub(crate) ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
+    pub(crate) pages: PageChanges,
     bytes: u64,
     delta_count: u64,
 }
@@ -100,6 +104,7 @@ impl Memtable {
         self.bytes
             .saturating_add(self.delta_count * DELTA_COST)
             .saturating_add(to_u64(self.ids.len()) * ID_COST)
+            .saturating_add(self.pages.bytes())
     }
 
     /// The number of messages that have a `Delta`.
@@ -115,7 +120,7 @@ impl Memtable {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.sub_queues.is_empty() && self.deleted_queues.is_empty()
+        self.sub_queues.is_empty() && self.deleted_queues.is_empty() && self.pages.is_empty()
     }
 
     pub(crate) fn apply(&mut self, change: Change) {
@@ -148,7 +153,15 @@ impl Memtable {
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 self.ids.insert((queue, sequence), (id, at));
             }
-            Change::PagedOut { .. } | Change::PageUpdated { .. } => {}
+            Change::PagedOut { queue, page, entries } => {
+                let changes = self.sub_queues.entry(SubQueueId::new(queue, page.sub_queue)).or_default();
+                for entry in entries.iter() {
+                    self.delta_count +=
+                        u64::from(changes.deltas.insert(entry.sequence, Delta::PagedOut).is_none());
+                }
+                self.pages.insert(queue, *page, entries);
+            }
+            Change::PageUpdated { queue, page } => self.pages.update(queue, *page),
             Change::Deleted { queue } => self.delete_queue(queue),
         }
     }
@@ -191,6 +204,7 @@ impl Memtable {
         let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
         let ids: Vec<_> = self.ids.range(ids).map(|(&key, _)| key).collect();
         ids.iter().for_each(|key| _ = self.ids.remove(key));
+        self.pages.delete_queue(queue);
         self.deleted_queues.insert(queue);
     }
 

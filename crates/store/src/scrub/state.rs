@@ -9,9 +9,10 @@ use sled::IVec;
 use super::{Pacer, STEP_BYTES, ScrubError, evict};
 use crate::ReadError;
 use crate::blobs::{self, Pointer};
+use crate::encoding::rows::PageKey;
 use crate::encoding::{chunk, to_u64};
 use crate::error::catch_panic;
-use crate::state::{SharedStateDb, StateDb, chunk_key, corrupt};
+use crate::state::{SharedStateDb, StateDb, chunk_key, corrupt, invalid_key, pages};
 
 /// The bytes charged to the rate per row beyond its size, because small rows cost mostly processor time.
 const ROW_OVERHEAD_BYTES: u64 = 100;
@@ -55,8 +56,8 @@ fn verify_file(state: &StateDb, file: u64) -> Result<u64, ReadError> {
     Ok(values_bytes + to_u64(keys.len()) * ROW_OVERHEAD_BYTES)
 }
 
-/// Reads every row, which makes sled verify each page that it has not cached. Also verifies the messages that
-/// are stored inline.
+/// Reads every row, which makes sled verify each page that it has not cached. Also verifies the messages and
+/// pages that are stored inline, and the bitmaps, which the server may not read for a long time.
 pub(super) fn verify_rows(shared: &SharedStateDb, pacer: &mut Pacer) -> Result<(), ScrubError> {
     let tree_names =
         || Ok::<_, ReadError>(shared.get()?.trees()?.into_iter().map(|(name, _)| name).collect());
@@ -74,7 +75,7 @@ pub(super) fn verify_rows(shared: &SharedStateDb, pacer: &mut Pacer) -> Result<(
 
 /// Verifies a step's worth of rows. Returns their size and the key to continue from, if any.
 fn verify_some_rows(state: &StateDb, name: &str, from: IVec) -> Result<(u64, Option<IVec>), ReadError> {
-    let message_tree = ["chunks", "parts"].into_iter().find(|tree| *tree == name);
+    let message_tree = ["chunks", "parts", "paged"].into_iter().find(|tree| *tree == name);
     let mut bytes = 0;
     for row in state.tree(name)?.range::<IVec, _>((Bound::Included(from), Bound::Unbounded)) {
         let (key, value) = row?;
@@ -82,7 +83,11 @@ fn verify_some_rows(state: &StateDb, name: &str, from: IVec) -> Result<(u64, Opt
             return Ok((bytes, Some(key)));
         }
         bytes += to_u64(key.len() + value.len()) + ROW_OVERHEAD_BYTES;
-        if let Some(tree) = message_tree.filter(|_| Pointer::decode(&key, &value).is_none()) {
+        let is_inline = || Pointer::decode(&key, &value).is_none();
+        if name == "pages" && is_inline() {
+            let key = PageKey::decode(&key).map_err(invalid_key)?;
+            chunk::verify_checksum(&value, key.id).map_err(|malformed| pages::damaged(key, malformed))?;
+        } else if let Some(tree) = message_tree.filter(|_| is_inline()) {
             let key = chunk_key(&key)?;
             chunk::verify_checksum(&value, key.first).map_err(|malformed| corrupt(tree, key, malformed))?;
         }

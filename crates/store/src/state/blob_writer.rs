@@ -1,14 +1,15 @@
-//! Writes rows of `chunks` and `parts`, putting large values in a blob file and small ones inline in sled.
+//! Writes rows of `chunks`, `parts` and `pages`: large values to a blob file, small ones inline in sled.
 //!
 //! Invariant: rows reach sled in the order of the `put` calls, and only after their blob file is durable.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{BYTES_PER_FLUSH, StateDb, chunk_key};
+use super::{BYTES_PER_FLUSH, StateDb, invalid_key};
 use crate::ReadError;
 use crate::blobs::{self, Pointer};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
+use crate::encoding::rows::Seed;
 use crate::encoding::to_u64;
 
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
@@ -56,7 +57,7 @@ impl<'a> BlobWriter<'a> {
         Self { flushes: Some(flushes), ..self }
     }
 
-    /// Buffers a row. The length of `key` selects the `chunks` or the `parts` tree.
+    /// Buffers a row. The length of `key` selects the tree; see `StateDb::tree_for_key`.
     pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), ReadError> {
         self.buffered_bytes += value.len() + ROW_OVERHEAD_BYTES;
         let value = if (BLOB_VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) {
@@ -83,7 +84,7 @@ impl<'a> BlobWriter<'a> {
                     bytes: u16::try_from(range.len()).expect("a value has 32 KiB at most"),
                     chunk_header: *self.values[range].first_chunk().expect("the value is large"),
                 }
-                .encode(chunk_key(&key)?),
+                .encode(Seed::of_key(&key).map_err(invalid_key)?),
             };
             self.unflushed_bytes += row.len() + ROW_OVERHEAD_BYTES;
             self.state.tree_for_key(&key).insert(&key, row)?;

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbq_types::{QueueId, QueueRecord};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::StateDb;
+use super::{StateDb, invalid_key};
 use crate::ReadError;
 use crate::encoding::{Input, put_bytes, rows};
 use crate::env::tree::{TransactionResult, TransactionalTree};
@@ -150,7 +150,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     for (name, tree) in per_queue_trees {
         for row in tree {
             let (key, value) = row?;
-            let queue = Input::new(&key).u32().map_err(|error| ReadError::Damaged(format!("invalid key: {error}")))?;
+            let queue = Input::new(&key).u32().map_err(invalid_key)?;
             // The rows of a deleted queue are awaiting a sweep.
             if queues.binary_search_by_key(&QueueId(queue), |record| record.id).is_ok() {
                 computed.record_row_change(name, &key, None, Some(&value));

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{BYTES_PER_FLUSH, SharedStateDb, StateDb, database, recovery};
 use crate::directory::{self, Directory, compaction_paths, rename};
-use crate::encoding::to_u64;
+use crate::encoding::{page, to_u64};
 use crate::error::{Context, catch_panic};
 use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
 
@@ -202,7 +202,14 @@ fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
 
 /// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
 fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
-    let backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    let mut backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    for row in &state.page_records {
+        let (key, value) = row?;
+        backlog_bytes += page::decode_record(&key, &value).map_or(0, |(_, record)| record.bytes);
+        if backlog_bytes > limits.bytes {
+            break;
+        }
+    }
     if backlog_bytes > limits.bytes {
         return Ok(None);
     }

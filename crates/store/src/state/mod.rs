@@ -12,6 +12,7 @@ pub(crate) mod compaction;
 mod database;
 pub(crate) mod deduplication;
 pub(crate) mod paged;
+pub(crate) mod pages;
 pub(crate) mod reader;
 pub(crate) mod recovery;
 pub(crate) mod sweep;
@@ -32,7 +33,7 @@ use sled::IVec;
 use crate::blobs::{self, BlobFiles, Pointer};
 use crate::directory::Directory;
 use crate::encoding::record::{self, DeliveryStates};
-use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{Input, Malformed, chunk};
 use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
@@ -301,12 +302,16 @@ impl StateDb {
             .collect()
     }
 
-    /// `chunks` or `parts`, depending on the length of `key`.
+    /// `chunks`, `pages` or `parts`, depending on the length of `key`.
     pub(crate) fn tree_for_key(&self, key: &[u8]) -> &Tree {
-        if key.len() == ChunkKey::BYTES { &self.chunks } else { &self.parts }
+        match key.len() {
+            ChunkKey::BYTES => &self.chunks,
+            PageKey::BYTES => &self.pages,
+            _ => &self.parts,
+        }
     }
 
-    /// Resolves a row of `chunks` or `parts` to its value. Returns `None` if the row was removed
+    /// Resolves a row of `chunks`, `parts` or `pages` to its value. Returns `None` if the row was removed
     /// concurrently.
     pub(crate) fn resolve_value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
         self.blobs.resolve_value(self.tree_for_key(key), key, row)
@@ -441,7 +446,11 @@ pub(crate) fn corrupt(tree: &'static str, key: ChunkKey, malformed: Malformed) -
 }
 
 pub(crate) fn chunk_key(key: &[u8]) -> Result<ChunkKey, ReadError> {
-    ChunkKey::decode(key).map_err(|error| ReadError::Damaged(format!("invalid key: {error}")))
+    ChunkKey::decode(key).map_err(invalid_key)
+}
+
+pub(crate) fn invalid_key(malformed: Malformed) -> ReadError {
+    ReadError::Damaged(format!("invalid key: {malformed}"))
 }
 
 fn decode_queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {

@@ -6,16 +6,16 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Content, Sequence, StoredMessage, SubQueueId};
+use bbq_types::{Content, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
 use bytes::Bytes;
 use sled::IVec;
 use tokio::sync::oneshot;
 
-use super::{SharedStateDb, StateDb, chunk_info, corrupt};
+use super::{SharedStateDb, StateDb, chunk_info, corrupt, pages};
 use crate::ReadError;
 use crate::encoding::Malformed;
 use crate::encoding::chunk::{self, ContentLocation, DecodedChunk, Slot};
-use crate::encoding::rows::ChunkKey;
+use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::error::catch_panic;
 
 /// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
@@ -104,6 +104,24 @@ impl Reader {
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let sub_queue = sub_queue.into();
         self.read(|transaction| transaction.get_many(sub_queue, sequences))
+    }
+
+    /// Reads all entries of a page that [`Store::hot_page`](crate::Store::hot_page) did not have, live or
+    /// not. Returns `None` if the page has been deleted meanwhile, but may also still return its entries.
+    ///
+    /// # Errors
+    /// Fails if the page is unreadable or corrupt, or is missing although it has a record.
+    pub fn read_page(&self, queue: QueueId, id: PageId) -> Result<Option<Arc<[PageEntry]>>, ReadError> {
+        let key = PageKey { queue, id };
+        self.read(|ReadTransaction { state }| {
+            // A record is written after its page and deleted before it.
+            let has_record = || state.page_records.contains_key(key.encode());
+            let had_record = has_record()?;
+            match state.page(key)? {
+                None if had_record && has_record()? => Err(pages::damaged(key, Malformed("it is missing"))),
+                entries => Ok(entries.map(Arc::from)),
+            }
+        })
     }
 }
 
@@ -222,7 +240,8 @@ impl ReadTransaction {
         while let Some(&first) = sequences.first() {
             let chunk = self.state.chunk_at_or_before(sub_queue, first)?;
             let info = chunk.as_ref().map(|(key, row)| chunk_info(*key, row)).transpose()?;
-            let in_chunk = |sequence: &&Sequence| info.is_some_and(|info| info.sequences().contains(*sequence));
+            let in_chunk =
+                |sequence: &&Sequence| info.is_some_and(|info| info.sequences().contains(*sequence));
             let (group, rest) = sequences.split_at(sequences.iter().take_while(in_chunk).count().max(1));
             groups.push(ChunkGroup { chunk, sequences: group });
             sequences = rest;

@@ -2,15 +2,16 @@
 //!
 //! An interrupted checkpoint leaves orphans: chunks written ahead of a transaction that never committed. They
 //! lie at or after their queue's next sequence, or belong to no queue, and must be removed because their
-//! sequences will be reused. Live chunks are not read, so the size of the backlog does not affect startup
-//! time.
+//! sequences will be reused. Live chunks and pages are not read, so the size of the backlog hardly affects
+//! startup time.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bbq_types::{
-    Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, Producer, ProducerName,
-    QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName, Transaction,
+    Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, PageRecord, Producer,
+    ProducerName, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TokenRows, TopicName,
+    Transaction,
 };
 
 use super::sweep::{Sweep, load_sweeps};
@@ -18,7 +19,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, producer, to_u64, token, topic, transaction};
+use crate::encoding::{Malformed, page, producer, to_u64, token, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -35,8 +36,10 @@ pub struct Snapshot {
     pub engine: EngineRecord,
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
-    /// The delivery states of all messages that have one, ordered by queue and sequence.
+    /// The delivery states that are not in a page, ordered by sequence within each sub-queue.
     pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
+    /// The records of all pages, by queue and id.
+    pub pages: Vec<(QueueId, PageRecord)>,
     /// All topics, by name, with the time when each was created.
     pub topics: Vec<(TopicName, Timestamp)>,
     pub bindings: Vec<(BindingKey, Binding)>,
@@ -72,22 +75,27 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
     let queues = state.queue_records()?;
     let ids = deduplication::load(state, &queues)?;
     checksums::verify(state, &queues, &ids.checksums)?;
+    // A sweep removes the rows of a deleted queue later.
+    let exists = |id: QueueId| queues.binary_search_by_key(&id, |queue| queue.id).is_ok();
     let mut tracked = Vec::new();
-    for row in &state.records {
-        let (key, value) = row?;
-        let key = chunk_key(&key)?;
-        // A sweep removes the records of a deleted queue later.
-        if queues.binary_search_by_key(&key.sub_queue.queue, |queue| queue.id).is_err() {
-            continue;
+    for (name, tree) in [("records", &state.records), ("paged_in", &state.paged_in)] {
+        for row in tree {
+            let (key, value) = row?;
+            let key = chunk_key(&key)?;
+            let queue = key.sub_queue.queue;
+            if exists(queue) {
+                let mut states = DeliveryStates::new();
+                record::decode(&value, key, &mut states)
+                    .map_err(|malformed| corrupt(name, key, malformed))?;
+                tracked.extend(states.into_iter().map(|(sequence, state)| (queue, sequence, state)));
+            }
         }
-        let mut states = DeliveryStates::new();
-        record::decode(&value, key, &mut states).map_err(|malformed| corrupt("records", key, malformed))?;
-        tracked.extend(
-            states
-                .into_iter()
-                .map(|(sequence, delivery_state)| (key.sub_queue.queue, sequence, delivery_state)),
-        );
     }
+    if !state.paged_in.is_empty() {
+        tracked.sort_unstable_by_key(|&(queue, sequence, _)| (queue, sequence));
+    }
+    let mut pages = decode_rows(&state.page_records, "page_records", page::decode_record)?;
+    pages.retain(|&(queue, _)| exists(queue));
     let ids = ids.remove_stale_rows(state)?;
     let topics = decode_rows(&state.topics, "topics", topic::decode_topic)?;
     let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
@@ -101,6 +109,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         engine,
         queues,
         tracked,
+        pages,
         topics,
         bindings,
         transactions,

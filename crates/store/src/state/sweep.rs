@@ -136,7 +136,8 @@ fn remove_batch_of_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadEr
     let start = rows::queue_key(queue).to_vec();
     let end = [&start[..], &[u8::MAX; ChunkKey::PART_BYTES]].concat();
     let StateDb { chunks, records, parts, pages, page_records, paged, paged_in, .. } = state;
-    for tree in [chunks, records, parts, pages, page_records, paged, paged_in] {
+    // A reader takes a page record without its page for damage, so the records go first.
+    for tree in [chunks, records, parts, page_records, pages, paged, paged_in] {
         let keys: Vec<_> = tree
             .range(start.clone()..=end.clone())
             .keys()

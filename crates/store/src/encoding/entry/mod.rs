@@ -236,7 +236,15 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_tag(14, None);
             put_varint(out, u64::from(*limit));
         }
-        Command::PageOut { .. } | Command::PageIn(_) => unreachable!("no leader pages yet"),
+        Command::PageOut { queue, sequences } => {
+            put_tag(26, Some(*queue));
+            put_varint(out, to_u64(sequences.len()));
+            sequences.iter().for_each(|sequence| put_varint(out, sequence.0));
+        }
+        Command::PageIn(command) => {
+            put_tag(27, None);
+            super::page::put_page_in(out, command);
+        }
         Command::LimitRetainedResults { bytes } => {
             put_tag(40, None);
             put_varint(out, *bytes);
@@ -350,6 +358,11 @@ fn read_command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malfo
             until: Sequence(input.varint()?),
             limit: input.varint_u32()?,
         },
+        26 => Command::PageOut {
+            queue: read_queue_id(input)?,
+            sequences: read_list(input, 1, |input| input.varint().map(Sequence))?,
+        },
+        27 => Command::PageIn(super::page::read_page_in(input)?),
         tag @ 30..=33 => Command::Topic(topic::read_command(tag, input)?),
         token::COMMAND_TAG => Command::ChangeTokens(token::read_command(input)?),
         _ => return Err(Malformed("unknown command tag")),

@@ -316,3 +316,15 @@ fn creating_a_dead_letter_queue_matches_golden_bytes_and_round_trips() {
     assert_eq!(bytes[9..], [29, 7]);
     assert_eq!(read_command(&mut Input::new(&bytes[9..]), &bytes), Ok(commands[0].clone()));
 }
+
+#[test]
+fn paging_commands_match_golden_bytes_and_round_trip() {
+    let (queue, page, summary) = (QueueId(7), bbq_types::PageId(6), bbq_types::PageSummary::default());
+    let commands = [
+        Command::PageOut { queue, sequences: vec![Sequence(300), Sequence(2)] },
+        Command::PageIn(bbq_types::PageIn { queue, page, entries: Vec::new(), summary }),
+    ];
+    let bytes = encode(1, &commands);
+    assert_eq!(bytes[9..], [&[26, 7, 2, 0xac, 2, 2, 27, 7, 6][..], &[0; 13]].concat());
+    assert_eq!(decode(&bytes), Ok((Timestamp(1), commands.to_vec())));
+}

@@ -3,6 +3,8 @@
 //!
 //! Rows that an interrupted checkpoint left behind are reported as leftovers, not as damage.
 
+mod pages;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -32,11 +34,12 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut checker = RowChecker { state, file, report, progress, queues, sweeps: Vec::new() };
+    let mut checker = RowChecker { state, file, report, progress, queues, sweeps: Vec::new(), paged: BTreeMap::new() };
     checker.check_metadata()?;
     checker.check_chunks()?;
     checker.check_records()?;
     checker.check_parts()?;
+    checker.check_pages()?;
     checker.check_sled_blobs();
     Ok(())
 }
@@ -48,6 +51,7 @@ struct RowChecker<'a, 'b> {
     progress: &'a mut CheckProgress<'b>,
     queues: BTreeMap<QueueId, QueueRecord>,
     sweeps: Vec<Sweep>,
+    paged: BTreeMap<SubQueueId, pages::PagedTally>,
 }
 
 /// Running totals of one sub-queue's untracked messages, which are those without a delivery state.
@@ -79,7 +83,7 @@ impl RowChecker<'_, '_> {
         Ok((key, value))
     }
 
-    /// Resolves a row of `chunks` or `parts`. Reports damage and returns `None` if its blob file is corrupt.
+    /// Resolves a row that may be a pointer. Reports damage and returns `None` if its blob file is corrupt.
     fn resolve_value(
         &mut self,
         key: &[u8],
@@ -234,6 +238,7 @@ impl RowChecker<'_, '_> {
         let is_deleted = |delivery_state: &&DeliveryState| delivery_state.status == DeliveryStatus::Deleted;
         let tombstones = to_u64(states.values().filter(is_deleted).count());
         let mut needed_messages = to_u64(states.len()) - tombstones;
+        needed_messages += self.tally_paged_messages(queue, key, slots, &states);
         for slot in slots.iter().filter(is_untracked) {
             needed_messages += 1;
             tally.messages += 1;
