@@ -398,7 +398,7 @@ impl RaftDriver {
     ) -> Result<(), RaftError> {
         match &mut self.node {
             Some(node) => node.append(replica, id, entry, NotifyOn::Durable)?,
-            None => replica.append(id, entry, notify_on).map_err(RaftError::Append)?,
+            None => replica.append(id, entry.into_payload(), notify_on).map_err(RaftError::Append)?,
         }
         self.advance(replica)
     }

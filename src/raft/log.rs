@@ -296,7 +296,7 @@ mod tests {
     use std::sync::Arc;
 
     use bbq_store::env::FaultyDisk;
-    use bbq_store::{EntryBuilder, NotifyOn, Opened, StoreOptions};
+    use bbq_store::{NotifyOn, Opened, StoreOptions};
 
     use super::*;
 
@@ -326,8 +326,12 @@ mod tests {
                 bbq_store::open_with_disk(Arc::new(disk.clone()), directory.path(), &options).unwrap();
             for index in 1..=ENTRIES {
                 let tag = if index == CHANGE_INDEX { MEMBERS_TAG } else { COMMANDS_TAG };
-                let entry = EntryBuilder::from_payload(&vec![tag; ENTRY_BYTES]);
-                opened.journal.append(LogId { term: term_at(index), index }, entry, NotifyOn::Durable);
+                let entry = Bytes::from(vec![tag; ENTRY_BYTES]);
+                opened.journal.append_payload(
+                    LogId { term: term_at(index), index },
+                    entry,
+                    NotifyOn::Durable,
+                );
             }
             while opened.journal.durable_index() < ENTRIES {
                 opened.journal.handle(&opened.events.recv().await.unwrap());

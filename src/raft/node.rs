@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote};
 use bbq_types::LogId;
-use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use tokio::sync::Notify;
@@ -437,13 +436,14 @@ impl RaftNode {
         &mut self,
         replica: &mut Replica,
         id: LogId,
-        entry: EntryBuilder,
+        mut entry: EntryBuilder,
         notify_on: NotifyOn,
     ) -> Result<(), RaftError> {
-        let data = Bytes::copy_from_slice(entry.payload());
-        self.propose_entry(Entry { data, ..Entry::default() })?;
+        entry.shrink_to_fit();
+        let payload = entry.into_payload();
+        self.propose_entry(Entry { data: payload.clone(), ..Entry::default() })?;
         self.apply_queue.push_proposed(id);
-        replica.append(id, entry, notify_on).map_err(|error| RaftError::Entry { id, error })
+        replica.append(id, payload, notify_on).map_err(|error| RaftError::Entry { id, error })
     }
 
     /// Proposes a configuration change, which takes effect when the returned entry is committed.

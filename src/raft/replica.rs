@@ -151,11 +151,11 @@ impl Replica {
     ///
     /// # Errors
     /// If the state hash file cannot be written.
-    pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> io::Result<()> {
-        if entry.is_config() {
+    pub fn append(&mut self, id: LogId, payload: Bytes, notify_on: NotifyOn) -> io::Result<()> {
+        if bbq_store::is_config_entry(&payload) {
             self.store.record_config_entry(id.index);
         }
-        let bytes = self.journal.append(id, entry, notify_on);
+        let bytes = self.journal.append_payload(id, payload, notify_on);
         self.store.record_append(bytes);
         self.last_entry_time = self.engine.record().now;
         self.record_hash(id)
@@ -167,8 +167,8 @@ impl Replica {
     /// If the payload cannot be decoded, its time is before the engine's, or the state hash file cannot be
     /// written.
     pub fn apply_and_append(&mut self, id: LogId, payload: &Bytes) -> io::Result<()> {
-        let builder = if payload.is_empty() {
-            EntryBuilder::new(self.engine.record().now)
+        let payload = if payload.is_empty() {
+            EntryBuilder::new(self.engine.record().now).into_payload()
         } else {
             let entry = ReplayEntry::decode(id, payload)?;
             let now = self.engine.record().now;
@@ -178,9 +178,9 @@ impl Replica {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
             }
             self.apply(entry);
-            EntryBuilder::from_payload(payload)
+            payload.clone()
         };
-        self.append(id, builder, NotifyOn::Durable)
+        self.append(id, payload, NotifyOn::Durable)
     }
 
     /// Discards the entries after `last`. They have already been applied, so the state is rebuilt from the

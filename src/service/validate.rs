@@ -48,8 +48,6 @@ const MATCH_ATTRIBUTES_MAX: usize = 16;
 const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
 /// The allowance for a message's other fields and its protobuf framing.
 const OVERHEAD_BYTES_MAX: usize = 4 << 10;
-/// Consecutive messages of a publish are copied into shared buffers of up to this many bytes.
-const SHARED_BUFFER_BYTES_MAX: usize = 32 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 const DEDUPLICATION_ID_MAX: usize = 256;
 const CONSUMER_NAME_MAX: usize = 128;
@@ -94,7 +92,7 @@ pub(super) fn messages(
         let mut run_bytes = first.len();
         let fits = |next: &&Bytes| {
             run_bytes += next.len();
-            run_bytes <= SHARED_BUFFER_BYTES_MAX
+            run_bytes <= Content::SHARED_BUFFER_BYTES_MAX
         };
         let (run, after) = rest.split_at(1 + others.iter().take_while(fits).count());
         let mut buffer = Vec::with_capacity(run.iter().map(Bytes::len).sum());

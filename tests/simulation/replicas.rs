@@ -164,7 +164,7 @@ impl Node {
         let mut model = self.model.lock().unwrap();
         let id = LogId { term: model.terms, index: self.replica.last_id().index + 1 };
         let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
-        self.replica.append(id, entry, NotifyOn::Durable).unwrap();
+        self.replica.append(id, entry.into_payload(), NotifyOn::Durable).unwrap();
         model.log.push(id);
         model.entries.check(&self.replica)
     }

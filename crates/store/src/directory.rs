@@ -18,6 +18,8 @@ use crate::{FORMAT, OpenError, StoreOptions, space};
 
 /// The files that an interrupted first start can leave behind.
 const FIRST_START_FILES: [&str; 2] = ["LOCK", "FORMAT.new"];
+/// The directory that a new ext4 volume has at its root. A directory that holds nothing else is empty.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// An open data directory. Holds the lock until dropped, unless it came from `without_lock`.
 #[derive(Debug)]
@@ -210,14 +212,14 @@ fn ensure_no_gap(root: &Path) -> Result<(), OpenError> {
     gap.map_or(Ok(()), |pair| Err(missing(pair[0].clone())))
 }
 
-/// Fails if the directory contains anything except the leftovers of an interrupted first start.
+/// Fails if the directory contains anything except `lost+found` and the leftovers of an interrupted first start.
 fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     if has_lost_format(root) {
         return Err(missing(root.join("FORMAT")));
     }
     for entry in fs::read_dir(root).context("list", root)? {
         let found = entry.context("list", root)?.file_name().to_string_lossy().into_owned();
-        if !FIRST_START_FILES.contains(&found.as_str()) {
+        if found != LOST_AND_FOUND && !FIRST_START_FILES.contains(&found.as_str()) {
             return Err(OpenError::ForeignDirectory { directory: root.to_owned(), found });
         }
     }
@@ -249,7 +251,7 @@ pub(crate) fn is_mid_swap(root: &Path) -> bool {
 /// The name of a marker file. If the file exists, the staged snapshot is complete and must replace the live
 /// directories.
 const INSTALL_MARKER: &str = "install";
-const STAGED_DIRECTORIES: [&str; 3] = ["journal", "state", "bodies"];
+pub(crate) const STAGED_DIRECTORIES: [&str; 3] = ["journal", "state", "bodies"];
 
 /// The directories in which a snapshot is staged.
 pub(crate) fn staging_paths(root: &Path) -> [PathBuf; 3] {

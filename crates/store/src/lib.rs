@@ -37,7 +37,7 @@ pub use backup::{
     restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
 pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};
-pub use encoding::entry::EntryBuilder;
+pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use journal::{

@@ -154,6 +154,10 @@ impl StoredMessage {
 }
 
 impl Content {
+    /// Neighbouring messages share a buffer of at most this many bytes, which bounds the memory that one
+    /// message can keep from being freed.
+    pub const SHARED_BUFFER_BYTES_MAX: usize = 32 << 10;
+
     /// Prefixes an encoded message with `envelope`.
     #[must_use]
     pub fn new(envelope: &Envelope, message: &[u8]) -> Self {

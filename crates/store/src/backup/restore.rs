@@ -1,13 +1,14 @@
 //! Restores a backup file into a new data directory, or stages it as a Raft snapshot.
 //!
 //! The directory is built under a temporary name, fsynced and then renamed, so the target is either complete
-//! or untouched.
+//! or untouched. A target that exists may be a mount point, which no rename can replace. It is filled from a
+//! subdirectory instead, `FORMAT` last. No server opens it before that, and a restore can be repeated.
 //!
 //! A restore leaves out the access tokens unless it is asked to keep them, because those that were revoked
 //! after the backup would be valid again.
 
 use std::fs::{self, File};
-use std::io::BufReader;
+use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,6 +30,9 @@ use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 /// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
 /// restored server.
 const EPOCH_SKIP: u32 = 1 << 16;
+
+/// The subdirectory in which a restore into an existing directory is built.
+const RESTORING: &str = ".restoring";
 
 /// The purpose of loading a backup file.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -132,23 +136,50 @@ fn restore_for(
     options: &StoreOptions,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
+    remove_moved_contents(directory)?;
     ensure_empty(directory)?;
-    let temporary = temporary_path(directory);
+    let is_in_place = directory.is_dir();
+    let temporary = if is_in_place { directory.join(RESTORING) } else { temporary_path(directory) };
     if temporary.is_dir() {
         // Left over from an interrupted restore.
         fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
     let build_result = build_directory(purpose, file, &temporary, options, progress);
     let result = build_result.and_then(|info| {
-        fs::rename(&temporary, directory).context("rename", &temporary)?;
-        directory::sync(&OsEnv, parent(directory))?;
+        if is_in_place {
+            move_contents(&temporary, directory)?;
+        } else {
+            directory::rename(&OsEnv, parent(directory), &temporary, directory)?;
+        }
         Ok(info)
     });
-    if result.is_err() {
-        // Best effort: the next restore removes whatever is left.
+    // Best effort: the next restore removes whatever is left.
+    if result.is_ok() || !is_in_place || remove_moved_contents(directory).is_ok() {
         let _ = fs::remove_dir_all(&temporary);
     }
     result
+}
+
+/// Moves a complete data directory's contents from `temporary` to `directory`.
+fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
+    // Another process may have put something there meanwhile.
+    if directory.join("FORMAT").exists() {
+        return Err(io::Error::from(io::ErrorKind::AlreadyExists)).context("restore to", directory);
+    }
+    let mut names = directory::STAGED_DIRECTORIES.into_iter().chain(["FORMAT"]);
+    names.try_for_each(|name| {
+        directory::rename(&OsEnv, directory, &temporary.join(name), &directory.join(name))
+    })
+}
+
+/// Undoes a `move_contents` that did not get as far as `FORMAT`.
+fn remove_moved_contents(directory: &Path) -> Result<(), OpenError> {
+    if !directory.join(RESTORING).join("FORMAT").exists() || directory.join("FORMAT").exists() {
+        return Ok(());
+    }
+    let paths = directory::STAGED_DIRECTORIES.map(|name| directory.join(name));
+    let mut moved = paths.iter().filter(|path| path.is_dir());
+    moved.try_for_each(|path| fs::remove_dir_all(path).context("remove", path))
 }
 
 /// Builds a journal, state database and blob files from a Raft snapshot (a backup file) in the staging
@@ -363,13 +394,13 @@ fn ensure_empty(directory: &Path) -> Result<(), RestoreError> {
     if fs::symlink_metadata(directory).is_err() {
         return Ok(());
     }
-    match fs::read_dir(directory).context("list", directory)?.next() {
-        None => Ok(()),
-        Some(entry) => {
-            let found = entry.context("list", directory)?.file_name().to_string_lossy().into_owned();
-            Err(RestoreError::NotEmpty { directory: directory.to_owned(), found })
+    for entry in fs::read_dir(directory).context("list", directory)? {
+        let found = entry.context("list", directory)?.file_name().to_string_lossy().into_owned();
+        if ![directory::LOST_AND_FOUND, RESTORING].contains(&found.as_str()) {
+            return Err(RestoreError::NotEmpty { directory: directory.to_owned(), found });
         }
     }
+    Ok(())
 }
 
 fn parent(directory: &Path) -> &Path {

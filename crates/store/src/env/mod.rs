@@ -94,6 +94,35 @@ pub trait DiskFile: Debug + Send {
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 }
 
+/// How many bytes a long sequential writer leaves unsynced. Dirty pages count towards a cgroup's memory limit,
+/// and cannot be reclaimed before they are written.
+pub const UNSYNCED_BYTES_MAX: usize = 8 << 20;
+
+/// Writes a file from its start, and syncs it after every [`UNSYNCED_BYTES_MAX`]. The caller syncs the rest.
+#[derive(Debug)]
+pub(crate) struct SequentialWriter<'a> {
+    file: &'a dyn DiskFile,
+    offset: u64,
+    unsynced_bytes: usize,
+}
+
+impl<'a> SequentialWriter<'a> {
+    pub(crate) fn new(file: &'a dyn DiskFile) -> Self {
+        Self { file, offset: 0, unsynced_bytes: 0 }
+    }
+
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(bytes, self.offset)?;
+        self.offset += crate::encoding::to_u64(bytes.len());
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            self.unsynced_bytes = 0;
+            self.file.sync_data()?;
+        }
+        Ok(())
+    }
+}
+
 /// One write in a [`KvStore::write_batch`].
 #[derive(Clone, Debug)]
 pub struct RowChange {

@@ -18,6 +18,7 @@ mod replay;
 mod scan;
 mod scrub;
 mod segment;
+mod tail;
 mod writer;
 
 use std::io;
@@ -148,11 +149,18 @@ impl Journal {
     /// # Panics
     /// If `id` does not directly follow the last entry.
     pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> u64 {
+        self.append_payload(id, entry.into_payload(), notify_on)
+    }
+
+    /// Like [`Journal::append`], for an encoded entry. The journal shares `payload` instead of copying it.
+    ///
+    /// # Panics
+    /// If `id` does not directly follow the last entry.
+    pub fn append_payload(&mut self, id: LogId, payload: Bytes, notify_on: NotifyOn) -> u64 {
         assert!(id.index == self.last.index + 1 && id.term >= self.last.term, "{id} after {}", self.last);
         self.last = id;
-        let record = entry.into_record();
-        let bytes = to_u64(record.len());
-        self.send_command(WriterCommand::Append(writer::Append { id, record, notify_on }));
+        let bytes = to_u64(segment::RECORD_HEADER_BYTES + payload.len());
+        self.send_command(WriterCommand::Append(writer::Append { id, payload, notify_on }));
         bytes
     }
 

@@ -5,7 +5,7 @@
 //! its replacement is durable, and no tail is erased before the doubt that it raises is durable in the mark,
 //! so a crash here is safe too.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -188,10 +188,12 @@ fn save_torn_tail(
     last_index: u64,
 ) -> Result<TornTail, OpenError> {
     remove_old_copies(disk, directory, TORN_PREFIX).context("remove old files from", directory)?;
-    let bytes = disk.read(&torn.path).context("read", &torn.path)?;
-    let tail = bytes.get(torn.from..torn.until).unwrap_or_default();
+    // A torn tail is no longer than one batch.
+    let mut tail = vec![0; torn.until - torn.from];
+    let reader = disk.reader(&torn.path, segment::position(torn.from));
+    reader.and_then(|mut reader| reader.read_exact(&mut tail)).context("read", &torn.path)?;
     let copy_path = directory.join(format!("{TORN_PREFIX}{:020}.bin", last_index + 1));
-    disk.write(&copy_path, tail).context("write", &copy_path)?;
+    disk.write(&copy_path, &tail).context("write", &copy_path)?;
     // Make the copy durable before the original is truncated.
     disk.open(&copy_path).and_then(|file| file.sync_all()).context("fsync", &copy_path)?;
     disk.sync_directory(directory).context("fsync directory", directory)?;

@@ -21,6 +21,8 @@ use crate::error::Context as _;
 
 /// The size of the read buffer, and so the most that is read beyond the last record that is needed.
 const BUFFER_BYTES: usize = 64 << 10;
+/// The most that is allocated for a record before it is read. The largest request needs no reallocation.
+const RESERVED_BYTES_MAX: usize = 32 << 20;
 
 /// Where a record starts. Records are never overwritten, so a position lasts as long as its segment.
 #[derive(Clone, Copy, Debug)]
@@ -221,7 +223,7 @@ impl SegmentReader {
         };
         // The length is not verified yet, so cap the allocation.
         let mut payload = self.reader.by_ref().take(to_u64(header.payload_bytes));
-        bytes.reserve(header.payload_bytes.min(1 << 20));
+        bytes.reserve_exact(header.payload_bytes.min(RESERVED_BYTES_MAX));
         payload.read_to_end(&mut bytes).map_err(|source| read_error(&self.segment, source))?;
         if segment::record_checksum(&bytes, self.segment.header.salt) != header.crc {
             return Err(self.corrupt(RECORD_CHANGED));

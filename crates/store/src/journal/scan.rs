@@ -5,11 +5,13 @@
 //! segment header can prove that the broken entry had been fsynced. In that case confirmed entries are lost,
 //! and the scan fails with `OpenError::Corrupt`.
 
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use bbq_types::LogId;
 
-use super::segment::{self, SegmentKind};
+use super::segment;
+use super::tail::{Finding, Tail};
 use crate::OpenError;
 use crate::encoding::to_u64;
 use crate::env::Disk;
@@ -178,8 +180,8 @@ fn verify_extent(
 
 /// Whether the file holds only zeros after the header area.
 fn has_no_records(disk: &dyn Disk, path: &Path) -> Result<bool, OpenError> {
-    let bytes = disk.read(path).context("read", path)?;
-    Ok(bytes.iter().skip(segment::HEADER_BYTES).all(|&byte| byte == 0))
+    let open = |at| disk.reader(path, segment::position(segment::HEADER_BYTES + at));
+    Tail::new(&open).is_blank().context("read", path)
 }
 
 /// Reads a segment's records, up to the first index of the next segment.
@@ -189,11 +191,12 @@ fn read_segment(
     mut current: Segment,
     applied: u64,
 ) -> Result<(), OpenError> {
-    let bytes = disk.read(&current.path).context("read", &current.path)?;
+    let reader = disk.reader(&current.path, segment::position(current.end)).context("read", &current.path)?;
+    let mut reader = BufReader::with_capacity(segment::BLOCK_BYTES, reader);
     let salt = current.header.salt;
     let mut last = scan.last;
     while last.index + 1 < current.until
-        && let Some(header) = segment::parse_valid_record(&bytes[current.end..], salt)
+        && let Some(header) = segment::verify_record(&mut reader, salt).context("read", &current.path)?
     {
         if header.id.index != last.index + 1 || header.id.term < last.term {
             let reason = format!("entry {} follows entry {last}", header.id);
@@ -209,7 +212,7 @@ fn read_segment(
     scan.last = last;
     // If the segment holds all entries up to the next segment, any further bytes belong to truncated entries.
     if last.index + 1 < current.until {
-        classify_tail(scan, &current, &bytes)?;
+        classify_tail(disk, scan, &current)?;
     }
     current.until = last.index + 1;
     scan.segments.push(current);
@@ -218,191 +221,25 @@ fn read_segment(
 
 /// Treats the bytes after the last valid record as a torn tail. Fails if they prove that the broken entry had
 /// been fsynced.
-fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
-    let (tail, broken_index) = (&bytes[current.end..], scan.last.index + 1);
-    let written_tail = match current.header.kind {
-        SegmentKind::New => Some(tail),
-        SegmentKind::Reused => memchr::memmem::rfind(tail, &current.header.end_mark()).map(|at| &tail[..at]),
-    };
-    if let Some(at) = find_sync_proof(written_tail.unwrap_or(tail), current.header.salt, broken_index) {
-        let reason = format!(
-            "entry {broken_index} is corrupt, but a record at byte {} proves that it had been fsynced",
-            current.end + at
-        );
-        return Err(corrupt(&current.path, current.end, reason));
-    }
-    // Without an end mark, only the broken record itself can be distinguished from stale bytes.
-    let torn = written_tail.unwrap_or_else(|| {
-        let header = segment::parse_record_header(tail).filter(|header| header.id.index == broken_index);
-        &tail
-            [..tail.len().min(segment::RECORD_HEADER_BYTES + header.map_or(0, |header| header.payload_bytes))]
-    });
-    if let Some(last) = torn.iter().rposition(|&byte| byte != 0) {
-        let (from, until) = (current.end, current.end + last + 1);
-        scan.torn = Some(TornRange { path: current.path.clone(), from, until });
+fn classify_tail(disk: &dyn Disk, scan: &mut Scan, current: &Segment) -> Result<(), OpenError> {
+    let (path, from, broken_index) = (&current.path, current.end, scan.last.index + 1);
+    let open = |at| disk.reader(path, segment::position(from + at));
+    match Tail::new(&open).examine(current.header, broken_index).context("read", path)? {
+        Finding::Blank => {}
+        Finding::Torn { bytes } => {
+            scan.torn = Some(TornRange { path: path.clone(), from, until: from + bytes })
+        }
+        Finding::SyncProof { at } => {
+            let reason = format!(
+                "entry {broken_index} is corrupt, but a record at byte {} proves that it had been fsynced",
+                from + at
+            );
+            return Err(corrupt(path, from, reason));
+        }
     }
     Ok(())
 }
 
-/// The offset of a valid record in `tail` whose `durable` field proves that the entry at `broken_index` had
-/// been fsynced.
-///
-/// A publisher can fill message contents with forged headers, so the search must take linear time. A
-/// candidate header is skipped if its index implies more entries since `broken_index` than could fit in the
-/// bytes before it.
-/// With `PrefixCrcs`, verifying a candidate hashes only a few kilobytes, whatever length it claims.
-fn find_sync_proof(tail: &[u8], salt: u64, broken_index: u64) -> Option<usize> {
-    let mut crcs = PrefixCrcs::default();
-    find_sync_proof_with(tail, salt, broken_index, &mut crcs)
-}
-
-fn find_sync_proof_with<'a>(
-    tail: &'a [u8],
-    salt: u64,
-    broken_index: u64,
-    crcs: &mut PrefixCrcs<'a>,
-) -> Option<usize> {
-    let mut at = 0;
-    while at + segment::RECORD_HEADER_BYTES <= tail.len() {
-        let zeros = tail[at..].iter().position(|&byte| byte != 0)?;
-        if zeros > 3 {
-            // A record starts with its nonzero u32 length, so it has at most three leading zero bytes.
-            at += zeros - 3;
-            continue;
-        }
-        let max_records = to_u64(at / segment::RECORD_HEADER_BYTES);
-        let proves_durability = |header: &segment::RecordHeader| {
-            header.durable >= broken_index && header.id.index <= broken_index.saturating_add(max_records)
-        };
-        if let Some(header) = segment::parse_record_header(&tail[at..]).filter(proves_durability) {
-            let end = at.saturating_add(segment::RECORD_HEADER_BYTES).saturating_add(header.payload_bytes);
-            if crcs.bytes.is_empty() {
-                *crcs = PrefixCrcs::new(tail);
-            }
-            if end <= tail.len() && crcs.record_crc(at, end, salt) == header.crc {
-                return Some(at);
-            }
-        }
-        at += 1;
-    }
-    None
-}
-
-/// The CRC-32 of every `STEP`-aligned prefix of `bytes`. The CRC of any range follows from two prefix CRCs.
-#[derive(Default)]
-struct PrefixCrcs<'a> {
-    bytes: &'a [u8],
-    crcs: Vec<u32>,
-    /// The number of bytes hashed so far, for the test of the cost bound.
-    hashed_bytes: u64,
-}
-
-impl<'a> PrefixCrcs<'a> {
-    const STEP: usize = 4096;
-
-    fn new(bytes: &'a [u8]) -> Self {
-        let mut crc = crc32fast::Hasher::new();
-        let mut crcs = vec![0];
-        for step in bytes.chunks_exact(Self::STEP) {
-            crc.update(step);
-            crcs.push(crc.clone().finalize());
-        }
-        Self { bytes, crcs, hashed_bytes: to_u64(bytes.len()) }
-    }
-
-    /// The CRC-32 of `bytes[..at]`.
-    fn prefix_crc(&mut self, at: usize) -> u32 {
-        let (step, rest) = (at / Self::STEP, at % Self::STEP);
-        let aligned_length = to_u64(at - rest);
-        let mut crc = crc32fast::Hasher::new_with_initial_len(self.crcs[step], aligned_length);
-        crc.update(&self.bytes[at - rest..at]);
-        self.hashed_bytes += to_u64(rest);
-        crc.finalize()
-    }
-
-    /// Computes `segment::record_checksum` for the record between `from` and `to`.
-    fn record_crc(&mut self, from: usize, to: usize, salt: u64) -> u32 {
-        let (body_start, body_length) =
-            (from + segment::RECORD_HEADER_BYTES - segment::RECORD_HEADER_IN_LENGTH, to - from);
-        let body_length =
-            to_u64(body_length + segment::RECORD_HEADER_IN_LENGTH - segment::RECORD_HEADER_BYTES);
-        let mut salt_and_length = crc32fast::Hasher::new();
-        salt_and_length.update(&salt.to_be_bytes());
-        salt_and_length.update(&self.bytes[from..from + 4]);
-        // crc(a ++ b) = shift(crc(a), len(b)) ^ crc(b), and shift is linear. So XOR can replace the CRC of
-        // the preceding bytes with that of the salt and length.
-        let shifted = salt_and_length.finalize() ^ self.prefix_crc(body_start);
-        let mut crc = crc32fast::Hasher::new_with_initial_len(shifted, 0);
-        crc.combine(&crc32fast::Hasher::new_with_initial_len(0, body_length));
-        crc.finalize() ^ self.prefix_crc(to)
-    }
-}
-
 fn corrupt(file: &Path, offset: usize, reason: String) -> OpenError {
     OpenError::Corrupt { file: file.to_owned(), offset: segment::position(offset), reason }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SALT: u64 = 7;
-
-    fn record(index: u64, durable: u64, payload: usize) -> Vec<u8> {
-        let mut record = vec![0; segment::RECORD_HEADER_BYTES + payload];
-        segment::seal_record(&mut record, SALT, LogId { term: 1, index }, durable);
-        record
-    }
-
-    /// `count` consecutive forged headers, each claiming a record that extends to the end of the tail.
-    fn forged(count: usize) -> Vec<u8> {
-        let mut tail = Vec::new();
-        for number in 0..count {
-            let bytes = u32::try_from((count - number) * segment::RECORD_HEADER_BYTES - 8).unwrap();
-            let index = 2 + to_u64(number) / 2;
-            let numbers = [1, index, index - 1].map(u64::to_be_bytes).concat();
-            tail.extend([&bytes.to_be_bytes()[..], &[9; 4], &numbers].concat());
-        }
-        tail
-    }
-
-    #[test]
-    fn forged_headers_cost_a_few_kilobytes_each() {
-        let tail = forged(20_000);
-        let mut crcs = PrefixCrcs::default();
-        assert_eq!(find_sync_proof_with(&tail, SALT, 1, &mut crcs), None);
-        let candidates = u64::from(crcs.hashed_bytes > 0) * 20_000;
-        let bound = to_u64(tail.len()) + candidates * 2 * to_u64(PrefixCrcs::STEP);
-        assert!(
-            (1..=bound).contains(&crcs.hashed_bytes),
-            "{} bytes were hashed, of {bound}",
-            crcs.hashed_bytes
-        );
-    }
-
-    #[test]
-    fn record_is_found_between_forged_headers() {
-        for (count, payload) in [(0, 0), (3, 50), (129, 4000), (500, 10_000)] {
-            let mut tail = forged(count);
-            tail.push(0xff);
-            let at = tail.len();
-            tail.extend(record(2, 1, payload));
-            tail.extend(forged(40));
-            let expected = (at / segment::RECORD_HEADER_BYTES > 0).then_some(at);
-            assert_eq!(find_sync_proof(&tail, SALT, 1), expected, "behind {count}");
-            assert_eq!(find_sync_proof(&tail, SALT ^ 1, 1), None, "another segment's salt");
-            assert_eq!(find_sync_proof(&tail, SALT, 2), None, "it says nothing of entry 2");
-        }
-    }
-
-    /// The entries from the broken one up to the record must fit before it.
-    #[test]
-    fn record_at_an_impossibly_small_offset_proves_nothing() {
-        let mut tail = vec![0xff; 100];
-        tail.extend(record(5, 4, 10));
-        assert_eq!(find_sync_proof(&tail, SALT, 1), None);
-        let mut tail = vec![0xff; 128];
-        tail.extend(record(5, 4, 10));
-        assert_eq!(find_sync_proof(&tail, SALT, 1), Some(128));
-    }
 }

@@ -60,7 +60,8 @@ pub(crate) fn scrub(
 
 /// Verifies a segment's header, and its records before the index `until`.
 fn scrub_segment(path: &Path, name: SegmentName, until: u64, pacer: &mut Pacer) -> Result<(), ScrubError> {
-    let mut reader = BufReader::with_capacity(256 << 10, OsEnv.reader(path, 0).context("open", path)?);
+    let mut reader =
+        BufReader::with_capacity(segment::BLOCK_BYTES, OsEnv.reader(path, 0).context("open", path)?);
     let mut bytes = vec![0; segment::HEADER_BYTES];
     reader.read_exact(&mut bytes).context("read", path)?;
     let Some(header) = SegmentHeader::decode(&bytes).filter(|header| header.name == name) else {
@@ -68,20 +69,13 @@ fn scrub_segment(path: &Path, name: SegmentName, until: u64, pacer: &mut Pacer) 
     };
     let mut offset = to_u64(bytes.len());
     for index in name.first..until {
-        bytes.clear();
-        reader
-            .by_ref()
-            .take(to_u64(segment::RECORD_HEADER_BYTES))
-            .read_to_end(&mut bytes)
-            .context("read", path)?;
-        // The length is not verified yet, but the end of the file bounds the allocation.
-        let payload_bytes = segment::parse_record_header(&bytes).map_or(0, |record| record.payload_bytes);
-        reader.by_ref().take(to_u64(payload_bytes)).read_to_end(&mut bytes).context("read", path)?;
-        if segment::parse_valid_record(&bytes, header.salt).is_none_or(|record| record.id.index != index) {
+        let record = segment::verify_record(&mut reader, header.salt).context("read", path)?;
+        let Some(record) = record.filter(|record| record.id.index == index) else {
             return Err(ScrubError::damaged(path, offset, format!("entry {index} is corrupt or missing")));
-        }
-        offset += to_u64(bytes.len());
-        pacer.record_read(to_u64(bytes.len()))?;
+        };
+        let record_bytes = to_u64(segment::RECORD_HEADER_BYTES + record.payload_bytes);
+        offset += record_bytes;
+        pacer.record_read(record_bytes)?;
     }
     Ok(())
 }

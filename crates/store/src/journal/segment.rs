@@ -10,14 +10,14 @@
 //! - No valid record is overwritten. A truncation starts a segment of the next generation, which supersedes
 //!   everything that earlier generations hold from its first index onwards.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::path::{Path, PathBuf};
 
 use bbq_types::LogId;
 
 pub(super) use crate::encoding::entry::RECORD_HEADER_BYTES;
 use crate::encoding::{Input, to_usize};
-use crate::env::{Disk, DiskFile};
+use crate::env::{Disk, DiskFile, SequentialWriter};
 
 /// Bytes before the first record.
 pub(super) const HEADER_BYTES: usize = 60;
@@ -26,6 +26,10 @@ pub(super) const END_MARK_BYTES: usize = 16;
 /// The size of a page. Writes to a reused file are padded to whole pages, because the kernel would otherwise
 /// read the page from disk first.
 const PAGE_BYTES: usize = 4096;
+/// How much of a segment is in memory at a time while it is scanned or rewritten.
+pub(super) const BLOCK_BYTES: usize = 256 << 10;
+/// A payload up to this size is copied behind its header, so that the record takes a single write.
+const COPIED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// Identifies a segment. Names sort in the order in which segments are created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -208,9 +212,13 @@ pub(super) fn reopen(
     capacity: u64,
 ) -> io::Result<(Box<dyn DiskFile>, u64)> {
     let file = disk.open(path)?;
-    let mut records = disk.read(path)?;
-    records.truncate(end);
-    file.write_all_at(&records, 0)?;
+    let (mut records, mut writer) = (disk.reader(path, 0)?, SequentialWriter::new(&*file));
+    let mut buffer = vec![0; BLOCK_BYTES.min(end)];
+    for offset in (0..end).step_by(BLOCK_BYTES) {
+        let block = &mut buffer[..BLOCK_BYTES.min(end - offset)];
+        records.read_exact(block)?;
+        writer.append(block)?;
+    }
     if !is_clean {
         file.set_len(end.try_into().map_err(io::Error::other)?)?;
     }
@@ -279,24 +287,67 @@ pub(super) struct RecordHeader {
     pub(super) durable: u64,
 }
 
+/// The header of the record for `payload`.
+pub(super) fn record_header(payload: &[u8], salt: u64, id: LogId, durable: u64) -> [u8; RECORD_HEADER_BYTES] {
+    let length = payload.len() + RECORD_HEADER_IN_LENGTH;
+    let length = u32::try_from(length).expect("entries are limited far below 4 GiB");
+    let mut header = [0; RECORD_HEADER_BYTES];
+    header[..4].copy_from_slice(&length.to_be_bytes());
+    header[8..16].copy_from_slice(&id.term.to_be_bytes());
+    header[16..24].copy_from_slice(&id.index.to_be_bytes());
+    header[24..32].copy_from_slice(&durable.to_be_bytes());
+    let mut crc = start_checksum(&header, salt);
+    crc.update(payload);
+    header[4..8].copy_from_slice(&crc.finalize().to_be_bytes());
+    header
+}
+
 /// Fills in the header of a record whose payload starts at `RECORD_HEADER_BYTES`.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn seal_record(record: &mut [u8], salt: u64, id: LogId, durable: u64) {
-    let length = u32::try_from(record.len() - 8).expect("entries are limited far below 4 GiB");
-    record[..4].copy_from_slice(&length.to_be_bytes());
-    record[8..16].copy_from_slice(&id.term.to_be_bytes());
-    record[16..24].copy_from_slice(&id.index.to_be_bytes());
-    record[24..32].copy_from_slice(&durable.to_be_bytes());
-    let crc = record_checksum(record, salt);
-    record[4..8].copy_from_slice(&crc.to_be_bytes());
+    let (header, payload) = record.split_at_mut(RECORD_HEADER_BYTES);
+    header.copy_from_slice(&record_header(payload, salt, id, durable));
+}
+
+/// Writes a record at the offset `at` of `segment`, which is open as `file`. Of a large payload, only the
+/// parts that share a page with the header or the end mark are copied.
+pub(super) fn write_record(
+    (file, segment, capacity): (&dyn DiskFile, SegmentHeader, u64),
+    mut at: usize,
+    header: [u8; RECORD_HEADER_BYTES],
+    mut payload: &[u8],
+) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(payload.len().min(COPIED_PAYLOAD_BYTES_MAX) + 2 * PAGE_BYTES);
+    buffer.extend_from_slice(&header);
+    if payload.len() > COPIED_PAYLOAD_BYTES_MAX {
+        let start = at + RECORD_HEADER_BYTES;
+        let (head, rest) = payload.split_at(start.next_multiple_of(PAGE_BYTES) - start);
+        let (pages, tail) = rest.split_at(rest.len() / PAGE_BYTES * PAGE_BYTES);
+        buffer.extend_from_slice(head);
+        for part in [&buffer[..], pages] {
+            file.write_all_at(part, position(at))?;
+            at += part.len();
+        }
+        buffer.clear();
+        payload = tail;
+    }
+    buffer.extend_from_slice(payload);
+    segment.append_end_mark(&mut buffer, at, capacity);
+    if buffer.is_empty() { Ok(()) } else { file.write_all_at(&buffer, position(at)) }
+}
+
+/// Starts the CRC-32 of a record with its first bytes, which include the whole header.
+fn start_checksum(start: &[u8], salt: u64) -> crc32fast::Hasher {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&salt.to_be_bytes());
+    crc.update(&start[..4]);
+    crc.update(&start[8..]);
+    crc
 }
 
 /// The expected CRC-32 of a complete record.
 pub(super) fn record_checksum(record: &[u8], salt: u64) -> u32 {
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&salt.to_be_bytes());
-    crc.update(&record[..4]);
-    crc.update(&record[8..]);
-    crc.finalize()
+    start_checksum(record, salt).finalize()
 }
 
 /// Parses a record header without verifying the checksum. Returns `None` if it is implausible, as zeros are.
@@ -311,11 +362,33 @@ pub(super) fn parse_record_header(bytes: &[u8]) -> Option<RecordHeader> {
     is_plausible.then_some(RecordHeader { payload_bytes, crc: u32_at(4), id, durable })
 }
 
-/// The header of the record at the start of `bytes`, if the record is complete and its checksum matches.
-pub(super) fn parse_valid_record(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
-    let header = parse_record_header(bytes)?;
-    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(header.payload_bytes)?)?;
-    (record_checksum(record, salt) == header.crc).then_some(header)
+/// Reads past the next record without keeping its payload. Returns its header if the record is complete and
+/// its checksum matches.
+pub(super) fn verify_record(reader: &mut impl BufRead, salt: u64) -> io::Result<Option<RecordHeader>> {
+    let mut bytes = [0; RECORD_HEADER_BYTES];
+    match reader.read_exact(&mut bytes) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    let Some(header) = parse_record_header(&bytes) else { return Ok(None) };
+    let (mut crc, mut remaining) = (start_checksum(&bytes, salt), header.payload_bytes);
+    while remaining > 0 {
+        let buffered = reader.fill_buf()?;
+        let count = buffered.len().min(remaining);
+        if count == 0 {
+            return Ok(None);
+        }
+        crc.update(&buffered[..count]);
+        reader.consume(count);
+        remaining -= count;
+    }
+    Ok((crc.finalize() == header.crc).then_some(header))
+}
+
+/// Like `verify_record`, for the record at the start of `bytes`.
+#[cfg(test)]
+pub(super) fn parse_valid_record(mut bytes: &[u8], salt: u64) -> Option<RecordHeader> {
+    verify_record(&mut bytes, salt).unwrap()
 }
 
 #[cfg(test)]
@@ -381,6 +454,24 @@ mod tests {
         let header = parse_valid_record(&record, 0x1122_3344_5566_7788).unwrap();
         assert_eq!((header.payload_bytes, header.id, header.durable), (7, id, 0x0201));
         assert_eq!(parse_valid_record(&record, 0), None, "another segment's salt");
+    }
+
+    #[test]
+    fn large_record_has_the_same_bytes_at_any_alignment() {
+        let name = SegmentName { generation: 0, first: 1 };
+        let segment = SegmentHeader { kind: SegmentKind::Reused, ..SegmentHeader::new(name, 0, 7) };
+        let id = LogId { term: 1, index: 1 };
+        let aligned = PAGE_BYTES - RECORD_HEADER_BYTES;
+        for (at, length) in [(60, 70_000), (aligned, 17 * PAGE_BYTES), (aligned + 1, 70_000), (60, 65_536)] {
+            let payload: Vec<u8> = (1..=251).cycle().take(length).collect();
+            let (mut file, header) = (tempfile::tempfile().unwrap(), record_header(&payload, 7, id, 0));
+            write_record((&file, segment, 1 << 20), at, header, &payload).unwrap();
+            let mut expected = [&vec![0; at][..], &header, &payload, &segment.end_mark()].concat();
+            expected.resize(expected.len().next_multiple_of(PAGE_BYTES), 0);
+            let mut written = Vec::new();
+            file.read_to_end(&mut written).unwrap();
+            assert!(written == expected, "{length} bytes at {at}");
+        }
     }
 
     #[test]

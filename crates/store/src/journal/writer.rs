@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_types::LogId;
+use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,7 +21,7 @@ use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
 use super::segment::{self, Predecessor, SegmentHeader, SegmentKind, SegmentName};
 use super::{Records, TRUNCATED_PREFIX, recovery};
 use crate::encoding::to_u64;
-use crate::env::{Disk, DiskFile, Threads, yield_point};
+use crate::env::{Disk, DiskFile, SequentialWriter, Threads, yield_point};
 use crate::error::with_advice;
 use crate::mirrored::remove_if_exists;
 use crate::space::segment_size;
@@ -40,8 +41,7 @@ pub(super) enum WriterCommand {
 
 pub(super) struct Append {
     pub(super) id: LogId,
-    /// Space for the record header, followed by the payload.
-    pub(super) record: Vec<u8>,
+    pub(super) payload: Bytes,
     pub(super) notify_on: NotifyOn,
 }
 
@@ -165,7 +165,7 @@ impl Writer {
         let mut notify_on = NotifyOn::Durable;
         let mut next = Some(WriterCommand::Append(first));
         while let Some(WriterCommand::Append(append)) = next {
-            bytes += append.record.len();
+            bytes += segment::RECORD_HEADER_BYTES + append.payload.len();
             notify_on = notify_on.min(append.notify_on);
             yield_point(&self.threads).await;
             self.write(append).await?;
@@ -191,21 +191,20 @@ impl Writer {
         Ok(())
     }
 
-    async fn write(&mut self, Append { id, mut record, .. }: Append) -> io::Result<()> {
+    async fn write(&mut self, Append { id, payload, .. }: Append) -> io::Result<()> {
         if id.index != self.written.index + 1 || id.term < self.written.term {
             return Err(io::Error::other(format!("entry {id} cannot follow entry {}", self.written)));
         }
-        if !segment::fits(self.end, record.len(), self.capacity) {
+        let record_bytes = segment::RECORD_HEADER_BYTES + payload.len();
+        if !segment::fits(self.end, record_bytes, self.capacity) {
             // Sync first: once the new segment exists, recovery assumes that all earlier entries are durable.
             self.sync().await?;
             let predecessor = Predecessor { first: self.header.name.first, end: segment::position(self.end) };
-            self.start_segment(self.header.name.generation, Some(predecessor), record.len()).await?;
+            self.start_segment(self.header.name.generation, Some(predecessor), record_bytes).await?;
         }
-        segment::seal_record(&mut record, self.header.salt, id, self.durable);
-        let end = self.end + record.len();
-        self.header.append_end_mark(&mut record, self.end, self.capacity);
-        self.file.write_all_at(&record, segment::position(self.end))?;
-        self.end = end;
+        let header = segment::record_header(&payload, self.header.salt, id, self.durable);
+        segment::write_record((&*self.file, self.header, self.capacity), self.end, header, &payload)?;
+        self.end += record_bytes;
         self.written = id;
         Ok(())
     }
@@ -289,23 +288,27 @@ impl Writer {
         recovery::remove_old_copies(disk, &self.directory, TRUNCATED_PREFIX)?;
         let path = self.directory.join(format!("{TRUNCATED_PREFIX}{first:020}-{}.bin", self.written.term));
         let records = Records::open(Arc::clone(&self.disk), &self.directory, first, self.written.index + 1);
-        let mut bytes = Vec::new();
-        for (id, payload) in records.into_iter().flatten().map_while(Result::ok) {
-            bytes.extend([id.term, id.index, to_u64(payload.len())].map(u64::to_be_bytes).as_flattened());
-            bytes.extend_from_slice(&payload);
-        }
-        match disk.write(&path, &bytes) {
+        let saved = disk.create(&path).and_then(|file| {
+            let mut writer = SequentialWriter::new(&*file);
+            for (id, payload) in records.into_iter().flatten().map_while(Result::ok) {
+                let header = [id.term, id.index, to_u64(payload.len())].map(u64::to_be_bytes);
+                writer.append(header.as_flattened())?;
+                writer.append(&payload)?;
+            }
+            Ok(file)
+        });
+        let file = match saved {
             // The truncation must not fail for lack of space.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => return remove_if_exists(disk, &path),
-            written => written?,
-        }
+            saved => saved?,
+        };
         tracing::warn!(
             first,
             last = self.written.index,
             saved_to = %path.display(),
             "the leader replaces entries that this node does not know to be committed"
         );
-        disk.open(&path)?.sync_all()
+        file.sync_all()
     }
 }
 

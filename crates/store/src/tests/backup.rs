@@ -195,6 +195,23 @@ fn restore_rejects_a_non_empty_directory() {
     assert!(!directory.path().join(".new.restoring").exists());
 }
 
+#[test]
+fn restore_fills_a_new_volume_even_after_an_interrupted_attempt() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = Harness::open(&directory.path().join("data"), 1);
+    harness.step();
+    let (file, volume) = (directory.path().join("backup"), directory.path().join("volume"));
+    read(begin(&mut harness), &file, || {});
+    for name in ["lost+found", "journal", ".restoring/state"] {
+        fs::create_dir_all(volume.join(name)).unwrap();
+    }
+    fs::write(volume.join(".restoring/FORMAT"), "").unwrap();
+    assert!(crate::open(&volume, &options()).is_err(), "half a restore is not served");
+    restore(&file, &volume, &options(), |_, _| {}).unwrap();
+    assert!(volume.join("lost+found").is_dir() && !volume.join(".restoring").exists());
+    assert_eq!(crate::open(&volume, &options()).unwrap().snapshot.applied, harness.last);
+}
+
 /// Tests the fuzz target itself: with repaired checksums, a mutated file must reach recovery and the reader.
 #[test]
 fn repaired_checksums_let_fuzzed_backups_reach_the_reader() {

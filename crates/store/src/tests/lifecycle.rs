@@ -90,6 +90,15 @@ fn foreign_directory_or_unsupported_format_is_rejected() {
 }
 
 #[test]
+fn a_directory_with_only_lost_and_found_is_empty() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("lost+found")).unwrap();
+    crate::init_directory(directory.path(), &options()).unwrap();
+    assert!(!crate::has_data(directory.path()));
+    open(directory.path(), &options()).unwrap();
+}
+
+#[test]
 fn interrupted_first_start_is_retried() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("LOCK"), "12\n").unwrap();

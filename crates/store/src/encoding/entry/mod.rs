@@ -8,6 +8,7 @@
 //! (membership), 4 (feature version), 5 (certificate authority) and 6 (invitations) are cluster configuration
 //! entries. The Raft layer encodes those, and here they decode as entries without commands.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
@@ -32,8 +33,7 @@ const CONFIG_KINDS: [u8; 4] = [2, 4, 5, 6];
 /// The extra initial capacity of an entry's buffer, which is enough for a few small commands.
 const SMALL_ENTRY_BYTES: usize = 512;
 
-/// Encodes commands into a journal entry. The buffer reserves space for the record header, so appending it to
-/// the journal needs no copy.
+/// Encodes commands into a journal entry. The buffer has the layout of a record with a blank header.
 #[derive(Debug)]
 pub struct EntryBuilder {
     now: Timestamp,
@@ -49,25 +49,10 @@ impl EntryBuilder {
         Self { now, buffer: Vec::new() }
     }
 
-    /// Wraps an already encoded entry, such as one received from the leader.
-    #[must_use]
-    pub fn from_payload(payload: &[u8]) -> Self {
-        let mut buffer = Vec::with_capacity(RECORD_HEADER_BYTES + payload.len());
-        buffer.resize(RECORD_HEADER_BYTES, 0);
-        buffer.extend_from_slice(payload);
-        Self { now: Timestamp::default(), buffer }
-    }
-
     /// The encoded entry without the record header, as sent to followers.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         self.buffer.get(RECORD_HEADER_BYTES..).unwrap_or_default()
-    }
-
-    /// Whether the entry changes the cluster's members or feature version.
-    #[must_use]
-    pub fn is_config(&self) -> bool {
-        is_config(self.payload())
     }
 
     fn start_buffer(&mut self, bytes: usize) {
@@ -114,6 +99,17 @@ impl EntryBuilder {
         entry
     }
 
+    /// The encoded entry, without a copy.
+    #[must_use]
+    pub fn into_payload(self) -> Bytes {
+        Bytes::from(self.into_record()).slice(RECORD_HEADER_BYTES..)
+    }
+
+    /// Frees the spare capacity, for an entry that stays in memory after it is written.
+    pub fn shrink_to_fit(&mut self) {
+        self.buffer.shrink_to_fit();
+    }
+
     pub(crate) fn into_record(mut self) -> Vec<u8> {
         if self.buffer.is_empty() {
             self.start_buffer(0);
@@ -123,11 +119,12 @@ impl EntryBuilder {
 }
 
 /// Whether an encoded entry changes the cluster configuration: members, feature version, CA or invitations.
-pub(crate) fn is_config(payload: &[u8]) -> bool {
+#[must_use]
+pub fn is_config(payload: &[u8]) -> bool {
     matches!(payload.first(), Some(2 | 4..=6))
 }
 
-/// Decodes an entry. Message contents are zero-copy slices of `payload`.
+/// Decodes an entry. The commands do not refer to `payload`.
 pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malformed> {
     let mut input = Input::new(payload);
     let kind = input.u8()?;
@@ -483,7 +480,22 @@ fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts,
     messages.iter().for_each(|Content(content)| put_bytes(out, content));
 }
 
-/// Decodes a `Publish` command. The message contents are slices of `payload`.
+/// Copies contents out of an entry, as the leader did out of the request. As slices, a single message that
+/// stays in the memtable would keep the whole entry in memory.
+fn copy_contents(payload: &[u8], mut ranges: &[Range<usize>]) -> Vec<Content> {
+    let mut contents = Vec::with_capacity(ranges.len());
+    while let [first, others @ ..] = ranges {
+        let fits = |next: &&Range<usize>| next.end - first.start <= Content::SHARED_BUFFER_BYTES_MAX;
+        let (run, rest) = ranges.split_at(1 + others.iter().take_while(fits).count());
+        let buffer = Bytes::copy_from_slice(&payload[first.start..run.last().unwrap_or(first).end]);
+        let slice = |range: &Range<usize>| buffer.slice(range.start - first.start..range.end - first.start);
+        contents.extend(run.iter().map(slice).map(Content));
+        ranges = rest;
+    }
+    contents
+}
+
+/// Decodes a `Publish` command.
 pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result<Publication, Malformed> {
     let id = match input.u8()? {
         0 => None,
@@ -497,7 +509,8 @@ pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result
         Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
     })?;
     let publisher = read_publisher(input)?;
-    let messages = read_list(input, 1, |input| Ok(Content(payload.slice(input.byte_string()?))))?;
+    let ranges: Vec<_> = read_list(input, 1, |input| input.byte_string())?;
+    let messages = copy_contents(payload, &ranges);
     Ok(Publication { id, acks, messages, fanouts, publisher })
 }
 
@@ -526,7 +539,7 @@ fn put_moves(out: &mut Vec<u8>, kind: MoveKind, messages: &[MoveEntry]) {
     }
 }
 
-/// Decodes a `Move` command. The message contents are slices of `payload`.
+/// Decodes a `Move` command.
 fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<MoveEntry>), Malformed> {
     let kind = match input.u8()? {
         0 => MoveKind::Dead,
@@ -540,7 +553,7 @@ fn read_moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<M
         let target = match read_flag(input)? {
             true => Some(MoveTarget {
                 queue: read_queue_id(input)?,
-                content: Content(payload.slice(input.byte_string()?)),
+                content: Content(Bytes::copy_from_slice(&payload[input.byte_string()?])),
             }),
             false => None,
         };

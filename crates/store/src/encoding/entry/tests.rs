@@ -281,11 +281,11 @@ fn builder_reports_its_length_and_emptiness() {
 }
 
 #[test]
-fn contents_are_slices_of_the_entry() {
+fn contents_do_not_keep_the_entry_in_memory() {
     let bytes = encode(1, &commands()[4..5]);
     let (_, decoded) = decode(&bytes).unwrap();
     let Command::Publish(Publication { messages, .. }) = &decoded[0] else { panic!("{decoded:?}") };
-    assert!(bytes.as_ptr_range().contains(&messages[0].0.as_ptr()));
+    assert!(!messages.is_empty() && bytes.is_unique());
 }
 
 #[test]

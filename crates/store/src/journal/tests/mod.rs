@@ -554,8 +554,8 @@ fn a_failed_write_is_final() {
     let (sender, receiver) = unbounded_channel();
     let thread = OsEnv.spawn("journal", Box::pin(writer.run(receiver))).unwrap().unwrap();
     for index in 1..=3 {
-        let record = EntryBuilder::new(Timestamp(1)).into_record();
-        let append = writer::Append { id: LogId { term: 1, index }, record, notify_on: NotifyOn::Durable };
+        let payload = EntryBuilder::new(Timestamp(1)).into_payload();
+        let append = writer::Append { id: LogId { term: 1, index }, payload, notify_on: NotifyOn::Durable };
         _ = sender.send(WriterCommand::Append(append));
     }
     thread.join().unwrap();
