@@ -7,9 +7,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use pin_project_lite::pin_project;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -102,5 +104,23 @@ where
             let Some(guard) = this.guard.take() else { return result };
             result.map(|response| response.map(|inner| guard_until_end(inner, guard)))
         })
+    }
+}
+
+/// A response extension, which is cancelled when the call has been aborted. A body is not polled while flow
+/// control blocks its stream, so only the transport can free a call whose client does not read.
+#[derive(Clone)]
+pub(crate) struct ResetSignal(pub(crate) CancellationToken);
+
+impl ResetSignal {
+    /// Runs `write`. Returns `None` if it is blocked after `signal`; the stream must then be reset.
+    pub(crate) async fn race<F: Future>(signal: Option<Self>, mut write: Pin<&mut F>) -> Option<F::Output> {
+        let Some(Self(signal)) = signal else { return Some(write.await) };
+        tokio::select! {
+            biased;
+            output = &mut write => Some(output),
+            // Boxed to keep the future of every call small.
+            () = Box::pin(signal.cancelled()) => write.now_or_never(),
+        }
     }
 }

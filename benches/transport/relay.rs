@@ -17,7 +17,7 @@ use bbq::transport::h2::{self, H2Settings};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-use bbq::transport::{Drain, NoopObserver, bind_pair};
+use bbq::transport::{ConnectionSlot, Drain, ListenerEnv, NoopObserver, bind_pair};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -171,6 +171,14 @@ impl tower_service::Service<Request<Body>> for StubAdmin {
     }
 }
 
+/// Lifts the limits on strangers for every caller.
+fn authenticate(request: Request<Body>) -> Request<Body> {
+    if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>() {
+        slot.authenticate(&bbq_types::Owner::UnixSocket);
+    }
+    request
+}
+
 /// Writes `client.toml`, prints "ready", and serves with the server's default settings until killed.
 pub fn serve(directory: &Path) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -183,19 +191,13 @@ pub fn serve(directory: &Path) {
         let queues = QueueServiceServer::new(Relay::default()).max_decoding_message_size(usize::MAX);
         let routes =
             Routes::new(queues.max_encoding_message_size(usize::MAX)).add_service(StubAdmin).prepare();
-        let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
-        let over_h3 = h3::serve(
-            endpoint,
-            identity.clone(),
-            routes.clone(),
-            H3Settings::default(),
-            drain.clone(),
-            observer.clone(),
-        );
+        let routes = tower::util::MapRequest::new(routes, authenticate);
+        let env = ListenerEnv::new(Drain::new(), Arc::new(NoopObserver));
+        let over_h3 =
+            h3::serve(endpoint, identity.clone(), routes.clone(), H3Settings::default(), env.clone());
         let port = Some(address.port());
         let over_h2 =
-            h2::serve_tls(pair.tcp, (&identity, None), routes, H2Settings::default(), port, drain, observer)
-                .unwrap();
+            h2::serve_tls(pair.tcp, (&identity, None), routes, H2Settings::default(), port, env).unwrap();
         let profile = format!("url = \"https://{address}\"\nca = \"ca.pem\"\ntoken = \"none\"\n");
         std::fs::write(directory.join("client.toml"), profile).unwrap();
         println!("ready");

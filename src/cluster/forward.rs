@@ -14,7 +14,6 @@ use std::time::Duration;
 use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -26,10 +25,9 @@ use tonic::body::Body;
 use super::disconnects::Reporter;
 use super::members::Members;
 use crate::body;
-use crate::middleware::auth::Authenticator;
 use crate::raft::Node;
 use crate::service::status::{leader_lost, no_leader};
-use crate::transport::{PeerInfo, origin};
+use crate::transport::origin;
 
 /// Response header with the leader's address. Empty if this node cannot reach a leader.
 const LEADER_HEADER: &str = "bbq-leader";
@@ -39,6 +37,8 @@ pub struct Forwarder {
     members: Arc<Members>,
     leader: Node,
     pool: ConnectionPool,
+    /// The receive window of a forwarded call, in bytes.
+    stream_window: u32,
     /// When cancelled, all open calls fail. That happens after a leader change and at shutdown.
     abort_signal: CancellationToken,
 }
@@ -47,8 +47,14 @@ pub struct Forwarder {
 const ABORT_GRACE: Duration = Duration::from_millis(300);
 
 impl Forwarder {
-    pub(super) fn new(members: Arc<Members>, leader: Node) -> Self {
-        Self { members, leader, pool: ConnectionPool::default(), abort_signal: CancellationToken::new() }
+    pub(super) fn new(members: Arc<Members>, leader: Node, stream_window: u32) -> Self {
+        Self {
+            members,
+            leader,
+            pool: ConnectionPool::default(),
+            stream_window,
+            abort_signal: CancellationToken::new(),
+        }
     }
 
     /// Fails the calls that are still open after [`ABORT_GRACE`]. Used on a leader change and at shutdown.
@@ -66,7 +72,7 @@ impl Forwarder {
         match &*connection {
             Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let sender = self.members.connect_grpc(&self.leader).await?;
+                let sender = self.members.connect_grpc(&self.leader, self.stream_window).await?;
                 *connection = Some(sender.clone());
                 Ok(sender)
             }
@@ -74,10 +80,7 @@ impl Forwarder {
     }
 
     /// Forwards a call and returns the leader's response, or an error status.
-    pub(super) async fn send(&self, authenticator: &Authenticator, request: Request<Body>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let caller = pool_key_for(authenticator, &head).await;
-        let mut request = Request::from_parts(head, body);
+    pub(super) async fn send(&self, caller: PoolKey, mut request: Request<Body>) -> Response<Body> {
         let connected = self.abort_signal.run_until_cancelled(self.get_or_connect(caller)).await;
         let mut connection =
             match connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
@@ -197,13 +200,6 @@ type ConnectionSlot = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 /// The connections to the leader, each with the time of its last use.
 #[derive(Default)]
 struct ConnectionPool(Mutex<HashMap<PoolKey, (ConnectionSlot, Instant)>>);
-
-/// The pool key for a call. This is not authorization: the leader checks the token again.
-async fn pool_key_for(authenticator: &Authenticator, head: &Parts) -> PoolKey {
-    let peer = head.extensions.get::<PeerInfo>()?;
-    let credentials = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
-    Some(authenticator.verify(credentials, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
-}
 
 impl ConnectionPool {
     fn connection_slot(&self, caller: PoolKey) -> ConnectionSlot {

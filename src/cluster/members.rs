@@ -251,8 +251,12 @@ impl Members {
     }
 
     /// Opens a connection for forwarded calls to the member `node`.
-    pub(super) async fn connect_grpc(&self, node: &Node) -> io::Result<SendRequest<Body>> {
-        let connected = self.dialer_for(node).await?.connect_grpc(target(node)).await;
+    pub(super) async fn connect_grpc(
+        &self,
+        node: &Node,
+        stream_window: u32,
+    ) -> io::Result<SendRequest<Body>> {
+        let connected = self.dialer_for(node).await?.connect_grpc(target(node), stream_window).await;
         self.record(node, connected)
     }
 

@@ -43,7 +43,7 @@ pub use peers::PeerConnections;
 use repair::Repair;
 pub use repair::{Cause, Startup, start};
 pub use rotation::follow_authority;
-pub use router::{Route, Router, Stack};
+pub use router::{Route, Router, Stack, claim_connection};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -136,10 +136,10 @@ impl Cluster {
         }
     }
 
-    /// The service that receives every call to this node.
+    /// The service that receives every call to this node. It gives health and reflection to `public`.
     #[must_use]
-    pub fn router(self: &Arc<Self>) -> Router {
-        Router::new(Arc::clone(self))
+    pub fn router(self: &Arc<Self>, public: Stack) -> Router {
+        Router::new(Arc::clone(self), public)
     }
 
     /// The error message for calls while there is no leader.
@@ -359,7 +359,8 @@ impl Cluster {
     /// The route to the leader `node`.
     fn route_to_leader(&self, node: u64) -> Route {
         // Only a trusted member's messages reach Raft, so the leader is one unless it was just removed.
-        let forwarder = |leader| Forwarder::new(Arc::clone(&self.peers.members), leader);
+        let stream_window = self.context.config.http2.stream_window_bytes;
+        let forwarder = |leader| Forwarder::new(Arc::clone(&self.peers.members), leader, stream_window);
         self.peers
             .members
             .peer(node)

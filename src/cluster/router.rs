@@ -1,6 +1,10 @@
 //! The outermost service of a node: handles a call locally on the leader, and forwards it on a follower.
 //!
-//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`.
+//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. Health and
+//! reflection are always answered locally.
+//!
+//! Invariant: the limits on a connection that has not authenticated end at its first call with a valid token,
+//! also on a follower, and also if the token is in the request's body.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -8,7 +12,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use http::{HeaderName, HeaderValue, Request, Response};
+use bbq_types::Owner;
+use futures_util::TryFutureExt as _;
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
@@ -20,14 +27,19 @@ use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
 use super::{Cause, Cluster};
 use crate::body::Guarded;
+use crate::middleware::identity::Identity;
+use crate::middleware::rejection::{Rejection, SharedLimit};
 use crate::service::status::no_leader;
-use crate::transport::{PeerInfo, Transport, origin};
+use crate::transport::{ConnectionSlot, PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
+
+/// The path prefix of health and reflection.
+const PUBLIC_PREFIX: &str = "/grpc.";
 
 /// Response header with the addresses of all nodes. Clients fail over to them.
 const NODES_HEADER: HeaderName = HeaderName::from_static("bbq-nodes");
@@ -61,21 +73,39 @@ pub struct Router {
     /// The value of [`NODES_HEADER`].
     nodes_header: watch::Receiver<Option<HeaderValue>>,
     forwarded_streams: ForwardedStreams,
+    public: Arc<Stack>,
     cluster: Arc<Cluster>,
 }
 
 impl Router {
-    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+    pub(super) fn new(cluster: Arc<Cluster>, public: Stack) -> Self {
         Self {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
             forwarded_streams: ForwardedStreams::default(),
+            public: Arc::new(public),
             cluster,
         }
     }
 
+    /// The caller, as far as this node knows. This is not authorization: the leader checks the token again.
+    async fn identify(&self, head: &Parts) -> Option<Arc<Identity>> {
+        let (authenticator, peer) = (&self.cluster.authenticator, head.extensions.get::<PeerInfo>()?);
+        let credentials = authenticator.identify_caller(&head.headers, peer.certificate.as_ref()).ok()?;
+        authenticator.verify(credentials, &Owner::from_address(peer.address)).await.ok()
+    }
+
     async fn respond(mut self, request: Request<Body>) -> Response<Body> {
         let is_forwarded = is_forwarded(&request);
+        let (head, body) = request.into_parts();
+        let identity = if is_forwarded { None } else { self.identify(&head).await };
+        let mut request = Request::from_parts(head, body);
+        if let Some(identity) = &identity
+            && let Err(rejection) = claim_connection(&mut request, identity)
+            && !identity.is_admin()
+        {
+            return rejection.response();
+        }
         let started = Instant::now();
         loop {
             let route = self.route.borrow_and_update().clone();
@@ -86,7 +116,7 @@ impl Router {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
                 Route::Forward(forwarder) if !is_forwarded => {
-                    return forwarder.send(&self.cluster.authenticator, request).await;
+                    return forwarder.send(identity.map(|identity| identity.owner.clone()), request).await;
                 }
                 Route::Repairing(cause) => {
                     return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
@@ -103,6 +133,35 @@ impl Router {
             }
         }
     }
+}
+
+/// Counts the request's connection against `identity`'s fair share of connections. The connection then cannot
+/// be evicted while the caller's token is valid.
+///
+/// # Errors
+/// If the caller already holds its share. An admin's connection counts as authenticated nevertheless.
+pub fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
+    // The extension is present only until the connection is pinned.
+    let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
+    if identity.is_admin() {
+        slot.authenticate(&identity.owner);
+    }
+    slot.pin(&identity.owner, identity.abort_signal.token()).map_err(|usage| Rejection::ShareExceeded {
+        limit: SharedLimit::CONNECTIONS,
+        owner: identity.owner.clone(),
+        usage,
+    })
+}
+
+/// Authenticates the connection of `slot` if the leader accepts its call, which proves a valid token. This
+/// covers KEDA, whose token is in the request's body, and a token that this follower does not know yet.
+fn authenticate_on_success(response: ResponseFuture, slot: Arc<ConnectionSlot>) -> ResponseFuture {
+    Box::pin(response.inspect_ok(move |response| {
+        // A call that fails before its first message has its status in the headers.
+        if response.status() == StatusCode::OK && !response.headers().contains_key("grpc-status") {
+            slot.authenticate(&Owner::Token("unidentified".into()));
+        }
+    }))
 }
 
 /// The value of [`NODES_HEADER`] for these addresses; `None` if there is only one.
@@ -127,6 +186,11 @@ impl Service<Request<Body>> for Router {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         origin::resolve(&mut request, &self.cluster.context.config.auth.proxies);
+        if request.uri().path().starts_with(PUBLIC_PREFIX) {
+            return Box::pin(Stack::clone(&self.public).oneshot(request));
+        }
+        let slot = request.extensions().get::<Arc<ConnectionSlot>>();
+        let stranger = slot.filter(|slot| !slot.is_authenticated()).cloned();
         let mut registration = None;
         if is_forwarded(&request) {
             if self.forwarded_streams.accept_report(&request) {
@@ -150,6 +214,10 @@ impl Service<Request<Body>> for Router {
                     Box::pin(Guarded::new(async move { Ok(router.respond(request).await) }, registration))
                 }
             };
+        let response = match stranger {
+            Some(slot) => authenticate_on_success(response, slot),
+            None => response,
+        };
         // Fast path: a one-node cluster adds no header, so the response future needs no wrapper.
         let Some(nodes) = self.nodes_header.borrow().clone() else { return response };
         Box::pin(async move {

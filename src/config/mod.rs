@@ -246,6 +246,8 @@ impl Config {
         self.http3.handshake_timeout_ms = timeout_ms;
         self.http3.header_timeout_ms = timeout_ms;
         self.http2.handshake_timeout_ms = timeout_ms;
+        self.http3.authentication_timeout_ms = timeout_ms.saturating_mul(2);
+        self.http2.authentication_timeout_ms = timeout_ms.saturating_mul(2);
         self.operations.header_timeout_ms = timeout_ms;
         self.operations.connection_timeout_ms = timeout_ms.saturating_mul(6);
         self.http3.drain_ms = self.drain_timeout_ms;

@@ -6,6 +6,7 @@
 //!
 //! - `semaphore` applies the rule to requests and bytes in flight.
 //! - `slots` applies the rule to connections and unauthenticated calls, which can be evicted.
+//! - `windows` applies the rule to the flow-control windows of connections.
 //! - `usage` counts what each caller keeps in the broker's memory.
 //! - `pressure` compares the memory that the process really uses with its budget.
 //! - `quotas` enforces the fixed limits that an operator sets for a namespace.
@@ -15,6 +16,7 @@ mod quotas;
 mod semaphore;
 mod slots;
 mod usage;
+mod windows;
 
 pub use pressure::{MemoryLow, MemoryPressure};
 pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
@@ -22,6 +24,9 @@ pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
 pub(crate) use usage::{CallerUsage, MemtableUsage};
+pub use windows::{
+    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, WindowBounds, WindowOwner, WindowPool,
+};
 
 /// The name of a caller's token. Tokens with the same name share their limits.
 pub(crate) type CallerName = std::sync::Arc<str>;

@@ -100,19 +100,16 @@ impl SharedLimit {
     pub const CALLS: Self = Self {
         reason: Reason::TooManyCalls,
         resource: "calls in flight",
-        setting: "limits.calls",
-        advice: "wait for some to finish, or raise the limit",
+        setting: "memory",
+        advice: "wait for some to finish, or raise `memory`",
     };
-    /// The connections of one transport.
-    #[must_use]
-    pub const fn connections(setting: &'static str) -> Self {
-        Self {
-            reason: Reason::TooManyConnections,
-            resource: "connections",
-            setting,
-            advice: "close some connections, or send more calls over each connection",
-        }
-    }
+    /// The connections of one listener.
+    pub const CONNECTIONS: Self = Self {
+        reason: Reason::TooManyConnections,
+        resource: "connections",
+        setting: "memory",
+        advice: "close some connections, send more calls over each connection, or raise `memory`",
+    };
     /// Buffered request bytes.
     pub const UPLOADS: Self = Self {
         reason: Reason::TooManyUploads,
@@ -128,8 +125,7 @@ impl SharedLimit {
         ..Self::CALLS
     };
     /// Unauthenticated calls.
-    pub const UNAUTHENTICATED_CALLS: Self =
-        Self { resource: "calls without a token", setting: "limits.unauthenticated_calls", ..Self::CALLS };
+    pub const UNAUTHENTICATED_CALLS: Self = Self { resource: "calls without a token", ..Self::CALLS };
 }
 
 impl Rejection {
@@ -168,7 +164,7 @@ impl Rejection {
             }
             Self::Evicted { owner } => format!(
                 "too many calls without a token from {owner}, so the oldest was evicted \
-                 (limits.unauthenticated_calls); close unused calls, or raise the limit"
+                 (memory); close unused calls, or raise `memory`"
             ),
             Self::MemoryLow(MemoryLow { used, budget }) => format!(
                 "the server refuses publishes, because it uses {} of {} MiB of memory; consumers go on, so \
@@ -314,14 +310,14 @@ mod tests {
         assert_eq!(status.code(), Code::ResourceExhausted);
         for part in [
             "token shop has reached its share of calls in flight",
-            "holds 3 of 6 (limits.calls)",
+            "holds 3 of 6 (memory)",
             "wait for some to finish",
         ] {
             assert!(status.message().contains(part), "{}", status.message());
         }
         let details = status.get_error_details();
         let metadata = &details.error_info().unwrap().metadata;
-        assert_eq!((metadata["caller"].as_str(), metadata["key"].as_str()), ("token shop", "limits.calls"));
+        assert_eq!((metadata["caller"].as_str(), metadata["key"].as_str()), ("token shop", "memory"));
         assert_eq!(details.error_info().unwrap().reason, "TOO_MANY_CALLS");
         assert_eq!(details.error_info().unwrap().domain, "bbq.v1");
         assert_eq!(details.retry_info().unwrap().retry_delay, Some(Duration::from_millis(200)));

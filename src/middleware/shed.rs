@@ -159,7 +159,7 @@ mod tests {
         };
         let greedy = calls("greedy").await;
         assert!(
-            greedy.contains("token greedy has reached") && greedy.contains("holds 5 of 10 (limits.calls)"),
+            greedy.contains("token greedy has reached") && greedy.contains("holds 5 of 10 (memory)"),
             "{greedy}"
         );
         assert!(calls("second").await.contains("holds 3 of"));

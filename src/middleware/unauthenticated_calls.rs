@@ -1,12 +1,17 @@
-//! Limits calls that need no token, such as health checks and reflection.
+//! Limits calls that have no token in their headers: health checks, reflection and KEDA's calls.
 //!
 //! These calls have their own limit, so they cannot starve authenticated ones. At the limit, a new call
 //! evicts the oldest call of the IP address with the most calls, so a flood cannot block a health check.
+//! Up to half of the slots go to streams whose response has begun, which are then exempt from eviction.
+//!
+//! Invariant: an evicted call frees its memory, even if its client has stopped reading.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bbq_types::Owner;
+use futures_util::TryFutureExt as _;
+use futures_util::future::{BoxFuture, Either};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -15,7 +20,7 @@ use super::abort::{AbortSignal, Abortable};
 use super::identity::Identity;
 use super::peer::Peer;
 use super::rejection::{MaybeRejected, Rejection, SharedLimit};
-use crate::body::Guarded;
+use crate::body::{ResetSignal, guard_until_end};
 use crate::limits::{Slot, Slots};
 
 /// Limits the unauthenticated calls in flight.
@@ -76,11 +81,11 @@ impl<S> Layer<S> for UnauthenticatedCallsLayer {
 
 impl<S> Service<Request<Body>> for UnauthenticatedCalls<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = MaybeRejected<Guarded<Abortable<S::Future>, Slot<Owner, EvictableCall>>>;
+    type Future = Either<MaybeRejected<S::Future>, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -88,18 +93,20 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if request.extensions().get::<Arc<Identity>>().is_some() {
-            return MaybeRejected::forwarded(Guarded::new(
-                Abortable::new(self.inner.call(request), None),
-                None,
-            ));
+            return Either::Left(MaybeRejected::forwarded(self.inner.call(request)));
         }
-        match self.layer.acquire_slot(&request) {
-            Ok((slot, signal)) => MaybeRejected::forwarded(Guarded::new(
-                Abortable::new(self.inner.call(request), Some(signal)),
-                Some(slot),
-            )),
-            Err(rejection) => MaybeRejected::rejected(rejection),
-        }
+        let (slot, signal) = match self.layer.acquire_slot(&request) {
+            Ok(acquired) => acquired,
+            Err(rejection) => return Either::Left(MaybeRejected::rejected(rejection)),
+        };
+        let reset_signal = ResetSignal(signal.token());
+        let call = Abortable::new(self.inner.call(request), Some(signal));
+        Either::Right(Box::pin(call.map_ok(move |mut response| {
+            // One owner for all, whose fair share is half of the slots.
+            _ = slot.pin(&Owner::Token("streams".into()));
+            response.extensions_mut().insert(reset_signal);
+            response.map(|body| guard_until_end(body, slot))
+        })))
     }
 }
 
@@ -118,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_call_evicts_the_oldest_of_the_busiest_address() {
+    async fn a_new_call_evicts_the_oldest_unprotected_call_of_the_busiest_address() {
         let service = layer(4).layer(responding(|_| endless()));
         let watch = async |host: u8| {
             let peer = peer_at(&format!("192.0.2.{host}:1"), "h3");
@@ -130,14 +137,12 @@ mod tests {
         for _ in 0..4 {
             flood.push(watch(2).await);
         }
-        let (_, status) = read(flood.remove(0)).await;
+        let evicted = flood.remove(1);
+        assert!(evicted.extensions().get::<ResetSignal>().unwrap().0.is_cancelled());
+        let (_, status) = read(evicted).await;
         let status = status.unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted);
-        assert!(
-            status.message().contains("192.0.2.2")
-                && status.message().contains("limits.unauthenticated_calls"),
-            "{status}"
-        );
+        assert!(status.message().contains("192.0.2.2") && status.message().contains("memory"), "{status}");
         let newcomer = watch(3).await;
         for served in [&honest, &newcomer] {
             assert!(!served.headers().contains_key("grpc-status"));
@@ -148,12 +153,14 @@ mod tests {
 
     #[tokio::test]
     async fn authenticated_calls_are_not_counted() {
-        let service = layer(1).layer(responding(|_| endless()));
+        let service = layer(2).layer(responding(|_| endless()));
         let with_token = call("/a/B").extension(bearer("a", Permission::Publish));
         let _stream = service.clone().oneshot(with_token.body(Body::empty()).unwrap()).await.unwrap();
         let public_call =
             service.clone().oneshot(call("/open/Watch").body(Body::empty()).unwrap()).await.unwrap();
         assert!(!public_call.headers().contains_key("grpc-status"));
+        assert!(!is_full(&service.layer));
+        let _second = service.clone().oneshot(call("/open/Watch").body(Body::empty()).unwrap()).await;
         assert!(is_full(&service.layer));
     }
 }

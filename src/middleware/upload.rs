@@ -6,6 +6,8 @@
 //! Invariants:
 //! - A reservation lasts until the response starts, because a request that waits for the broker still uses
 //!   memory. A stalled upload is aborted, because its reservation would otherwise last forever.
+//! - A call without an identity reserves nothing, so strangers cannot use up the pools. Its service accepts
+//!   only small requests, and the number of such calls is limited.
 //! - Small requests have pools of their own, one for publishes and one for all other calls. Acks and
 //!   extensions therefore do not wait behind publishes, not even those of the same caller.
 
@@ -31,7 +33,7 @@ use super::peer::Peer;
 use super::rejection::{Rejection, SharedLimit};
 use crate::body::{self, FramePoll};
 pub use crate::limits::MemoryPressure;
-use crate::limits::{FairSemaphore, Permit, ShareExhausted};
+use crate::limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
 const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
@@ -44,9 +46,6 @@ const SMALL_REQUEST_BYTES: u64 = 256 << 10;
 const SMALL_POOL_DIVISOR: u64 = 14;
 /// Decoded, a batch of tiny items is several times its encoded size. A full batch adds at most this much.
 const DECODING_BYTES_MAX: u64 = 320 << 10;
-/// How many requests of one connection may wait. Their unread data takes up the connection's flow-control
-/// window, of which the admitted requests need the rest.
-const WAITERS_PER_CONNECTION: u64 = 4;
 /// How long a request waits before it is refused, so that its caller learns why it is slow.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -130,7 +129,11 @@ where
             owner: request_owner(&request),
             connection: request.extensions().get::<Peer>().map_or(0, |peer| xxh3_64(peer.address.as_bytes())),
             reservation: reservation.clone(),
-            stage: Stage::Prefix { bytes: [0; PREFIX_LEN], len: 0 },
+            window: request.extensions().get::<Arc<ReceiveWindow>>().cloned(),
+            stage: match request.extensions().get::<Arc<Identity>>() {
+                Some(_) => Stage::Prefix { bytes: [0; PREFIX_LEN], len: 0 },
+                None => Stage::Uncounted,
+            },
             waiting: None,
             idle_timer: None,
         };
@@ -161,12 +164,7 @@ impl<F: Future> Future for UploadFuture<F> {
 }
 
 fn request_owner(request: &Request<Body>) -> Owner {
-    let extensions = request.extensions();
-    let token_owner = extensions.get::<Arc<Identity>>().map(|identity| &identity.owner);
-    token_owner
-        .or_else(|| extensions.get::<Peer>().map(|peer| &peer.owner))
-        .cloned()
-        .unwrap_or(Owner::UnixSocket)
+    request.extensions().get::<Arc<Identity>>().map_or(Owner::UnixSocket, |identity| identity.owner.clone())
 }
 
 /// The permits of one request. They are released when both its body and its response future are done.
@@ -205,6 +203,8 @@ enum Stage {
     Message { remaining: u64 },
     /// More than one message. The services drop the others, but buffer them first.
     Surplus(Permit<Owner>),
+    /// Any part of a request without an identity.
+    Uncounted,
 }
 
 type Admission = BoxFuture<'static, Result<Permit<Owner>, Rejection>>;
@@ -216,6 +216,8 @@ struct Meter {
     owner: Owner,
     /// A hash of the peer's address.
     connection: u64,
+    /// The connection's receive window, on HTTP/3 and HTTP/2.
+    window: Option<Arc<ReceiveWindow>>,
     reservation: Reservation,
     stage: Stage,
     /// The wait for memory, and the frame that is held back until it ends.
@@ -296,7 +298,9 @@ impl Meter {
             return Ok(None);
         }
         let (pools, owner) = (Arc::clone(pools), owner.clone());
-        let Some(waiter) = pools.waiters.try_acquire_capped(&self.connection, WAITERS_PER_CONNECTION) else {
+        let has_room = self.window.as_ref().is_none_or(|window| window.has_room_for_uploads());
+        let waiter = pools.waiters.try_acquire_capped(&self.connection, UNREAD_UPLOADS_MAX);
+        let Some(waiter) = waiter.filter(|_| has_room) else {
             return Err(share_exceeded(&owner, pools.main.usage(&owner)));
         };
         Ok(Some(Box::pin(async move {
@@ -405,7 +409,7 @@ mod tests {
     async fn a_request_is_refused_if_too_many_wait_or_it_waits_too_long() {
         let rig = Rig::new();
         let publish = || rig.send("one", PUBLISH_PATH, message(5 * MIB));
-        let mut calls: Vec<_> = (0..=WAITERS_PER_CONNECTION).map(|_| publish()).collect();
+        let mut calls: Vec<_> = (0..=UNREAD_UPLOADS_MAX).map(|_| publish()).collect();
         assert_eq!(calls.iter_mut().map(Call::is_admitted).filter(|&is_admitted| is_admitted).count(), 1);
         let start = Instant::now();
         for (call, wait) in [(publish(), Duration::ZERO), (calls.pop().unwrap(), WAIT_MAX)] {

@@ -1,13 +1,16 @@
 //! Connection limits and connection metrics.
 //!
-//! Each TCP connection needs a file descriptor, and the store needs some too. The server lowers
-//! `http2.connections_max` at startup if necessary, so that clients cannot use up the store's descriptors.
+//! Each TCP connection needs a file descriptor, and the store needs some too. The server lowers its limit
+//! on HTTP/2 connections at startup if necessary, so that clients cannot use up the store's descriptors.
 
 use std::sync::Arc;
 
 use crate::config::Config;
 use crate::transport::h2::H2Settings;
 use crate::transport::{Transport, TransportObserver, descriptors};
+
+/// The number of HTTP/2 connections below which the descriptor limit deserves a warning.
+const CONNECTIONS_EXPECTED: usize = 8192;
 
 /// Records connection and stream events as metrics.
 struct MetricsObserver;
@@ -29,11 +32,10 @@ pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, des
         http2_listener_count,
     )?;
     let configured_max = config.http2.connections_max;
-    if configured_max > per_listener_max {
+    if configured_max.min(CONNECTIONS_EXPECTED) > per_listener_max {
         tracing::warn!(
-            "http2.connections_max is {configured_max}, but was lowered to {per_listener_max} to fit the \
-             limit of {limit} open files; raise the limit (ulimit -n, or LimitNOFILE= in systemd) to \
-             accept more connections"
+            "the limit on HTTP/2 connections was lowered to {per_listener_max} to fit the limit of {limit} \
+             open files; raise that (ulimit -n, or LimitNOFILE= in systemd) to accept up to {configured_max}"
         );
     }
     Ok(H2Settings { connections_max: configured_max.min(per_listener_max), ..config.http2.clone() })

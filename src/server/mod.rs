@@ -13,6 +13,7 @@ mod memory;
 mod methods;
 mod permissions;
 mod ports;
+mod public;
 mod renewal;
 mod reset_key;
 mod signals;
@@ -32,8 +33,6 @@ pub use first_start::WEB_URL_FILE;
 use signals::{SignalAction, Signals};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
 pub(crate) use crate::cluster::is_damage;
@@ -54,7 +53,7 @@ use crate::telemetry::operations::{
 };
 use crate::transport::h2::{self, PlainListener};
 use crate::transport::tls::{GeneratedCertificate, ServerIdentity};
-use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
+use crate::transport::{Drain, ListenerEnv, TransportObserver, WindowPool, browsers, h3, http1, quic};
 use crate::web::{OriginGuard, Web};
 
 /// The task that runs the broker.
@@ -158,16 +157,16 @@ pub async fn run(
     let tokens = Arc::new(TokenTable::default());
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
-    // The services and the middleware stack are built each time this node becomes leader.
-    let health = Arc::new(Mutex::new(None));
+    let uploads = stack::upload_layer(&config, pressure);
+    let public = public::build(&config, &readiness, observers.clone(), uploads.clone())?;
+    // The other services and their middleware are built each time this node becomes leader.
     let hooks = Hooks {
         build_stack: stack_builder(
             config.clone(),
             queue_metrics,
-            Arc::clone(&health),
             Arc::clone(&authenticator),
             observers,
-            stack::upload_layer(&config, pressure),
+            uploads,
         ),
         on_addresses: {
             let config = config.clone();
@@ -178,7 +177,7 @@ pub async fn run(
     let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_peer_connection = cluster.peer_connection_handler();
-    let router = cluster.router();
+    let router = cluster.router(public);
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {
@@ -211,25 +210,22 @@ pub async fn run(
     let reset_key = reset_key::load_or_create(&config.data_dir);
     let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic, &reset_key)?;
     let (http3, http2) = (config.http3.clone(), config.http2.clone());
-    tasks.spawn(h3::serve(
-        endpoint,
-        identity.clone(),
-        router.clone(),
-        http3,
-        drain.clone(),
-        observer.clone(),
-    ));
+    let env = ListenerEnv {
+        drain: drain.clone(),
+        observer: observer.clone(),
+        windows: WindowPool::new(config.budget),
+    };
+    tasks.spawn(h3::serve(endpoint, identity.clone(), router.clone(), http3, env.clone()));
     tasks.spawn(h2::serve_tls(
         sockets.tcp,
         (&identity, Some(on_peer_connection)),
         router.clone(),
         http2.clone(),
         Some(grpc_address.port()),
-        drain.clone(),
-        observer.clone(),
+        env.clone(),
     )?);
     if let Some(listener) = bind_plaintext(&config)? {
-        tasks.spawn(h2::serve_plain(listener, router.clone(), http2, drain.clone(), observer.clone()));
+        tasks.spawn(h2::serve_plain(listener, router.clone(), http2, env));
     }
     let web = match web_listener {
         Some(listener) => {
@@ -263,12 +259,6 @@ pub async fn run(
         }
         return Err(error);
     }
-    let reporter = lock_ignoring_poison(&health).take();
-    if let Some(mut health) = reporter {
-        health.set_service_status("", ServingStatus::NotServing).await;
-        // End the health Watch streams, which would otherwise delay the drain.
-        health.clear_service_status("").await;
-    }
     readiness.set(Phase::Draining);
     tokio::select! {
         stopped = stop(&config, &cluster, (&drain, &tokens), broker_task) => stopped?,
@@ -290,7 +280,6 @@ fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn stack_builder(
     config: Config,
     queue_metrics: Arc<Mutex<Option<QueueMetrics>>>,
-    health: Arc<Mutex<Option<HealthReporter>>>,
     authenticator: Arc<Authenticator>,
     observers: Vec<CallObserver>,
     uploads: UploadLayer,
@@ -301,40 +290,40 @@ fn stack_builder(
         let table =
             Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
         let services = Services::new(handle, config.limits.clone(), table);
-        // A new reporter starts in the SERVING state.
-        let (reporter, health_service) = tonic_health::server::health_reporter();
-        *lock_ignoring_poison(&health) = Some(reporter);
-        stack::build(
+        Ok(stack::build(
             &config,
             (&services, ClusterServer::new(Arc::new(ClusterAdmin(cluster)))),
-            health_service,
             Arc::clone(&authenticator),
             observers.clone(),
             uploads.clone(),
-        )
+        ))
     })
 }
 
-/// Keeps `/readyz` current: a node is ready if it is the leader or can forward to one, and its disk
-/// works.
-async fn track_readiness(
+/// Sets the phase for `/readyz` and gRPC health checks, and returns the task that keeps it current. A node is
+/// ready if it is the leader or can forward to one, and its disk works.
+fn track_readiness(
     mut route: watch::Receiver<Route>,
     mut is_disk_stalled: watch::Receiver<bool>,
     readiness: Readiness,
-) {
-    loop {
-        let is_stalled = *is_disk_stalled.borrow_and_update();
-        let phase = match &*route.borrow_and_update() {
+) -> impl Future<Output = ()> {
+    let update = move |route: &Route, is_stalled: bool| {
+        readiness.set_unless_stopping(match route {
             Route::Repairing(_) => Phase::Repairing,
             _ if is_stalled => Phase::DiskStalled,
             Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
-        };
-        readiness.set_unless_stopping(phase);
-        tokio::select! {
-            Ok(()) = route.changed() => {}
-            Ok(()) = is_disk_stalled.changed() => {}
-            else => return std::future::pending().await,
+        });
+    };
+    update(&route.borrow_and_update(), *is_disk_stalled.borrow_and_update());
+    async move {
+        loop {
+            tokio::select! {
+                Ok(()) = route.changed() => {}
+                Ok(()) = is_disk_stalled.changed() => {}
+                else => return std::future::pending().await,
+            }
+            update(&route.borrow_and_update(), *is_disk_stalled.borrow_and_update());
         }
     }
 }

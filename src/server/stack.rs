@@ -1,4 +1,4 @@
-//! Builds the tower stack that every call passes through, on every listener.
+//! Builds the leader's tower stack, which every call but health and reflection passes through.
 //!
 //! The middleware, the transport and the services do not depend on each other. This file supplies the
 //! adapters between their types, and the observers that feed tracing and the audit log.
@@ -12,39 +12,29 @@ use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
 use super::methods::{AUDITED, METHODS, STREAMING};
 use super::tokens::{IdentityPrincipal, now};
-use crate::cluster::Stack;
+use crate::cluster::{self, Stack};
 use crate::config::Config;
 use crate::middleware::auth::Authenticator;
 use crate::middleware::identity::Identity;
 use crate::middleware::metrics::{CallObserver, CallOutcome};
 use crate::middleware::peer::Peer;
-use crate::middleware::rejection::{Rejection, SharedLimit};
+use crate::middleware::rejection::Rejection;
 use crate::middleware::{
     auth, connection, deadline, metrics, peer, permission, quota, revocation, shed, unauthenticated_calls,
     upload,
 };
-use crate::service::{AuditContext, Caller, ClusterServer, Services, attach_guards, proto, status};
+use crate::service::{AuditContext, Caller, ClusterServer, Services, attach_guards, status};
 use crate::telemetry::audit::{AuditEntry, AuditLog};
 use crate::telemetry::traces::Spans;
-use crate::transport::{ConnectionSlot, PeerInfo};
+use crate::transport::PeerInfo;
 
-/// The services that bypass the authentication layer.
-const PUBLIC_PREFIXES: [&str; 4] = [
-    // The KEDA scaler authenticates a token in the request body.
-    "/externalscaler.ExternalScaler/",
-    "/grpc.health.v1.Health/",
-    "/grpc.reflection.v1.ServerReflection/",
-    "/grpc.reflection.v1alpha.ServerReflection/",
-];
-
-/// The maximum size of a health or reflection request. It is small because these requests hold only a name.
-const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
+/// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
+const PUBLIC_PREFIXES: [&str; 1] = ["/externalscaler.ExternalScaler/"];
 
 /// The path prefix of `AdminService`. Capacity is reserved for admins' calls to this service.
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
@@ -56,11 +46,10 @@ const CALLS_GUARANTEED: u64 = 16;
 pub(super) fn build(
     config: &Config,
     (services, cluster): (&Services, ClusterServer),
-    health: HealthServer<impl Health>,
     authenticator: Arc<Authenticator>,
     observers: Vec<CallObserver>,
     uploads: upload::UploadLayer,
-) -> anyhow::Result<Stack> {
+) -> Stack {
     let limits = &config.limits;
     let request_bytes = limits.request_bytes;
     let stack = ServiceBuilder::new()
@@ -88,8 +77,8 @@ pub(super) fn build(
         .map_response(attach_guards)
         .map_request(attach_caller)
         .map_response(move |response| translate_oversize(response, request_bytes))
-        .service(build_routes(services, cluster, health)?);
-    Ok(BoxCloneSyncService::new(stack.map_err(|never: Infallible| never)))
+        .service(build_routes(services, cluster));
+    BoxCloneSyncService::new(stack.map_err(|never: Infallible| never))
 }
 
 /// Returns the layer that limits the requests in memory. It outlives the stacks, because the requests to a
@@ -115,27 +104,13 @@ pub(super) fn call_observers(spans: Option<Spans>, audit: Option<Arc<AuditLog>>)
     spans.map(span_observer).into_iter().chain(audit_log_observer).collect()
 }
 
-/// Routes to the three BBQ services, the KEDA scaler, health, and both versions of reflection.
-fn build_routes(
-    services: &Services,
-    cluster: ClusterServer,
-    health: HealthServer<impl Health>,
-) -> anyhow::Result<Routes> {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            // Include the `google.rpc` types, so that generic clients can decode error details.
-            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-    };
-    let routes = Routes::new(services.queue_service())
+/// Routes to the three BBQ services and the KEDA scaler.
+fn build_routes(services: &Services, cluster: ClusterServer) -> Routes {
+    Routes::new(services.queue_service())
         .add_service(services.admin_service())
         .add_service(cluster.service())
         .add_service(services.autoscaler())
-        .add_service(health.max_decoding_message_size(PUBLIC_REQUEST_BYTES))
-        .add_service(reflection().build_v1()?.max_decoding_message_size(PUBLIC_REQUEST_BYTES))
-        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(PUBLIC_REQUEST_BYTES));
-    Ok(routes.prepare())
+        .prepare()
 }
 
 /// Replaces tonic's error for an oversized request with `REQUEST_TOO_LARGE`.
@@ -150,7 +125,7 @@ fn translate_oversize(response: Response<Body>, limit: usize) -> Response<Body> 
 }
 
 /// Converts the transport's `PeerInfo` to the middleware's `Peer`.
-fn peer_of(request: &Request<Body>) -> Option<Peer> {
+pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
     let info = request.extensions().get::<PeerInfo>()?;
     let address = info.address.map_or_else(|| "unix".to_owned(), |address| address.to_string());
     Some(Peer {
@@ -161,18 +136,10 @@ fn peer_of(request: &Request<Body>) -> Option<Peer> {
     })
 }
 
-/// Counts the connection against `identity`'s fair share of connections. The connection then cannot be
-/// evicted while the caller's token is valid.
+/// Runs for every authenticated call.
 fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
     record_identity(request);
-    // The extension is present only until the connection's first authenticated call.
-    let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
-    let result = slot.pin(&identity.owner, identity.abort_signal.token());
-    result.map_err(|usage| Rejection::ShareExceeded {
-        limit: SharedLimit::connections(slot.setting()),
-        owner: identity.owner.clone(),
-        usage,
-    })
+    cluster::claim_connection(request, identity)
 }
 
 /// Adds the service's [`Caller`] to an authenticated request.

@@ -44,7 +44,6 @@ impl Rig {
         let shared =
             Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
-        let (_, health) = tonic_health::server::health_reporter();
         let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };
         let hooks = Hooks {
             build_stack: Box::new(|_, _| unreachable!("the test never starts the cluster")),
@@ -59,8 +58,7 @@ impl Rig {
         ))));
         let uploads =
             stack::upload_layer(&config, crate::middleware::upload::MemoryPressure::new(config.budget));
-        let stack =
-            stack::build(&config, (&services, cluster), health, authenticator, Vec::new(), uploads).unwrap();
+        let stack = stack::build(&config, (&services, cluster), authenticator, Vec::new(), uploads);
         Self { stack, handle, secret: secret.expose().to_owned() }
     }
 

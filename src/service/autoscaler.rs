@@ -33,7 +33,7 @@ const METADATA_FIELD: &str = "scalerMetadata";
 /// How often `StreamIsActive` polls the queue.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum request size. It is small because this service bypasses the authentication layer.
-const REQUEST_BYTES_MAX: usize = 64 << 10;
+const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 const BACKLOG_METRIC: &str = "messages";
 const AGE_METRIC: &str = "oldest-message-seconds";

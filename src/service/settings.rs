@@ -31,7 +31,7 @@ pub struct RequestLimits {
     /// The largest `max_in_flight` that a subscriber may request. Default: 10,000.
     pub in_flight_messages: u32,
     /// How long a client may take for its handshake, and for the headers of a request, in milliseconds.
-    /// Default: 10 s.
+    /// Default: 10 s. A connection that has made no authenticated call after twice that time is closed.
     pub handshake_timeout_ms: u64,
     /// The total size of the requests in flight, in bytes (shared). A request counts until its response
     /// starts.
@@ -46,8 +46,8 @@ pub struct RequestLimits {
     /// few KiB.
     #[serde(skip)]
     pub calls: usize,
-    /// The number of health and reflection calls in flight. Default: 512. At the limit, a new call evicts the
-    /// oldest call of the IP address that has the most calls.
+    /// The number of health calls in flight, and that of KEDA's calls. Reflection gets a sixteenth of it. At the
+    /// limit, a new call evicts the oldest call of the IP address that has the most calls.
     #[serde(skip)]
     pub unauthenticated_calls: usize,
     /// Extra capacity for admins' `AdminService` calls once `calls` is exhausted (shared). Default: 16.
@@ -64,6 +64,7 @@ impl RequestLimits {
             cap(&mut self.request_bytes, Self::request_bytes_max(budget));
         }
         cap(&mut self.calls, budget.connections() / 4096);
+        cap(&mut self.unauthenticated_calls, budget.connections() / (128 << 10));
     }
 
     /// The largest `request_bytes` that `budget` allows, in whole MiB.

@@ -6,13 +6,14 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -37,6 +38,12 @@ pub enum Phase {
 }
 
 impl Phase {
+    /// Whether the process is about to exit.
+    #[must_use]
+    pub fn is_stopping(self) -> bool {
+        matches!(self, Self::Draining | Self::Failed)
+    }
+
     /// The body of the `/readyz` response.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -77,12 +84,18 @@ impl Readiness {
     /// Sets the phase, unless the server is draining or has failed.
     pub fn set_unless_stopping(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
-            let is_change = !matches!(current, Phase::Draining | Phase::Failed) && *current != phase;
+            let is_change = !current.is_stopping() && *current != phase;
             if is_change {
                 *current = phase;
             }
             is_change
         });
+    }
+
+    /// Subscribes to changes of the phase.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<Phase> {
+        self.0.subscribe()
     }
 
     #[must_use]
@@ -148,7 +161,7 @@ pub fn router(readiness: Readiness, metrics: MetricsSources) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(serve_readiness).with_state(readiness))
-        .route("/metrics", get(serve_metrics).with_state(metrics))
+        .route("/metrics", get(serve_metrics).with_state(Arc::new(MetricsPages::new(metrics))))
 }
 
 async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoResponse {
@@ -157,8 +170,43 @@ async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoRespons
     (code, format!("{}\n", phase.as_str()))
 }
 
-async fn serve_metrics(State(metrics): State<MetricsSources>) -> impl IntoResponse {
-    let text = metrics.recorded.render() + &(metrics.per_queue)();
+/// How many renderings of `/metrics` may be in memory. With many queues, one takes megabytes.
+const PAGES_MAX: usize = 2;
+
+/// Renders `/metrics`. While [`PAGES_MAX`] renderings are still being sent, requests share the latest.
+struct MetricsPages {
+    sources: MetricsSources,
+    in_use: Mutex<Vec<Weak<String>>>,
+}
+
+/// A rendering, as the owner of a response's bytes.
+struct Page(Arc<String>);
+
+impl AsRef<[u8]> for Page {
+    fn as_ref(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+}
+
+impl MetricsPages {
+    fn new(sources: MetricsSources) -> Self {
+        Self { sources, in_use: Mutex::default() }
+    }
+
+    fn get(&self) -> Bytes {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        in_use.retain(|page| page.strong_count() > 0);
+        let page = in_use.get(PAGES_MAX - 1).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let page = Arc::new(self.sources.recorded.render() + &(self.sources.per_queue)());
+            in_use.push(Arc::downgrade(&page));
+            page
+        });
+        Bytes::from_owner(Page(page))
+    }
+}
+
+async fn serve_metrics(State(pages): State<Arc<MetricsPages>>) -> impl IntoResponse {
+    let text = pages.get();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
@@ -206,6 +254,16 @@ mod tests {
             assert!(text.lines().any(|line| line == expected), "{text}");
         }
         assert_eq!(fetch(&router, "/other").await.0, 404);
+    }
+
+    #[test]
+    fn unread_metrics_responses_share_their_memory() {
+        let recorded = PrometheusBuilder::new().build_recorder().handle();
+        let pages =
+            MetricsPages::new(MetricsSources { recorded, per_queue: Arc::new(|| "a 1\n".to_owned()) });
+        let unread: Vec<_> = (0..10).map(|_| pages.get()).collect();
+        let distinct: std::collections::HashSet<_> = unread.iter().map(|page| page.as_ptr()).collect();
+        assert_eq!(distinct.len(), PAGES_MAX);
     }
 
     #[tokio::test]

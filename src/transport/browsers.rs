@@ -1,8 +1,9 @@
 //! The listener for the web UI: HTTP/1.1 over TLS, or without TLS on loopback.
 //!
 //! Invariants:
-//! - At most `web.connections_max` connections are open. At the limit, a new connection evicts an
+//! - At most `connections_max` connections are open. At the limit, a new connection evicts an
 //!   unauthenticated one.
+//! - Until a connection has authenticated, it has a deadline, and little of a request's body is read.
 //! - A call is dropped as soon as its browser disconnects. If the browser vanishes without closing the
 //!   connection, the call is dropped after the TCP keepalive timeout.
 
@@ -12,9 +13,12 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::ready;
 use std::time::Duration;
 
-use futures_util::TryFutureExt as _;
+use bytes::Bytes;
+use futures_util::future::FusedFuture as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -36,12 +40,16 @@ use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::socket::accept_with_retry;
-use super::tcp_liveness::WatchedSocket;
+use super::tcp_liveness::{self, WatchedSocket};
 use super::tls::ServerIdentity;
+use crate::body;
 use crate::disconnect::Disconnect;
 
 /// The size of the read buffer. A request's headers must fit.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
+
+/// How much of a request's body is read before its connection has authenticated.
+const STRANGER_BODY_BYTES: usize = 16 * 1024;
 
 /// The state that all browser connections share.
 struct BrowserContext<S> {
@@ -76,7 +84,7 @@ where
         }
         None => None,
     };
-    let slots = ConnectionSlots::new(connections_max, "web.connections_max");
+    let slots = ConnectionSlots::new(connections_max);
     let context = Arc::new(BrowserContext { service, tls, settings, drain, observer });
     Ok(async move {
         loop {
@@ -132,7 +140,7 @@ where
 
     /// Detects a vanished peer with TCP keepalive, because HTTP/1.1 has no pings.
     fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
-        tcp.set_nodelay(true)?;
+        tcp_liveness::configure(tcp)?;
         let interval = Duration::from_millis(self.settings.keep_alive_ms.max(1000));
         let probe_timeout = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
         let socket = socket2::SockRef::from(tcp);
@@ -150,10 +158,13 @@ where
             let stream_guard = OpenStreamGuard::open(&self.observer, Transport::Web);
             let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
             let mut request = request.map(|body| Body::new(body.map_err(aborted)));
+            if !slot.is_authenticated() {
+                request = request.map(|body| pause_until_authenticated(body, &slot));
+            }
             peer.insert_into(request.extensions_mut());
             slot.insert_into(request.extensions_mut());
             let response = self.service.clone().oneshot(request);
-            response.map_ok(|response| response.map(|body| crate::body::guard_until_drop(body, stream_guard)))
+            response.map_ok(|response| response.map(|body| body::guard_until_drop(body, stream_guard)))
         });
         let mut builder = http1::Builder::new();
         builder
@@ -162,15 +173,22 @@ where
             .max_buf_size(READ_BUFFER_BYTES);
         let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
         let mut connection = pin!(builder.serve_connection(io, call_service));
+        let authentication_timeout = Duration::from_millis(self.settings.authentication_timeout_ms);
+        let serve = async {
+            tokio::select! {
+                biased;
+                () = self.drain.begun_or(peer.expires_at) => {}
+                () = slot.overdue(authentication_timeout) => {}
+                result = &mut connection => return Some(result),
+            }
+            connection.as_mut().graceful_shutdown();
+            timeout(Duration::from_millis(self.settings.drain_ms), &mut connection).await.ok()
+        };
         // `None` if the server ends the connection.
         let result = tokio::select! {
             biased;
-            () = self.drain.begun_or(peer.expires_at) => {
-                connection.as_mut().graceful_shutdown();
-                timeout(Duration::from_millis(self.settings.drain_ms), &mut connection).await.ok()
-            }
             () = slot.evicted() => None,
-            result = &mut connection => Some(result),
+            result = serve => result,
         };
         let Some(result) = result else {
             peer.record_disconnect(Disconnect::Server);
@@ -178,6 +196,21 @@ where
         };
         result.map_err(io::Error::other)
     }
+}
+
+/// Holds back all but the start of `request` until the connection authenticates. A follower reads a body
+/// without waiting for the leader's verdict on the token.
+fn pause_until_authenticated(request: Body, slot: &ConnectionSlot) -> Body {
+    let (mut read_bytes, mut authenticated) = (0, Box::pin(slot.authenticated().fuse()));
+    body::wrap(request, move |request, context| {
+        if read_bytes > STRANGER_BODY_BYTES && !authenticated.is_terminated() {
+            ready!(authenticated.as_mut().poll(context));
+        }
+        body::poll(request, context).map_ok(|frame| {
+            read_bytes += frame.data_ref().map_or(0, Bytes::len);
+            frame
+        })
+    })
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tower_service::Service;
 
-use crate::transport::BoxError;
 use crate::transport::slots::ConnectionSlots;
 use crate::transport::socket::accept_with_retry;
+use crate::transport::{BoxError, tcp_liveness};
 
 /// The largest request line and headers. Monitoring systems send a few hundred bytes.
 const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -57,11 +57,13 @@ where
     B::Data: Send,
     B::Error: Into<BoxError>,
 {
-    let slots = ConnectionSlots::new(settings.connections_max, "operations.connections_max");
+    let slots = ConnectionSlots::new(settings.connections_max);
     let mut connections = JoinSet::new();
     loop {
         let (tcp, address) = accept_with_retry(|| listener.accept()).await;
         let Some(slot) = slots.acquire(Some(address)).await else { continue };
+        // Fails only if the peer has already disconnected, which the first read reports.
+        _ = tcp_liveness::configure(&tcp);
         while connections.try_join_next().is_some() {}
         let (service, settings) = (service.clone(), settings.clone());
         connections.spawn(async move {

@@ -26,6 +26,7 @@
 //! | [`peer`] | the caller's address and certificate |
 //! | [`origin`] | the original caller behind a proxy or another node |
 //! | `slots` | connection limits and eviction |
+//! | `strangers` | limits on connections that have not authenticated |
 //! | [`observer`] | connection and stream counts, for metrics |
 
 pub mod browsers;
@@ -46,14 +47,35 @@ pub mod peer;
 pub mod quic;
 mod slots;
 pub mod socket;
+mod strangers;
 mod tcp_liveness;
 pub mod tls;
+
+use std::sync::Arc;
 
 pub use drain::Drain;
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
-pub use slots::ConnectionSlot;
+pub use slots::{ConnectionSlot, WatchGuard};
 pub use socket::{BindError, BoundPair, bind_pair};
+
+pub use crate::limits::WindowPool;
 
 /// The error type of tower services.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// What the gRPC listeners of a server share. Clones share all of it.
+#[derive(Clone)]
+pub struct ListenerEnv {
+    pub drain: Drain,
+    pub observer: Arc<dyn TransportObserver>,
+    pub windows: WindowPool,
+}
+
+impl ListenerEnv {
+    /// An environment whose windows grow without a shared limit.
+    #[must_use]
+    pub fn new(drain: Drain, observer: Arc<dyn TransportObserver>) -> Self {
+        Self { drain, observer, windows: WindowPool::default() }
+    }
+}

@@ -17,6 +17,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::limits::{WindowBounds, WindowPool};
 use crate::transport::h3::Liveness;
 use crate::transport::icmp::IcmpSocket;
 use crate::transport::socket::{BindError, bind_udp};
@@ -25,6 +26,15 @@ use crate::transport::tls::ServerIdentity;
 /// The maximum number of unidirectional streams that a peer may open: the control stream, two QPACK streams,
 /// and some spare ones (RFC 9114 §6.2).
 const UNI_STREAMS_MAX: u32 = 8;
+
+/// The receive window of a stranger's connection, in bytes. In fragments of one byte with gaps between them,
+/// quinn needs about 30 times as much.
+const STRANGER_WINDOW: u32 = 8 << 10;
+/// The number of concurrent calls of a stranger. A client's further calls wait for MAX_STREAMS.
+pub(super) const STRANGER_STREAMS: u32 = 8;
+
+/// The bytes that quinn keeps for each connection attempt that has not been accepted, beyond its first packet.
+const INCOMING_BUFFER_BYTES: u64 = 4 << 10;
 
 const CONNECTION_ID_BYTES: usize = 8;
 /// The minimum time between two stateless resets. After a restart all clients need one at once, and quinn's
@@ -49,11 +59,10 @@ pub struct QuicSettings {
     /// The receive window of a stream. Each stream may use this much memory.
     #[serde(skip)]
     pub stream_window_bytes: u32,
-    /// The receive window of a connection. Each connection may use this much memory.
+    /// The size up to which traffic grows the receive window of a connection.
     #[serde(skip)]
     pub connection_window_bytes: u32,
-    /// The maximum number of unacknowledged bytes per connection. Each connection may use this much memory.
-    /// Raising it helps only on paths with a large bandwidth-delay product.
+    /// The size up to which traffic grows the send window, which holds a connection's unacknowledged bytes.
     #[serde(skip)]
     pub send_window_bytes: u32,
     /// How many concurrent calls a connection can always make. The actual limit is up to a seventh higher.
@@ -64,6 +73,9 @@ pub struct QuicSettings {
     /// grant less (`net.core.rmem_max`, `net.core.wmem_max`).
     #[serde(skip)]
     pub socket_buffer_bytes: u32,
+    /// How many connection attempts may wait to be accepted. Further ones are ignored, and retransmitted.
+    #[serde(skip)]
+    pub backlog: usize,
 }
 
 impl Default for QuicSettings {
@@ -77,36 +89,35 @@ impl Default for QuicSettings {
             send_window_bytes: 16 << 20,
             streams_max: 1024,
             socket_buffer_bytes: 4 << 20,
+            backlog: 4096,
         }
     }
 }
 
 impl QuicSettings {
-    /// Lowers the windows to fit `budget`.
+    /// Lowers the limits on memory to fit `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        cap(&mut self.connection_window_bytes, budget.connections() / 4);
-        cap(&mut self.send_window_bytes, budget.connections() / 4);
-        cap(&mut self.stream_window_bytes, u64::from(self.connection_window_bytes) / 8);
+        cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
+        cap(&mut self.socket_buffer_bytes, budget.connections() / 24);
+        cap(&mut self.backlog, budget.connections() / (64 << 10));
     }
 
-    /// The stream limit given to quinn: `streams_max` plus headroom.
-    ///
-    /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the
-    /// headroom, a client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would
-    /// then block forever.
-    fn quinn_stream_limit(&self) -> u32 {
-        self.streams_max.saturating_add(self.streams_max / 7)
+    /// The bounds of an authenticated connection's window that grows up to `max`.
+    pub(super) fn window_bounds(&self, max: u32) -> WindowBounds {
+        let base = (self.stream_window_bytes / 4).clamp(2 * STRANGER_WINDOW, 64 << 10);
+        WindowBounds { base: base.into(), max: max.into() }
     }
 
+    /// The parameters that a connection starts with, as a stranger.
     fn transport_config(&self) -> TransportConfig {
         let mut transport = TransportConfig::default();
         // QUIC interprets zero as no timeout.
         let idle_timeout_ms = VarInt::from_u64(self.idle_timeout_ms.max(1)).unwrap_or(VarInt::MAX);
         transport
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
-            .receive_window(VarInt::from_u32(self.connection_window_bytes))
-            .send_window(u64::from(self.send_window_bytes))
-            .max_concurrent_bidi_streams(VarInt::from_u32(self.quinn_stream_limit()))
+            .receive_window(VarInt::from_u32(STRANGER_WINDOW))
+            .send_window(self.window_bounds(self.send_window_bytes).base)
+            .max_concurrent_bidi_streams(quinn_stream_limit(self.streams_max.min(STRANGER_STREAMS)))
             .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
             .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))
@@ -117,6 +128,14 @@ impl QuicSettings {
             .send_fairness(true);
         transport
     }
+}
+
+/// The stream limit to give to quinn for `calls` concurrent calls.
+///
+/// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without headroom, a
+/// client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would then block forever.
+pub(super) fn quinn_stream_limit(calls: u32) -> VarInt {
+    VarInt::from_u32(calls.saturating_add(calls / 7))
 }
 
 /// The secret from which the tokens of stateless resets are derived (RFC 9000 §10.3). An endpoint can reset
@@ -142,6 +161,7 @@ impl ResetKey {
 #[derive(Debug)]
 pub struct Endpoint {
     pub(super) quinn: quinn::Endpoint,
+    pub(super) settings: QuicSettings,
     pub(super) liveness: Arc<Liveness>,
     pub(super) liveness_task: AbortOnDropHandle<()>,
 }
@@ -184,6 +204,7 @@ pub fn endpoint(
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     config.transport_config(Arc::new(settings.transport_config()));
     config.migration(true);
+    config.max_incoming(settings.backlog).incoming_buffer_size(INCOMING_BUFFER_BYTES);
     let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
     udp::set_buffer_sizes(&socket, buffer_bytes);
     let socket = Arc::new(IcmpSocket::new(socket).map_err(bind_error)?);
@@ -193,5 +214,5 @@ pub fn endpoint(
         [settings.keep_alive_ms, settings.probe_interval_ms].map(Duration::from_millis);
     let liveness = Arc::new(Liveness::new(socket, keep_alive, probe_interval));
     let liveness_task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&liveness).run()));
-    Ok(Endpoint { quinn, liveness, liveness_task })
+    Ok(Endpoint { quinn, settings: settings.clone(), liveness, liveness_task })
 }

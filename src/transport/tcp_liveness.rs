@@ -1,8 +1,7 @@
-//! Records how a TCP connection ends, before hyper drops its calls.
+//! Records how a TCP connection ends, before its calls are dropped.
 //!
-//! hyper reports an error only after the calls have been cancelled, and not at all while a write is stalled.
-//! So the cause is taken from what hyper itself learns it from: the socket ([`WatchedSocket`]) and the timer
-//! of its pings ([`PingTimer`]).
+//! h2 and hyper report an error only after the calls have been cancelled, and not at all while a write is
+//! stalled. So the cause is taken from the socket ([`WatchedSocket`]) and from pings that time out.
 //!
 //! Invariant: a ping does not time out while the connection makes [`Progress`]. On a slow link, the ping and
 //! its reply wait behind the data.
@@ -10,15 +9,14 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use hyper::rt::{Sleep, Timer};
-use hyper_util::rt::TokioTimer;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
 
 use super::peer::PeerInfo;
 use crate::disconnect::Disconnect;
@@ -27,9 +25,6 @@ use crate::disconnect::Disconnect;
 /// ping and small response waits behind them.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// How often a ping's timer looks for progress.
-const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Sets the options that keep small frames from waiting: no Nagle delay, and a short send queue.
 pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
     // Only some sandboxes lack the option, and it matters only on slow links.
@@ -37,17 +32,30 @@ pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)
 }
 
-/// Whether the peer has sent bytes, or has made room for more of ours. Clones share the flag.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Progress(Arc<AtomicBool>);
+/// When the peer last sent bytes, or made room for more of ours. Clones share the time.
+#[derive(Clone, Debug)]
+pub(super) struct Progress {
+    opened_at: Instant,
+    after_ms: Arc<AtomicU64>,
+}
 
 impl Progress {
-    fn record(&self) {
-        self.0.store(true, Ordering::Relaxed);
+    fn new() -> Self {
+        Self { opened_at: Instant::now(), after_ms: Arc::default() }
     }
 
-    fn take(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
+    fn record(&self) {
+        let after_ms = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.after_ms.store(after_ms, Ordering::Relaxed);
+    }
+
+    /// Resolves when there has been no progress for `time`, counted from now at the earliest.
+    pub(super) async fn absent_for(&self, time: Duration) {
+        let mut deadline = Instant::now() + time;
+        while Instant::now() < deadline {
+            sleep_until(deadline).await;
+            deadline = self.opened_at + Duration::from_millis(self.after_ms.load(Ordering::Relaxed)) + time;
+        }
     }
 }
 
@@ -62,7 +70,7 @@ pub(super) struct WatchedSocket<IO> {
 
 impl<IO> WatchedSocket<IO> {
     pub(super) fn new(io: IO, peer: PeerInfo) -> Self {
-        Self { io, peer, progress: Progress::default(), was_blocked: false }
+        Self { io, peer, progress: Progress::new(), was_blocked: false }
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -136,64 +144,6 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<IO> {
     }
 }
 
-/// hyper's timer for an HTTP/2 connection. Records [`Disconnect::Silent`] when a ping times out.
-///
-/// hyper uses one timer both between pings and for the reply. To tell the two apart, give it
-/// [`Self::TIMEOUT_MARKER`] as its keep-alive timeout; this timer substitutes the real one.
-pub(super) struct PingTimer {
-    /// How long the connection may make no progress while a ping is unanswered.
-    pub(super) timeout: Duration,
-    pub(super) peer: PeerInfo,
-    pub(super) progress: Progress,
-}
-
-impl PingTimer {
-    /// Far longer than any permitted `keep_alive_ms`.
-    pub(super) const TIMEOUT_MARKER: Duration = Duration::from_secs(365 * 24 * 3600);
-}
-
-impl Timer for PingTimer {
-    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        self.sleep_until(self.now() + duration)
-    }
-
-    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        if deadline.saturating_duration_since(self.now()) < Self::TIMEOUT_MARKER / 2 {
-            return TokioTimer::new().sleep_until(deadline);
-        }
-        self.progress.take();
-        let (timeout, peer, progress) = (self.timeout, self.peer.clone(), self.progress.clone());
-        Box::pin(PingTimeout(Box::pin(async move {
-            let mut gives_up_at = tokio::time::Instant::now() + timeout;
-            while tokio::time::Instant::now() < gives_up_at {
-                let next_check = tokio::time::Instant::now() + PROGRESS_CHECK_INTERVAL;
-                tokio::time::sleep_until(gives_up_at.min(next_check)).await;
-                if progress.take() {
-                    gives_up_at = tokio::time::Instant::now() + timeout;
-                }
-            }
-            peer.record_disconnect(Disconnect::Silent);
-        })))
-    }
-
-    fn now(&self) -> Instant {
-        TokioTimer::new().now()
-    }
-}
-
-/// The wait for a ping's reply. hyper stops polling it when the reply arrives.
-struct PingTimeout(Pin<Box<dyn Future<Output = ()> + Send + Sync>>);
-
-impl Future for PingTimeout {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.as_mut().poll(cx)
-    }
-}
-
-impl Sleep for PingTimeout {}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -205,10 +155,9 @@ mod tests {
     async fn a_ping_times_out_only_after_the_peer_has_stopped_reading_and_writing() {
         let (timeout, step) = (Duration::from_secs(7), Duration::from_secs(5));
         let (near, mut far) = tokio::io::duplex(1);
-        let peer = PeerInfo::new(None, Transport::H2);
-        let mut socket = WatchedSocket::new(near, peer.clone());
-        let timer = PingTimer { timeout, peer: peer.clone(), progress: socket.progress() };
-        let started_at = tokio::time::Instant::now();
+        let mut socket = WatchedSocket::new(near, PeerInfo::new(None, Transport::H2));
+        let progress = socket.progress();
+        let started_at = Instant::now();
         let server = async {
             socket.read_exact(&mut [0; 3]).await.unwrap();
             socket.write_all(&[0; 100]).await.unwrap();
@@ -221,12 +170,10 @@ mod tests {
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = timer.sleep(PingTimer::TIMEOUT_MARKER) => {}
+            () = progress.absent_for(timeout) => {}
             _ = async { tokio::join!(server, client) } => {}
         }
-        let earliest = 6 * step + timeout;
-        assert!((earliest..=earliest + PROGRESS_CHECK_INTERVAL).contains(&started_at.elapsed()));
-        assert_eq!(peer.disconnect.get(), Disconnect::Silent);
+        assert_eq!(started_at.elapsed(), 6 * step + timeout);
     }
 
     #[test]

@@ -33,6 +33,11 @@ const UNARY_CONTENT_TYPE: &str = "application/json";
 const STREAM_CONTENT_TYPE: &str = "application/connect+json";
 const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 
+/// The package of the services that need a token.
+const API_PACKAGE: &str = "bbq.v1";
+/// The maximum size of the JSON for any other service, such as a health check.
+const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
+
 /// The state shared by all translated calls.
 pub(super) struct Translator {
     pub(super) schema: Schema,
@@ -67,7 +72,9 @@ impl Translator {
             return unsupported_media_type(expected_type);
         }
         let error_slot = ErrorSlot::default();
-        let reply = match to_grpc_request(request, (framing, &method), self.request_bytes, &error_slot) {
+        let is_public = method.parent_service().package_name() != API_PACKAGE;
+        let limit = if is_public { PUBLIC_REQUEST_BYTES } else { self.request_bytes };
+        let reply = match to_grpc_request(request, (framing, &method), limit, &error_slot) {
             Ok(request) => {
                 let response = grpc_service.oneshot(request).await.unwrap_or_else(|never| match never {});
                 // Prefer the local conversion error. If the call was forwarded, the leader only reports that

@@ -74,7 +74,7 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
     cluster.until_logged(1, "node 3 sent a Raft message from or to another node").await;
 
     let link = send(&attacker, &follower, &[RAFT_HELLO]).await;
-    let calls = attacker.connect_grpc(target(&leader)).await.unwrap();
+    let calls = attacker.connect_grpc(target(&leader), 1 << 20).await.unwrap();
     let mut download = send(&attacker, &leader, &SNAPSHOT_REQUEST).await;
     within("a member gets a snapshot", download.next()).await.unwrap().unwrap();
     cluster.remove(2).await;
@@ -86,7 +86,7 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
     for member in [&leader, &follower] {
         let refusal = attacker.connect_framed(target(member)).await.map(drop).unwrap_err();
         assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
-        let refusal = attacker.connect_grpc(target(member)).await.map(drop).unwrap_err();
+        let refusal = attacker.connect_grpc(target(member), 1 << 20).await.map(drop).unwrap_err();
         assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
     }
     cluster.until_logged(0, "refused a node: its key is not that of a member").await;

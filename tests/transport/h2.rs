@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bbq::disconnect::Disconnect;
 use bbq::transport::h2::{self, H2Settings, PlainListener};
-use bbq::transport::{BindError, Drain};
+use bbq::transport::{BindError, Drain, ListenerEnv};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
@@ -364,7 +364,12 @@ struct Plain {
 fn serve_plain(listener: PlainListener) -> (Plain, crate::support::Events) {
     let (probe, events) = Probe::new();
     let (drain, counts) = (Drain::new(), Arc::new(Counts::default()));
-    let serving = h2::serve_plain(listener, probe, H2Settings::default(), drain.clone(), counts.clone());
+    let serving = h2::serve_plain(
+        listener,
+        probe,
+        H2Settings::default(),
+        ListenerEnv::new(drain.clone(), counts.clone()),
+    );
     (Plain { drain, counts, served: tokio::spawn(serving) }, events)
 }
 

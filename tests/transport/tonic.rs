@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bbq::transport::h2::{self, H2Settings, PlainListener};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::{Drain, NoopObserver};
+use bbq::transport::{Drain, ListenerEnv, NoopObserver};
 use tonic::service::Routes;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
@@ -43,8 +43,7 @@ async fn tonic_is_served_over_http_3() {
         server.identity.clone(),
         routes,
         H3Settings::default(),
-        drain.clone(),
-        Arc::new(NoopObserver),
+        ListenerEnv::new(drain.clone(), Arc::new(NoopObserver)),
     );
     let served = tokio::spawn(serving);
 
@@ -68,8 +67,12 @@ async fn tonic_is_served_over_http_2() {
     let address = listener.address().unwrap();
     let (routes, reporter) = health();
     let drain = Drain::new();
-    let serving =
-        h2::serve_plain(listener, routes, H2Settings::default(), drain.clone(), Arc::new(NoopObserver));
+    let serving = h2::serve_plain(
+        listener,
+        routes,
+        H2Settings::default(),
+        ListenerEnv::new(drain.clone(), Arc::new(NoopObserver)),
+    );
     let served = tokio::spawn(serving);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = HealthClient::new(within("a connection", endpoint.connect()).await.unwrap());

@@ -26,6 +26,8 @@ const LEASE: Duration = Duration::from_secs(600);
 const HANDSHAKES: usize = 32;
 /// The descriptors that the benchmark and the server need besides the workers' sockets.
 const OTHER_DESCRIPTORS: u64 = 256;
+/// The server's `memory` is this, plus 1 MiB for each worker, which makes its connection limit high enough.
+const MEMORY_BASE_MIB: u32 = 256;
 /// How long to wait for a delivery before the message counts as lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -45,9 +47,8 @@ impl Idle {
     pub(super) async fn run(&self, global: &GlobalArgs, output: &mut Output) -> Result<()> {
         self.raise_descriptor_limit()?;
         let target_args = TargetArgs { spawn: true, durability: BenchDurability::Synced };
-        let settings =
-            ["http3", "http2"].map(|it| format!("{it}.connections_max={}", 2 * self.workers + 100));
-        let target = BenchServer::open_with(&target_args, global, settings.into()).await?;
+        let memory = format!("memory={}MiB", MEMORY_BASE_MIB + self.workers);
+        let target = BenchServer::open_with(&target_args, global, vec![memory]).await?;
         let admin = target.connect().await?;
         target.create_queue(&admin, QUEUE).await?;
 

@@ -26,7 +26,7 @@ use super::identity::Identity;
 use super::rejection::{Rejection, SharedLimit};
 use crate::limits::FairSemaphore;
 
-/// The maximum number of cached JWTs, excluding those that calls in flight use (`limits.calls` bounds them).
+/// The maximum number of cached JWTs, excluding those that calls in flight use (those are bounded too).
 const CACHE_MAX: usize = 10_000;
 /// The maximum number of calls that may wait for verification. Each client address gets a fair share.
 const WAITING_MAX: usize = 512;

@@ -1,28 +1,26 @@
-//! One HTTP/2 connection and its calls, served by hyper.
+//! One HTTP/2 connection: spawns a task per call, pings the peer, and shuts down gracefully.
+//!
+//! It uses h2 directly, because hyper cannot resize a connection's window.
 //!
 //! Invariants:
-//! - When [`ListenerContext::run`] returns, every call task of the connection has ended or been cancelled.
-//! - An incomplete request body fails with ABORTED, whatever code the client reset it with.
-//! - A panic before the response becomes an INTERNAL status.
-//! - A call counts as open until its response body is dropped.
+//! - When [`ListenerContext::run`] returns, every call task of the connection has ended.
+//! - A stranger has at most [`STRANGER_CALLS_MAX`] calls. Further ones wait for it to authenticate.
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::panic::AssertUnwindSafe;
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbq_http3::gather::gather_writes;
+use bytes::Bytes;
 use futures_util::FutureExt as _;
-use http::{HeaderName, HeaderValue, Request, Response};
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use hyper::rt::Executor;
-use hyper::server::conn::http2;
-use hyper_util::rt::TokioIo;
+use futures_util::task::AtomicWaker;
+use h2::{Ping, PingPong, Reason};
+use http::{HeaderValue, Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -31,22 +29,33 @@ use tower::service_fn;
 use tower_service::Service;
 
 use super::H2Settings;
+use super::call::{self, CallContext};
 use crate::disconnect::Disconnect;
-use crate::transport::drain::Drain;
+use crate::limits::{ReceiveWindow, WindowBounds};
 use crate::transport::early_cancels::EarlyCancelLimiter;
-use crate::transport::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
+use crate::transport::observer::OpenConnectionGuard;
 use crate::transport::peer::PeerInfo;
 use crate::transport::slots::ConnectionSlot;
-use crate::transport::tcp_liveness::{PingTimer, WatchedSocket};
-use crate::transport::{BoxError, grpc};
+use crate::transport::strangers::{ReadGate, StrangerSocket};
+use crate::transport::tcp_liveness::{Progress, WatchedSocket};
+use crate::transport::{BoxError, ListenerEnv};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;
 
+/// The receive window that every connection starts with (RFC 9113 §6.9.2).
+const BASE_WINDOW: u64 = 65_535;
+
+/// What h2 charges at most for a small DATA frame that has not been read yet, in bytes.
+const DATA_FRAME_COST: usize = 256;
+
+/// The number of concurrent calls of a stranger.
+const STRANGER_CALLS_MAX: usize = 32;
+/// How long a further call waits before it is refused. The first calls may be waiting for a JWT's key.
+const STRANGER_CALL_WAIT: Duration = Duration::from_secs(3);
+
 /// The stream limit for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
-/// The connection's receive window, in bytes, for a connection from another node.
-const NODE_WINDOW: u32 = 64 << 20;
 
 /// How long to wait for call tasks to end after their connection has closed.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,8 +66,7 @@ pub(super) struct ListenerContext<S> {
     pub(super) service: S,
     pub(super) settings: Arc<H2Settings>,
     pub(super) alt_svc: Option<HeaderValue>,
-    pub(super) drain: Drain,
-    pub(super) observer: Arc<dyn TransportObserver>,
+    pub(super) env: ListenerEnv,
 }
 
 impl<S> ListenerContext<S> {
@@ -72,7 +80,6 @@ impl<S> ListenerContext<S> {
             streams_max: NODE_STREAMS_MAX,
             early_cancels_burst: u32::MAX,
             early_cancels_per_second: u32::MAX,
-            connection_window_bytes: NODE_WINDOW,
             ..(*self.settings).clone()
         };
         Self { settings: Arc::new(settings), alt_svc: None, ..self }
@@ -92,8 +99,7 @@ impl<S> ListenerContext<S> {
                 Status::failed_precondition("this port requires TLS; use a URL that begins with https://");
             Ok(status.into_http())
         });
-        let Self { settings, drain, observer, .. } = self;
-        ListenerContext { service, settings, alt_svc: None, drain, observer }
+        ListenerContext { service, settings: self.settings, alt_svc: None, env: self.env }
     }
 }
 
@@ -103,219 +109,224 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Serves a connection until it closes, is evicted, or has drained at shutdown or at its maximum age.
+    /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
+    /// maximum age, and at the deadline for strangers.
     pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { service, settings, alt_svc, drain, observer } = self;
-        let _connection_guard = OpenConnectionGuard::open(&observer, peer.transport);
-        let (executor, expires_at) = (CallExecutor::default(), peer.expires_at);
-        let cancel_limiter = CancelLimiter::new(&settings);
-        let slot = Arc::new(slot);
-        let call_service = CallService::new(
-            service,
-            peer.clone(),
-            Arc::clone(&slot),
+        let Self { service, settings, alt_svc, env } = self;
+        let _connection_guard = OpenConnectionGuard::open(&env.observer, peer.transport);
+        let (gate, pending_window) = (ReadGate::default(), Arc::<PendingWindow>::default());
+        let io = WatchedSocket::new(io, peer.clone());
+        let progress = io.progress();
+        let handshake = Box::pin(timeout(
+            Duration::from_millis(settings.handshake_timeout_ms),
+            builder(&settings).handshake(StrangerSocket::new(io, slot.owner(), gate.clone())),
+        ));
+        let Some(Ok(Ok(mut h2))) = slot.eviction_token().run_until_cancelled_owned(handshake).await else {
+            return tracing::debug!("HTTP/2 handshake failed");
+        };
+        let Some(ping_pong) = h2.ping_pong() else { return };
+        let context = Arc::new(CallContext {
+            window: pending_window.attach(&slot, &settings, &env),
+            peer,
+            slot: Arc::new(slot),
+            send_buffer_bytes: settings.send_buffer_bytes,
             alt_svc,
-            observer,
-            Arc::clone(&cancel_limiter),
-        );
-        {
-            let io = WatchedSocket::new(io, peer.clone());
-            let ping_timer = PingTimer {
-                timeout: Duration::from_millis(settings.keep_alive_timeout_ms),
-                peer: peer.clone(),
-                progress: io.progress(),
-            };
-            let builder = connection_builder(&settings, executor.clone(), ping_timer);
-            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
-            // `None` if the server ends the connection.
-            let result = tokio::select! {
-                biased;
-                () = drain.begun_or(expires_at) => {
-                    // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
-                    connection.as_mut().graceful_shutdown();
-                    timeout(Duration::from_millis(settings.drain_ms), &mut connection).await.ok()
-                }
-                () = cancel_limiter.exceeded() => None,
-                () = slot.evicted() => None,
-                result = gather_writes(&mut connection) => Some(result),
-            };
-            match result {
-                None => peer.record_disconnect(Disconnect::Server),
-                Some(Err(error)) => tracing::debug!(%error, "HTTP/2 connection failed"),
-                Some(Ok(())) => {}
+            observer: Arc::clone(&env.observer),
+            early_cancels: EarlyCancelLimiter::new(
+                settings.early_cancels_burst,
+                settings.early_cancels_per_second,
+                Instant::now(),
+            ),
+            cancel_rate_exceeded: CancellationToken::new(),
+        });
+        let calls = TaskTracker::new();
+        let mut connection = Box::new(ServerConnection {
+            h2,
+            service,
+            context: Arc::clone(&context),
+            calls: calls.clone(),
+            gate,
+            pending_window,
+            stranger_calls: Arc::new(Semaphore::new(STRANGER_CALLS_MAX)),
+            is_refusing: false,
+        });
+        let CallContext { peer, slot, cancel_rate_exceeded, .. } = &*context;
+        let result = tokio::select! {
+            biased;
+            () = cancel_rate_exceeded.cancelled() => {
+                tracing::debug!("closing an HTTP/2 connection: calls are cancelled too fast");
+                Err(Disconnect::Server)
             }
+            () = slot.evicted() => {
+                peer.record_disconnect(Disconnect::Server);
+                connection.dismiss_stranger();
+                Ok(())
+            }
+            result = connection.serve(&settings, &env) => result,
+            () = until_silent(ping_pong, progress, &settings) => Err(Disconnect::Silent),
+        };
+        if let Err(disconnect) = result {
+            peer.record_disconnect(disconnect);
         }
-        executor.shutdown().await;
-    }
-}
-
-/// Configures hyper's HTTP/2 server from `settings`.
-///
-/// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
-/// for the headers of a request that is not yet authenticated.
-fn connection_builder(
-    settings: &H2Settings,
-    executor: CallExecutor,
-    ping_timer: PingTimer,
-) -> http2::Builder<CallExecutor> {
-    let mut builder = http2::Builder::new(executor);
-    builder
-        .timer(ping_timer)
-        .keep_alive_interval(Duration::from_millis(settings.keep_alive_ms.max(1)))
-        .keep_alive_timeout(PingTimer::TIMEOUT_MARKER)
-        .initial_stream_window_size(settings.stream_window_bytes)
-        .initial_connection_window_size(settings.connection_window_bytes)
-        .max_concurrent_streams(settings.streams_max)
-        // A client may cancel all its calls at once, and a busy server may then read each call's HEADERS and
-        // RST_STREAM together. h2 must not mistake that for an attack.
-        .max_pending_accept_reset_streams(usize::try_from(settings.streams_max).unwrap_or(usize::MAX))
-        .max_send_buf_size(settings.send_buffer_bytes)
-        .max_header_list_size(HEADER_LIST_MAX);
-    builder
-}
-
-/// Spawns hyper's per-call tasks so that they can be cancelled and awaited.
-#[derive(Clone, Default)]
-struct CallExecutor {
-    tasks: TaskTracker,
-    cancel: CancellationToken,
-}
-
-impl<F> Executor<F> for CallExecutor
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
-    fn execute(&self, call: F) {
-        let cancel = self.cancel.clone();
-        self.tasks.spawn(async move { cancel.run_until_cancelled_owned(call).await });
-    }
-}
-
-impl CallExecutor {
-    /// Cancels the remaining calls and waits for their tasks.
-    async fn shutdown(self) {
-        self.cancel.cancel();
-        self.tasks.close();
-        if timeout(TASK_EXIT_TIMEOUT, self.tasks.wait()).await.is_err() {
+        // This resets every stream, which ends the calls.
+        drop(connection);
+        calls.close();
+        if timeout(TASK_EXIT_TIMEOUT, calls.wait()).await.is_err() {
             tracing::warn!(
-                calls = self.tasks.len(),
+                calls = calls.len(),
                 "calls are still running after their connection closed; a handler is blocking"
             );
         }
     }
 }
 
-const ALT_SVC: HeaderName = http::header::ALT_SVC;
-
-/// Adapts the tower service to hyper for one connection.
+/// Configures h2 from `settings`.
 ///
-/// hyper drops the service future and the response body when the client resets the stream. Nothing here
-/// spawns a task in between, so the handler is cancelled immediately.
-pub(super) struct CallService<S> {
-    service: S,
-    peer: PeerInfo,
-    slot: Arc<ConnectionSlot>,
-    alt_svc: Option<HeaderValue>,
-    observer: Arc<dyn TransportObserver>,
-    cancel_limiter: Arc<CancelLimiter>,
+/// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
+/// for the headers of a request that is not yet authenticated.
+fn builder(settings: &H2Settings) -> h2::server::Builder {
+    let streams_max = usize::try_from(settings.streams_max).unwrap_or(usize::MAX);
+    let mut builder = h2::server::Builder::new();
+    builder
+        .initial_window_size(settings.stream_window_bytes)
+        .max_concurrent_streams(settings.streams_max)
+        // A busy server may read a small frame or two for each stream before any call runs, or each call's
+        // HEADERS and RST_STREAM together. h2 must not mistake either for an attack.
+        .data_frame_budget(streams_max.saturating_mul(4 * DATA_FRAME_COST))
+        .max_pending_accept_reset_streams(streams_max)
+        .max_send_buffer_size(settings.send_buffer_bytes)
+        .max_header_list_size(HEADER_LIST_MAX);
+    builder
 }
 
-/// Tracks the early cancels of one connection.
-pub(super) struct CancelLimiter {
-    bucket: EarlyCancelLimiter,
-    exceeded: CancellationToken,
-}
-
-/// Counts an early cancel if the call is dropped before its response begins.
-struct PendingResponse {
-    opened_at: Instant,
-    /// `None` once the response has begun.
-    cancel_limiter: Option<Arc<CancelLimiter>>,
-}
-
-impl CancelLimiter {
-    pub(super) fn new(settings: &H2Settings) -> Arc<Self> {
-        let (burst, per_second) = (settings.early_cancels_burst, settings.early_cancels_per_second);
-        let bucket = EarlyCancelLimiter::new(burst, per_second, Instant::now());
-        Arc::new(Self { bucket, exceeded: CancellationToken::new() })
-    }
-
-    /// Resolves when the client exceeds its cancel rate. Cancel safe.
-    pub(super) async fn exceeded(&self) {
-        self.exceeded.cancelled().await;
-        tracing::debug!("closing an HTTP/2 connection: calls are cancelled too fast");
-    }
-}
-
-impl PendingResponse {
-    fn disarm(mut self) {
-        self.cancel_limiter = None;
-    }
-}
-
-impl Drop for PendingResponse {
-    fn drop(&mut self) {
-        if let Some(cancel_limiter) = &self.cancel_limiter
-            && cancel_limiter.bucket.record(self.opened_at, Instant::now()).is_err()
-        {
-            cancel_limiter.exceeded.cancel();
+/// Pings the connection whenever it is idle, and resolves when the peer is silent.
+async fn until_silent(mut ping_pong: PingPong, progress: Progress, settings: &H2Settings) {
+    loop {
+        progress.absent_for(Duration::from_millis(settings.keep_alive_ms.max(1))).await;
+        tokio::select! {
+            biased;
+            // A ping fails only when the connection ends, which is reported elsewhere.
+            _ = ping_pong.ping(Ping::opaque()) => {}
+            () = progress.absent_for(Duration::from_millis(settings.keep_alive_timeout_ms)) => return,
         }
     }
 }
 
-impl<S> CallService<S> {
-    pub(super) fn new(
-        service: S,
-        peer: PeerInfo,
-        slot: Arc<ConnectionSlot>,
-        alt_svc: Option<HeaderValue>,
-        observer: Arc<dyn TransportObserver>,
-        cancel_limiter: Arc<CancelLimiter>,
-    ) -> Self {
-        Self { service, peer, slot, alt_svc, observer, cancel_limiter }
+/// Carries a new size of the receive window from a call to the task that owns the connection.
+#[derive(Default)]
+struct PendingWindow {
+    /// 0 if there is no new size.
+    bytes: AtomicU32,
+    connection_task: AtomicWaker,
+}
+
+impl PendingWindow {
+    /// Creates the window whose sizes arrive here.
+    fn attach(
+        self: &Arc<Self>,
+        slot: &ConnectionSlot,
+        settings: &H2Settings,
+        env: &ListenerEnv,
+    ) -> Arc<ReceiveWindow> {
+        let pending = Arc::clone(self);
+        let resize = Box::new(move |bytes: u64| {
+            let bytes = i32::try_from(bytes).unwrap_or(i32::MAX).unsigned_abs();
+            pending.bytes.store(bytes, Ordering::Release);
+            pending.connection_task.wake();
+        });
+        let bounds = WindowBounds { base: BASE_WINDOW, max: settings.connection_window_bytes.into() };
+        ReceiveWindow::new(&env.windows, slot.owner(), bounds, settings.stream_window_bytes.into(), resize)
     }
 }
 
-impl<S> hyper::service::Service<Request<Incoming>> for CallService<S>
+struct ServerConnection<IO, S> {
+    h2: h2::server::Connection<IO, Bytes>,
+    service: S,
+    context: Arc<CallContext>,
+    calls: TaskTracker,
+    gate: ReadGate,
+    pending_window: Arc<PendingWindow>,
+    stranger_calls: Arc<Semaphore>,
+    /// Whether the last call was refused. If so, the next one does not wait.
+    is_refusing: bool,
+}
+
+/// A stranger has too many calls.
+struct Refused;
+
+impl<IO, S> ServerConnection<IO, S>
 where
+    IO: AsyncRead + AsyncWrite + Unpin,
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let stream_guard = OpenStreamGuard::open(&self.observer, self.peer.transport);
-        let mut request = request.map(|body| Body::new(body.map_err(|error| request_body_error(&error))));
-        self.peer.insert_into(request.extensions_mut());
-        self.slot.insert_into(request.extensions_mut());
-        let service = self.service.clone();
-        let alt_svc = self.alt_svc.clone();
-        let pending = PendingResponse {
-            opened_at: Instant::now(),
-            cancel_limiter: Some(Arc::clone(&self.cancel_limiter)),
-        };
-        Box::pin(async move {
-            let result = AssertUnwindSafe(grpc::call(service, request)).catch_unwind().await;
-            let mut response =
-                result.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http());
-            if let Some(alt_svc) = alt_svc {
-                response.headers_mut().insert(ALT_SVC, alt_svc);
-            }
-            pending.disarm();
-            Ok(response.map(|body| crate::body::guard_until_drop(body, stream_guard)))
-        })
+    /// Serves calls until the connection ends. Fails if a drain times out.
+    async fn serve(&mut self, settings: &H2Settings, env: &ListenerEnv) -> Result<(), Disconnect> {
+        let context = Arc::clone(&self.context);
+        tokio::select! {
+            biased;
+            () = env.drain.begun_or(context.peer.expires_at) => {}
+            () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
+            () = gather_writes(self.accept_all()) => return Ok(()),
+        }
+        // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
+        self.h2.graceful_shutdown();
+        let drained = timeout(Duration::from_millis(settings.drain_ms), self.accept_all()).await;
+        drained.map_err(|_| Disconnect::Server)
     }
-}
 
-/// Converts an error in reading the request body to a status. The code is always ABORTED, because tonic would
-/// treat CANCELLED as a clean end of the request body.
-fn request_body_error(error: &hyper::Error) -> Status {
-    Status::aborted(format!("the request body is incomplete: {error}"))
+    /// Drives the connection and spawns a task for each call, until the connection ends.
+    async fn accept_all(&mut self) {
+        loop {
+            let accepted = poll_fn(|cx| {
+                self.pending_window.connection_task.register(cx.waker());
+                match self.pending_window.bytes.swap(0, Ordering::Acquire) {
+                    0 => {}
+                    bytes => self.h2.set_target_window_size(bytes),
+                }
+                let polled = self.h2.poll_accept(cx);
+                if polled.is_pending() {
+                    self.gate.open();
+                }
+                polled
+            });
+            let (request, mut respond) = match accepted.await {
+                Some(Ok(call)) => call,
+                Some(Err(error)) => return tracing::debug!(%error, "HTTP/2 connection failed"),
+                None => return,
+            };
+            let admission =
+                if self.context.slot.is_authenticated() { Ok(None) } else { Box::pin(self.admit()).await };
+            self.is_refusing = admission.is_err();
+            let Ok(permit) = admission else {
+                respond.send_reset(Reason::REFUSED_STREAM);
+                continue;
+            };
+            let call = call::run(Arc::clone(&self.context), self.service.clone(), request, respond);
+            self.calls.spawn(call.map(move |()| drop(permit)));
+        }
+    }
+
+    /// Waits until a stranger may make another call. Nothing is read from it meanwhile.
+    async fn admit(&mut self) -> Result<Option<OwnedSemaphorePermit>, Refused> {
+        let wait = if self.is_refusing { Duration::ZERO } else { STRANGER_CALL_WAIT };
+        tokio::select! {
+            biased;
+            permit = Arc::clone(&self.stranger_calls).acquire_owned() => Ok(permit.ok()),
+            () = self.context.slot.authenticated() => Ok(None),
+            () = sleep(wait) => Err(Refused),
+        }
+    }
+
+    /// Tells an evicted stranger, if the socket has room, that a call in transit was not processed.
+    fn dismiss_stranger(&mut self) {
+        if !self.context.slot.is_authenticated() {
+            self.h2.abrupt_shutdown(Reason::NO_ERROR);
+            poll_fn(|cx| self.h2.poll_closed(cx)).now_or_never();
+        }
+    }
 }

@@ -3,11 +3,14 @@
 //! Invariants:
 //! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
 //!   evicts an unauthenticated one.
+//! - A new connection holds one of `handshakes_max` slots until its first bytes are complete, and then one of
+//!   `strangers_max` until it authenticates. Silent peers therefore cannot evict a client that has spoken.
 //! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress.
 //! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
 //!   says that TLS is required.
 //! - The serve futures return only after all their connections have ended.
 
+mod call;
 mod connection;
 mod plain;
 mod stream;
@@ -25,23 +28,27 @@ pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use stream::{WithPreface, is_preface_start, read_preface};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::StartHandshake;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::transport::drain::Drain;
+use crate::limits::WindowPool;
 use crate::transport::nodes::{self, Admission, Inbound, NodeHandler};
-use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
-use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
+use crate::transport::slots::{self, ConnectionSlot, ConnectionSlots};
 use crate::transport::socket::accept_with_retry;
+use crate::transport::strangers::{self, StrangerSlots};
 use crate::transport::tls::ServerIdentity;
-use crate::transport::{BoxError, tcp_liveness};
+use crate::transport::{BoxError, ListenerEnv, tcp_liveness};
+
+/// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
+const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
 
 /// Limits and timeouts of HTTP/2 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,11 +59,16 @@ pub struct H2Settings {
     /// server lowers this limit at startup if it has too few descriptors.
     #[serde(skip)]
     pub connections_max: usize,
-    /// The maximum number of concurrent handshakes (TLS and the HTTP/2 preface), capped at half of
-    /// `connections_max`. A new handshake evicts the oldest. Raising it lets a flood use more memory and
-    /// connection slots.
+    /// The maximum number of connections whose ClientHello or plaintext preface has not arrived, capped at
+    /// half of `connections_max`.
     #[serde(skip)]
     pub handshakes_max: usize,
+    /// The maximum number of connections that are past that stage, but have not authenticated.
+    #[serde(skip)]
+    pub strangers_max: usize,
+    /// How long a connection may stay without an authenticated call before it is drained.
+    #[serde(skip)]
+    pub authentication_timeout_ms: u64,
     /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
     /// longer.
     #[serde(skip)]
@@ -69,7 +81,7 @@ pub struct H2Settings {
     /// The receive window of a stream. Each stream may use this much memory.
     #[serde(skip)]
     pub stream_window_bytes: u32,
-    /// The receive window of a connection. Each connection may use this much memory.
+    /// The size up to which traffic grows the receive window of a connection.
     #[serde(skip)]
     pub connection_window_bytes: u32,
     /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
@@ -95,6 +107,8 @@ impl Default for H2Settings {
         Self {
             connections_max: 8192,
             handshakes_max: 2048,
+            strangers_max: 512,
+            authentication_timeout_ms: 20_000,
             handshake_timeout_ms: 10_000,
             keep_alive_ms: 3_000,
             keep_alive_timeout_ms: 7_000,
@@ -110,11 +124,13 @@ impl Default for H2Settings {
 }
 
 impl H2Settings {
-    /// Lowers the limits on memory to fit `budget`.
+    /// Sizes the limits on memory for `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        cap(&mut self.connections_max, budget.connections() / (16 << 10));
-        cap(&mut self.connection_window_bytes, budget.connections() / 4);
-        cap(&mut self.stream_window_bytes, u64::from(self.connection_window_bytes) / 8);
+        self.connections_max = slots::connections_max(budget);
+        cap(&mut self.strangers_max, strangers::strangers_max(budget));
+        cap(&mut self.handshakes_max, 4 * strangers::strangers_max(budget));
+        cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
+        cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
     }
 }
 
@@ -130,8 +146,7 @@ pub fn serve_tls<S>(
     service: S,
     settings: H2Settings,
     alt_svc_port: Option<u16>,
-    drain: Drain,
-    observer: Arc<dyn TransportObserver>,
+    env: ListenerEnv,
 ) -> io::Result<impl Future<Output = ()> + Send + use<S>>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
@@ -144,32 +159,26 @@ where
     let acceptor = Acceptor { clients, identity: identity.clone(), nodes: node_handler };
     let identity = identity.clone();
     let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
-    let mut state = ListenerState::new(service, settings, alt_svc, drain, observer);
+    let mut state = ListenerState::new(service, settings, alt_svc, env);
     Ok(async move {
-        loop {
-            let Some(AcceptedConnection { stream, address, slot, handshake_slot }) =
-                state.accept_next(|| accept(&listener)).await
-            else {
-                break;
-            };
+        while let Some((stream, newcomer)) = state.accept_next(|| accept(&listener)).await {
             let (acceptor, identity) = (acceptor.clone(), identity.clone());
             state.spawn_connection(move |context| async move {
-                let handshake_timeout = context.handshake_timeout();
+                let address = newcomer.address;
+                // Boxed, so that the connection does not keep the memory of its handshake.
+                let negotiation = Box::pin(negotiate(acceptor, stream, &newcomer));
                 let negotiated = tokio::select! {
-                    negotiated = timeout(handshake_timeout, negotiate(acceptor, stream)) => negotiated,
-                    () = handshake_slot.evicted() => {
-                        return tracing::debug!(?address, "evicted: handshake limit");
-                    }
-                    () = slot.evicted() => return tracing::debug!(?address, "evicted: connection limit"),
-                    () = context.drain.begun() => return,
+                    negotiated = timeout(context.handshake_timeout(), negotiation) => negotiated,
+                    () = newcomer.slot.evicted() => return tracing::debug!(?address, "handshake evicted"),
+                    () = context.env.drain.begun() => return,
                 };
-                drop(handshake_slot);
+                let slot = newcomer.slot;
                 match negotiated {
                     Ok(Ok(Negotiated::Tls(tls, chain))) => {
-                        let expires_at = context.drain.connection_expiry();
+                        let expires_at = context.env.drain.connection_expiry();
                         let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
                         let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
-                        context.run(tls, peer, slot).await;
+                        Box::pin(context.run(tls, peer, slot)).await;
                     }
                     Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
                         let (peer, eviction) =
@@ -180,7 +189,7 @@ where
                         }));
                         // The node has proved a member's key, so no other connection may take its slot.
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            context.with_node_limits().run(tls, peer, slot).await;
+                            Box::pin(context.with_node_limits().run(tls, peer, slot)).await;
                         }
                     }
                     Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
@@ -195,9 +204,9 @@ where
                     }
                     Ok(Ok(Negotiated::Finished)) => {}
                     Ok(Ok(Negotiated::Plain(tcp))) => {
-                        let expires_at = context.drain.connection_expiry();
+                        let expires_at = context.env.drain.connection_expiry();
                         let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
-                        context.rejecting_plaintext().run(tcp, peer, slot).await;
+                        Box::pin(context.rejecting_plaintext().run(tcp, peer, slot)).await;
                     }
                     Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
                     Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
@@ -214,30 +223,26 @@ pub fn serve_plain<S>(
     listener: PlainListener,
     service: S,
     settings: H2Settings,
-    drain: Drain,
-    observer: Arc<dyn TransportObserver>,
+    env: ListenerEnv,
 ) -> impl Future<Output = ()> + Send
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let mut state = ListenerState::new(service, settings, None, drain, observer);
+    let mut state = ListenerState::new(service, settings, None, env);
     async move {
-        while let Some(accepted) = state.accept_next(|| listener.accept()).await {
-            let AcceptedConnection { stream, address, slot, handshake_slot } = accepted;
+        while let Some((stream, newcomer)) = state.accept_next(|| listener.accept()).await {
             state.spawn_connection(move |context| async move {
-                let expires_at = context.drain.connection_expiry();
-                let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
+                let expires_at = context.env.drain.connection_expiry();
+                let peer = PeerInfo { expires_at, ..PeerInfo::new(newcomer.address, Transport::H2c) };
                 let preface_result = tokio::select! {
-                    result = timeout(context.handshake_timeout(), read_preface(stream)) => result,
-                    () = handshake_slot.evicted() => return,
-                    () = slot.evicted() => return,
-                    () = context.drain.begun() => return,
+                    result = timeout(context.handshake_timeout(), newcomer.read_preface(stream)) => result,
+                    () = newcomer.slot.evicted() => return,
+                    () = context.env.drain.begun() => return,
                 };
-                drop(handshake_slot);
                 if let Ok(Ok(stream)) = preface_result {
-                    context.run(stream, peer, slot).await;
+                    context.run(stream, peer, newcomer.slot).await;
                 }
             });
         }
@@ -271,13 +276,14 @@ struct Acceptor {
     nodes: Option<Arc<dyn NodeHandler>>,
 }
 
-async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated> {
+async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> io::Result<Negotiated> {
     tcp_liveness::configure(&tcp)?;
     let mut first_byte = [0];
     if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
-        return Ok(Negotiated::Plain(read_preface(tcp).await?));
+        return Ok(Negotiated::Plain(newcomer.read_preface(tcp).await?));
     }
-    let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
+    let hello = read_client_hello(tcp).await?;
+    newcomer.advance().await;
     if let Some((handler, protocol)) = acceptor.nodes.zip(nodes::offered_protocol(&hello)) {
         return Ok(match nodes::accept(handler, hello, protocol).await? {
             Inbound::Calls(tls, admission) => Negotiated::NodeGrpc(read_preface(*tls).await?, admission),
@@ -293,20 +299,61 @@ async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated>
     Ok(Negotiated::Tls(read_preface(tls).await?, chain))
 }
 
+/// Reads a ClientHello of at most [`CLIENT_HELLO_BYTES_MAX`]. rustls alone would buffer four times as much.
+async fn read_client_hello(mut tcp: TcpStream) -> io::Result<StartHandshake<TcpStream>> {
+    let mut acceptor = rustls::server::Acceptor::default();
+    let mut buffer = [0; 1024];
+    let mut total_bytes = 0;
+    while total_bytes < CLIENT_HELLO_BYTES_MAX {
+        let length = tcp.read(&mut buffer).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        total_bytes += length;
+        let mut unread = &buffer[..length];
+        while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
+        match acceptor.accept() {
+            Ok(None) => {}
+            Ok(Some(accepted)) => return Ok(StartHandshake::from_parts(accepted, tcp)),
+            Err((error, mut alert)) => {
+                let mut reply = Vec::new();
+                alert.write_all(&mut reply)?;
+                _ = tcp.try_write(&reply);
+                return Err(io::Error::other(error));
+            }
+        }
+    }
+    Err(io::Error::other(format!("the ClientHello is longer than {CLIENT_HELLO_BYTES_MAX} bytes")))
+}
+
 /// The open connections of a listener, and their limits.
 struct ListenerState<S> {
     context: ListenerContext<S>,
     connections: TaskTracker,
     slots: ConnectionSlots,
-    handshakes: ConnectionSlots,
+    handshakes: StrangerSlots,
+    strangers: Arc<StrangerSlots>,
 }
 
-/// An accepted connection with its slots, before the handshake.
-struct AcceptedConnection<IO> {
-    stream: IO,
+/// An accepted connection, before its handshake.
+struct Newcomer {
     address: Option<SocketAddr>,
     slot: ConnectionSlot,
-    handshake_slot: ConnectionSlot,
+    strangers: Arc<StrangerSlots>,
+}
+
+impl Newcomer {
+    /// Waits for a slot among the strangers, once the connection's first bytes are complete.
+    async fn advance(&self) {
+        self.slot.advance_to(&self.strangers, self.address).await;
+    }
+
+    /// The handshake of a connection without TLS.
+    async fn read_preface<IO: AsyncRead + Unpin>(&self, io: IO) -> io::Result<WithPreface<IO>> {
+        let stream = read_preface(io).await?;
+        self.advance().await;
+        Ok(stream)
+    }
 }
 
 impl<S> ListenerState<S>
@@ -315,39 +362,34 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    fn new(
-        service: S,
-        settings: H2Settings,
-        alt_svc: Option<HeaderValue>,
-        drain: Drain,
-        observer: Arc<dyn TransportObserver>,
-    ) -> Self {
+    fn new(service: S, settings: H2Settings, alt_svc: Option<HeaderValue>, env: ListenerEnv) -> Self {
         // Unfinished handshakes must not crowd out established connections.
-        let handshakes_max = settings.handshakes_max.min(settings.connections_max.div_ceil(2));
-        let handshakes = ConnectionSlots::new(handshakes_max, "http2.handshakes_max");
-        let slots = ConnectionSlots::new(settings.connections_max, "http2.connections_max");
-        let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, drain, observer };
-        Self { context, connections: TaskTracker::new(), slots, handshakes }
+        let handshakes =
+            StrangerSlots::new(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
+        let strangers = Arc::new(StrangerSlots::new(settings.strangers_max));
+        let slots = ConnectionSlots::new(settings.connections_max);
+        let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, env };
+        Self { context, connections: TaskTracker::new(), slots, handshakes, strangers }
     }
 
     /// Accepts the next connection that gets a slot; `None` once the drain has begun.
-    async fn accept_next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<AcceptedConnection<IO>>
+    async fn accept_next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<(IO, Newcomer)>
     where
         F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
     {
         let accepted = async {
             loop {
                 let (stream, address) = accept_with_retry(&accept).await;
-                // Take the handshake slot first, so that a flood of new connections evicts unfinished
-                // handshakes rather than established connections.
-                let Some(handshake_slot) = self.handshakes.acquire(address).await else { continue };
-                let Some(slot) = self.slots.acquire(address).await else { continue };
-                return AcceptedConnection { stream, address, slot, handshake_slot };
+                // A crowd waits in the kernel's backlog, where it evicts nobody.
+                self.strangers.queue_passed().await;
+                if let Some(slot) = self.slots.acquire_for_stranger(address, &self.handshakes).await {
+                    return (stream, Newcomer { address, slot, strangers: Arc::clone(&self.strangers) });
+                }
             }
         };
         tokio::select! {
             biased;
-            () = self.context.drain.begun() => None,
+            () = self.context.env.drain.begun() => None,
             accepted = accepted => Some(accepted),
         }
     }
@@ -357,7 +399,7 @@ where
         F: Future<Output = ()> + Send + 'static,
     {
         let connection = serve(self.context.clone());
-        self.context.drain.spawn(self.connections.track_future(connection));
+        self.context.env.drain.spawn(self.connections.track_future(connection));
     }
 
     async fn wait_for_connections(self) {

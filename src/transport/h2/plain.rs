@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
 use crate::transport::socket::{BindError, bind_tcp};
+use crate::transport::tcp_liveness;
 
 /// A listener for HTTP/2 without TLS.
 #[derive(Debug)]
@@ -89,7 +90,7 @@ impl PlainListener {
             SocketKind::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // Fails only if the peer has already disconnected, which the first read reports.
-                let _ = stream.set_nodelay(true);
+                let _ = tcp_liveness::configure(&stream);
                 Ok((Either::Left(stream), Some(address)))
             }
             SocketKind::Unix { listener, .. } => {

@@ -1,8 +1,7 @@
 //! The connection preface of HTTP/2.
 //!
-//! hyper waits for the client's connection preface (RFC 9113 §3.4) without a timeout, and starts its
-//! keepalive pings only afterwards. So [`read_preface`] reads it under the handshake timeout, and
-//! [`WithPreface`] replays it to hyper.
+//! [`read_preface`] reads the client's connection preface (RFC 9113 §3.4) as a part of the handshake, so that
+//! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays it to h2.
 
 use std::io;
 use std::pin::Pin;

@@ -57,7 +57,9 @@ pub(super) async fn serve<S>(
     let mut builder = h3::server::builder();
     builder.max_field_section_size(HEADER_BYTES_MAX).send_grease(false);
     let h3_connection = tokio::select! {
-        result = timeout_at(setup_deadline, builder.build(adapter)) => result.ok().and_then(Result::ok),
+        result = timeout_at(setup_deadline, Box::pin(builder.build(adapter))) => {
+            result.ok().and_then(Result::ok).map(Box::new)
+        }
         () = context.slot.evicted() => None,
     };
     let Some(h3) = h3_connection else {
@@ -66,25 +68,32 @@ pub(super) async fn serve<S>(
     };
     let mut server =
         ServerConnection { h3, goaway_id: None, context: Arc::clone(&context), service, next_stream_id: 0 };
-    let drain_timeout = Duration::from_millis(settings.drain_ms);
+    let serve_and_drain = async {
+        tokio::select! {
+            biased;
+            () = drain.begun_or(context.peer.expires_at) => {}
+            () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
+            () = server.accept_all() => return,
+        }
+        // Boxed to keep the future of every connection small.
+        Box::pin(server.drain(Duration::from_millis(settings.drain_ms))).await;
+        context.record_end_by_server();
+    };
     tokio::select! {
         biased;
-        () = drain.begun_or(context.peer.expires_at) => {
-            server.drain(drain_timeout).await;
-            context.record_end_by_server();
-        }
         () = context.slot.evicted() => {
             context.record_end_by_server();
             let reason = b"evicted for another connection, or the client certificate is no longer trusted";
             close(&context.connection, Code::H3_NO_ERROR, reason);
         }
-        () = server.accept_all() => {}
+        () = serve_and_drain => {}
+        never = context.flow_control.run() => match never {},
     }
-    server.close().await;
+    Box::pin(server.close()).await;
 }
 
 struct ServerConnection<S> {
-    h3: h3::server::Connection<ControlStreams, Bytes>,
+    h3: Box<h3::server::Connection<ControlStreams, Bytes>>,
     /// The id in the last GOAWAY.
     goaway_id: Option<StreamId>,
     context: Arc<ConnectionContext>,
@@ -116,6 +125,7 @@ where
                     continue;
                 }
                 *next_stream_id = id + 4;
+                context.flow_control.record_stream(calls.len());
                 calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frame_reader));
             }
         };
@@ -177,7 +187,8 @@ where
         calls.close();
         if context.connection.close_reason().is_none() {
             if calls.is_empty() {
-                context.unacknowledged.wait(Instant::now() + GRACE_MAX).await;
+                let acknowledged = context.unacknowledged.wait(Instant::now() + GRACE_MAX);
+                context.slot.eviction_token().run_until_cancelled_owned(acknowledged).await;
             }
             close(&context.connection, Code::H3_NO_ERROR, b"bye");
         }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{H3Settings, Liveness};
+use super::flow_control::FlowControl;
+use super::{H3Server, Liveness};
 use crate::disconnect::Disconnect;
 use crate::transport::early_cancels::EarlyCancelLimiter;
 use crate::transport::observer::{OpenStreamGuard, TransportObserver};
@@ -29,6 +30,7 @@ pub(super) struct ConnectionContext {
     /// The request tasks.
     pub(super) calls: TaskTracker,
     pub(super) slot: Arc<ConnectionSlot>,
+    pub(super) flow_control: FlowControl,
     pub(super) field_limit: FieldLimit,
     pub(super) header_timeout: Duration,
     pub(super) early_cancels: EarlyCancelLimiter,
@@ -43,14 +45,15 @@ impl ConnectionContext {
         connection: quinn::Connection,
         peer: PeerInfo,
         slot: ConnectionSlot,
-        settings: &H3Settings,
-        observer: Arc<dyn TransportObserver>,
+        server: &H3Server,
     ) -> Self {
+        let (slot, settings) = (Arc::new(slot), &server.settings);
         Self {
+            flow_control: FlowControl::new(&connection, Arc::clone(&slot), &server.quic, &server.env.windows),
             connection,
             peer,
             calls: TaskTracker::new(),
-            slot: Arc::new(slot),
+            slot,
             field_limit: FieldLimit::default(),
             header_timeout: Duration::from_millis(settings.header_timeout_ms),
             early_cancels: EarlyCancelLimiter::new(
@@ -59,7 +62,7 @@ impl ConnectionContext {
                 Instant::now(),
             ),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
-            observer,
+            observer: Arc::clone(&server.env.observer),
             end_recorded: CancellationToken::new(),
         }
     }

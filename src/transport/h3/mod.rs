@@ -3,12 +3,14 @@
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an unauthenticated
 //!   one.
+//! - At most `strangers_max` connections have not authenticated.
 //! - While `half_open_max` or more handshakes are pending, a client must validate its address with a Retry
 //!   packet (RFC 9000 §8.1.2) before it counts against `connections_max`.
 //! - [`serve`] returns only after all its connections have ended.
 
 mod connection;
 mod context;
+mod flow_control;
 mod liveness;
 mod request;
 mod upload;
@@ -25,18 +27,17 @@ use h3::error::Code;
 use http::{Request, Response};
 pub(super) use liveness::Liveness;
 use rustls::pki_types::CertificateDer;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::transport::BoxError;
-use crate::transport::drain::Drain;
-use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
-use crate::transport::quic::Endpoint;
-use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
+use crate::transport::quic::{Endpoint, QuicSettings};
+use crate::transport::slots::{self, ConnectionSlot, ConnectionSlots};
+use crate::transport::strangers::{self, StrangerSlots};
 use crate::transport::tls::ServerIdentity;
+use crate::transport::{BoxError, ListenerEnv};
 
 /// The largest header section, encoded or decoded. gRPC implementations accept 8 to 16 KiB by default.
 const HEADER_BYTES_MAX: u64 = 16 * 1024;
@@ -44,13 +45,22 @@ const HEADER_BYTES_MAX: u64 = 16 * 1024;
 /// How long to wait at shutdown for CONNECTION_CLOSE packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How many closed connections quinn may keep for each slot for strangers. It keeps one for three probe
+/// timeouts (RFC 9000 §10.2), whose length the peer controls.
+const CLOSED_PER_STRANGER: usize = 8;
+/// How often their number is checked while it is too high.
+const CLOSED_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Limits and timeouts of HTTP/3 connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct H3Settings {
     /// The maximum number of open connections. The clients that share a token name may hold at most as many
-    /// connections as remain free. Raising the limit costs memory, because each connection may fill its flow
-    /// control windows.
+    /// connections as remain free.
     pub connections_max: usize,
+    /// The maximum number of connections that have not authenticated, handshakes included.
+    pub strangers_max: usize,
+    /// How long a connection may stay without an authenticated call before it is drained.
+    pub authentication_timeout_ms: u64,
     /// The number of pending handshakes at which new clients must validate their address with a Retry packet.
     /// Raising it saves clients a round trip under load, but lets a flood from spoofed addresses start more
     /// handshakes.
@@ -72,6 +82,8 @@ impl Default for H3Settings {
     fn default() -> Self {
         Self {
             connections_max: 8192,
+            strangers_max: 512,
+            authentication_timeout_ms: 20_000,
             half_open_max: 64,
             handshake_timeout_ms: 10_000,
             header_timeout_ms: 10_000,
@@ -83,9 +95,11 @@ impl Default for H3Settings {
 }
 
 impl H3Settings {
-    /// Lowers the limits on memory to fit `budget`.
+    /// Sizes the limits on memory for `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        cap(&mut self.connections_max, budget.connections() / (16 << 10));
+        self.connections_max = slots::connections_max(budget);
+        cap(&mut self.strangers_max, strangers::strangers_max(budget));
+        cap(&mut self.half_open_max, strangers::strangers_max(budget) / 4);
     }
 }
 
@@ -96,21 +110,20 @@ pub fn serve<S>(
     identity: ServerIdentity,
     service: S,
     settings: H3Settings,
-    drain: Drain,
-    observer: Arc<dyn TransportObserver>,
+    env: ListenerEnv,
 ) -> impl Future<Output = ()> + Send
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let slots = ConnectionSlots::new(settings.connections_max, "http3.connections_max");
     let server = Arc::new(H3Server {
         identity,
+        slots: ConnectionSlots::new(settings.connections_max),
+        strangers: StrangerSlots::new(settings.strangers_max),
         settings,
-        drain,
-        observer,
-        slots,
+        quic: endpoint.settings,
+        env,
         half_open: AtomicUsize::new(0),
         liveness: endpoint.liveness,
         _liveness_task: endpoint.liveness_task,
@@ -121,9 +134,10 @@ where
 struct H3Server {
     identity: ServerIdentity,
     settings: H3Settings,
-    drain: Drain,
-    observer: Arc<dyn TransportObserver>,
+    env: ListenerEnv,
+    quic: QuicSettings,
     slots: ConnectionSlots,
+    strangers: StrangerSlots,
     half_open: AtomicUsize,
     liveness: Arc<Liveness>,
     _liveness_task: AbortOnDropHandle<()>,
@@ -139,7 +153,7 @@ where
     loop {
         let incoming = tokio::select! {
             biased;
-            () = server.drain.begun() => break,
+            () = server.env.drain.begun() => break,
             incoming = endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { break };
@@ -156,13 +170,25 @@ where
         }
         // The slot is acquired after the Retry check, so that a flood from spoofed addresses cannot take the
         // slots.
-        let Some(slot) = server.slots.acquire(Some(incoming.remote_address())).await else {
+        let admission = async {
+            let closed_max = CLOSED_PER_STRANGER * server.settings.strangers_max;
+            while endpoint.open_connections() > connections.len() + closed_max {
+                sleep(CLOSED_CHECK_INTERVAL).await;
+            }
+            server.slots.acquire_for_stranger(Some(incoming.remote_address()), &server.strangers).await
+        };
+        let slot = tokio::select! {
+            biased;
+            () = server.env.drain.begun() => None,
+            slot = admission => slot,
+        };
+        let Some(slot) = slot else {
             incoming.refuse();
             continue;
         };
         let handshake = HalfOpenGuard::new(Arc::clone(&server));
-        let connection = handshake_and_serve(incoming, handshake, slot, service.clone());
-        server.drain.spawn(connections.track_future(connection));
+        let connection = handshake_and_serve(Box::new(incoming), handshake, slot, service.clone());
+        server.env.drain.spawn(connections.track_future(connection));
     }
     connections.close();
     tokio::select! {
@@ -197,7 +223,7 @@ impl Drop for HalfOpenGuard {
 }
 
 async fn handshake_and_serve<S>(
-    incoming: quinn::Incoming,
+    incoming: Box<quinn::Incoming>,
     handshake: HalfOpenGuard,
     slot: ConnectionSlot,
     service: S,
@@ -208,11 +234,11 @@ async fn handshake_and_serve<S>(
 {
     let server = Arc::clone(&handshake.0);
     let handshake_timeout = Duration::from_millis(server.settings.handshake_timeout_ms);
-    let connecting = async move { incoming.accept()?.await };
+    let connecting = async move { (*incoming).accept()?.await };
     let connection = tokio::select! {
         connected = timeout(handshake_timeout, connecting) => connected,
         () = slot.evicted() => return tracing::debug!("QUIC handshake evicted: too many connections"),
-        () = server.drain.begun() => return,
+        () = server.env.drain.begun() => return,
     };
     drop(handshake);
     let connection = match connection {
@@ -221,18 +247,16 @@ async fn handshake_and_serve<S>(
         Err(_) => return tracing::debug!("QUIC handshake timed out"),
     };
     let mut peer = PeerInfo {
-        expires_at: server.drain.connection_expiry(),
+        expires_at: server.env.drain.connection_expiry(),
         ..PeerInfo::new(Some(connection.remote_address()), Transport::H3)
     };
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
     let _certificate_watch =
         chain.and_then(|chain| server.identity.watch_client_certificate(&chain, &mut peer, &slot));
-    let context =
-        ConnectionContext::new(connection, peer, slot, &server.settings, Arc::clone(&server.observer));
-    let context = Arc::new(context);
+    let context = Arc::new(ConnectionContext::new(connection, peer, slot, &server));
     tokio::join!(
-        connection::serve(Arc::clone(&context), service, &server.settings, &server.drain),
+        connection::serve(Arc::clone(&context), service, &server.settings, &server.env.drain),
         context.record_end(&server.liveness),
     );
 }

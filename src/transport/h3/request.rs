@@ -27,6 +27,7 @@ use tower_service::Service;
 use super::HEADER_BYTES_MAX;
 use super::context::ConnectionContext;
 use super::upload::Upload;
+use crate::body::ResetSignal;
 use crate::transport::{BoxError, grpc};
 
 /// How many bytes of a response are queued before they are flushed.
@@ -72,8 +73,9 @@ pub(super) async fn run<S>(
     let upload = Upload::new(frame_reader, request.headers());
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
+    request.extensions_mut().insert(Arc::clone(&context.flow_control.receive));
     let stream_guard = context.open_stream_guard();
-    let request = request.map(|()| upload.body());
+    let request = request.map(|()| upload.body(context.flow_control.receive.meter()));
     // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
     // exit.
     let response = Box::pin(grpc::call(service, request));
@@ -157,13 +159,24 @@ async fn write_response(
     writer: &mut FrameWriter,
 ) -> Result<quinn::SendStream, Abort> {
     let field_limit = &context.field_limit;
-    let (body, mut trailers) = {
+    let (body, trailers, reset_signal) = {
         let (mut parts, body) = response.await.into_parts();
         let trailers = take_status(&mut parts.headers);
         push_response_headers(&parts, field_limit, writer)
             .map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
-        (body, trailers)
+        (body, trailers, parts.extensions.remove::<ResetSignal>())
     };
+    let write = pin!(write_body(body, trailers, context, writer));
+    ResetSignal::race(reset_signal, write).await.unwrap_or(Err(Abort::Reset(Code::H3_REQUEST_CANCELLED)))
+}
+
+async fn write_body(
+    body: Body,
+    mut trailers: Option<HeaderMap>,
+    context: &ConnectionContext,
+    writer: &mut FrameWriter,
+) -> Result<quinn::SendStream, Abort> {
+    let field_limit = &context.field_limit;
     let mut body = pin!(body);
     loop {
         let polled = poll_fn(|cx| match body.as_mut().poll_frame(cx) {
@@ -189,10 +202,12 @@ async fn write_response(
             Some(Some(Err(status))) => return write_status(status, field_limit, writer).await,
         }
     }
+    let _write = context.flow_control.send.begin_write(writer.queued_bytes() as u64);
     finish_response(trailers, field_limit, writer).await
 }
 
 async fn flush(writer: &mut FrameWriter, context: &ConnectionContext) -> Result<(), Abort> {
+    let _write = context.flow_control.send.begin_write(writer.queued_bytes() as u64);
     if writer.flush().await.is_err() {
         context.wait_for_cause().await;
         return Err(Abort::Cancelled);

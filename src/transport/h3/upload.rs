@@ -23,6 +23,8 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::Status;
 
+use crate::limits::RequestMeter;
+
 /// The size limit for a request's trailers, in bytes. Trailers within it are skipped; larger ones fail the
 /// call.
 const TRAILERS_MAX: u64 = 16 * 1024;
@@ -100,8 +102,8 @@ impl Upload {
     }
 
     /// The body for the handler.
-    pub(super) fn body(self: &Arc<Self>) -> tonic::body::Body {
-        tonic::body::Body::new(RequestBody(Arc::clone(self)))
+    pub(super) fn body(self: &Arc<Self>, meter: RequestMeter) -> tonic::body::Body {
+        tonic::body::Body::new(RequestBody { upload: Arc::clone(self), meter })
     }
 
     /// Resolves when the client resets the stream or violates HTTP/3 on it. Never resolves after a complete
@@ -229,14 +231,17 @@ impl UploadState {
     }
 }
 
-struct RequestBody(Arc<Upload>);
+struct RequestBody {
+    upload: Arc<Upload>,
+    meter: RequestMeter,
+}
 
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let upload = &self.0;
+        let Self { upload, meter } = self.get_mut();
         upload.wakers.body.register(cx.waker());
         let mut state = upload.lock();
         if state.closed && !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
@@ -248,6 +253,7 @@ impl Body for RequestBody {
                 if state.frame_reader.take_reset_recheck() {
                     upload.wakers.request_task.wake();
                 }
+                meter.record(&data);
                 Some(Ok(Frame::data(data)))
             }
             Ok(None) => None,
@@ -260,7 +266,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.0.lock().phase, UploadPhase::Done)
+        matches!(self.upload.lock().phase, UploadPhase::Done)
     }
 
     fn size_hint(&self) -> SizeHint {

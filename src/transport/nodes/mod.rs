@@ -54,10 +54,8 @@ const FRAME_BYTES_MAX: usize = 1 << 30;
 pub const QUERY_BYTES_MAX: usize = 1 << 10;
 /// The maximum size of the reply to a query.
 const REPLY_BYTES_MAX: usize = 64 << 10;
-/// The HTTP/2 receive window of a stream, in bytes.
-const STREAM_WINDOW: u32 = 4 << 20;
-/// The HTTP/2 receive window of the connection, in bytes.
-const CONNECTION_WINDOW: u32 = 64 << 20;
+/// How many stalled streams fill the receive window of an HTTP/2 connection.
+const STREAMS_PER_WINDOW: u32 = 64;
 
 /// A connection that carries length-delimited frames.
 pub type FramedConnection = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
@@ -200,16 +198,22 @@ impl Dialer {
         Ok(into_framed(self.connect(target, ALPN_FRAMES).await?, FRAME_BYTES_MAX))
     }
 
-    /// Opens an HTTP/2 connection. It closes when its senders and calls are gone.
-    pub async fn connect_grpc(&self, target: Target<'_>) -> io::Result<SendRequest<Body>> {
+    /// Opens an HTTP/2 connection whose streams each buffer up to `stream_window` bytes. It closes when its
+    /// senders and calls are gone.
+    pub async fn connect_grpc(
+        &self,
+        target: Target<'_>,
+        stream_window: u32,
+    ) -> io::Result<SendRequest<Body>> {
         let stream = self.connect(target, ALPN_GRPC).await?;
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(PEER_TIMEOUT / 2)
             .keep_alive_timeout(PEER_TIMEOUT)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
+            .initial_stream_window_size(stream_window)
+            .initial_connection_window_size(STREAMS_PER_WINDOW * stream_window)
+            .max_send_buf_size(stream_window as usize)
             .max_concurrent_reset_streams(1024)
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;

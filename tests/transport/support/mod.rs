@@ -20,7 +20,7 @@ use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{
     CertificateFiles, ClientAuth, ClientAuthConfig, ServerIdentity, generate_if_absent,
 };
-use bbq::transport::{Drain, Transport, TransportObserver, bind_pair, h2, h3};
+use bbq::transport::{Drain, ListenerEnv, Transport, TransportObserver, bind_pair, h2, h3};
 pub use probe::{Event, Events, Probe};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -112,18 +112,11 @@ impl Server {
         let (probe, events) = Probe::new();
         let drain = Drain::new();
         let counts = Arc::new(Counts::default());
-        let over_h3 =
-            h3::serve(endpoint, identity.clone(), probe.clone(), setup.h3, drain.clone(), counts.clone());
-        let over_h2 = h2::serve_tls(
-            pair.tcp,
-            (&identity, None),
-            probe.clone(),
-            setup.h2,
-            Some(address.port()),
-            drain.clone(),
-            counts.clone(),
-        )
-        .unwrap();
+        let env = ListenerEnv::new(drain.clone(), counts.clone());
+        let over_h3 = h3::serve(endpoint, identity.clone(), probe.clone(), setup.h3, env.clone());
+        let over_h2 =
+            h2::serve_tls(pair.tcp, (&identity, None), probe.clone(), setup.h2, Some(address.port()), env)
+                .unwrap();
         let served = tokio::spawn(async move {
             tokio::join!(over_h3, over_h2);
         });

@@ -25,7 +25,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bbq::disconnect::{Disconnect, DisconnectCause};
-use bbq::transport::PeerInfo;
+use bbq::transport::{ConnectionSlot, PeerInfo};
+use bbq_types::Owner;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -95,6 +96,9 @@ impl Drop for DisconnectBody {
         let _ = self.0.send(Event::Disconnected(self.1.get()));
     }
 }
+
+/// The header of a call that does not authenticate its connection.
+pub const STRANGER: &str = "stranger";
 
 #[derive(Clone)]
 pub struct Probe {
@@ -215,6 +219,12 @@ impl tower_service::Service<Request<Body>> for Probe {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // Every call counts as authenticated, unless it says that it is not.
+        if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>()
+            && !request.headers().contains_key(STRANGER)
+        {
+            slot.authenticate(&Owner::Token("probe".into()));
+        }
         let probe = self.clone();
         Box::pin(async move { Ok(probe.response(request).await) })
     }
