@@ -55,11 +55,10 @@ fn directory(path: &Path, entries: u64, reopened: bool) {
 
 /// Opens the directory and reads all messages.
 fn outcome(path: &Path, entries: u64) -> Outcome {
-    let opened = match open(path, &options()) {
-        Ok(opened) => opened,
+    let harness = match open(path, &options()).and_then(|opened| Harness::try_new(opened, SEED)) {
+        Ok(harness) => harness,
         Err(error) => return Outcome::Rejected(error.to_string()),
     };
-    let harness = Harness::new(opened, SEED);
     let last = harness.last.index;
     assert_eq!(harness.model, expected(SEED, last), "the state is not that of entry {last}");
     let read = read(&harness, &harness.model);

@@ -187,7 +187,9 @@ fn checkpoint_round_trips() {
     assert_eq!(inspection.journal.bytes, 0);
     let tracked: usize = model.queues.values().map(|queue| queue.tracked.len()).sum();
     assert!(tracked > 0);
-    assert_eq!(inspection.snapshot.tracked.len(), tracked);
+    let paged: u64 = inspection.snapshot.pages.iter().map(|(_, page)| page.live.count()).sum();
+    assert!(paged > 0);
+    assert_eq!(inspection.snapshot.tracked.len() + usize::try_from(paged).unwrap(), tracked);
     assert!(inspection.queues.iter().any(|queue| queue.records > 0));
     drop(inspection);
     let harness = Harness::open(directory.path(), 5);

@@ -8,6 +8,8 @@ mod crash;
 mod faults;
 mod lifecycle;
 mod model;
+mod page_model;
+mod pages;
 mod removal;
 mod replicated;
 mod scrub;

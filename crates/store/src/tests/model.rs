@@ -16,6 +16,7 @@ use bbq_types::{
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::page_model::Pages;
 use crate::{
     EntryBuilder, Journal, Lookup, NotifyOn, OpenError, Opened, Store, StoreEvent, StoreOptions, open,
 };
@@ -59,6 +60,8 @@ pub(super) struct Queue {
 pub(super) struct Model {
     pub(super) engine: EngineRecord,
     pub(super) queues: BTreeMap<QueueId, Queue>,
+    /// The messages of their live entries stay in `Queue::tracked` too.
+    pub(super) pages: Pages,
 }
 
 impl Model {
@@ -74,6 +77,7 @@ impl Model {
             }
             Command::DeleteQueue { queue } => {
                 self.queues.remove(queue);
+                self.pages.retain(|(id, _), _| id != queue);
                 return vec![Change::Deleted { queue: *queue }];
             }
             Command::PurgeQueue { queue } => return self.purge(*queue),
@@ -112,6 +116,8 @@ impl Model {
             }
             Command::Ack { queue, lease_refs } => return self.ack(*queue, lease_refs),
             Command::Nack { queue, lease_refs, .. } => return self.nack(*queue, lease_refs),
+            Command::PageOut { queue, sequences } => return self.page_out(*queue, sequences),
+            Command::PageIn(command) => return self.page_in(command),
             Command::Extend { .. }
             | Command::Release { .. }
             | Command::Detach { .. }
@@ -129,8 +135,6 @@ impl Model {
             | Command::Promote { .. }
             | Command::Expire { .. }
             | Command::Prune { .. }
-            | Command::PageOut { .. }
-            | Command::PageIn(_)
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
             | Command::ChangeTokens(_)
@@ -207,11 +211,20 @@ impl Model {
 
     /// The commands of entry `index`.
     pub(super) fn commands(&self, seed: u64, index: u64) -> Vec<Command> {
+        let command = self.command(seed, index);
+        let mut commands = self.page_in_for(&command);
+        let paging = self.paging_command(seed, index, &command);
+        commands.push(command);
+        commands.extend(paging);
+        commands
+    }
+
+    fn command(&self, seed: u64, index: u64) -> Command {
         let pick = |what, bound| random_below(seed, index, what, bound);
         let name = || format!("q{index}").parse().unwrap();
         let create = || Command::CreateQueue { name: name(), settings: QueueSettings::default() };
         let Some((&queue, state)) = self.queues.iter().nth(usize::try_from(pick(0, 3)).unwrap()) else {
-            return vec![create()];
+            return create();
         };
         let first = state.record.next_sequence;
         let some = |count: u64| -> Vec<LeaseRef> {
@@ -223,7 +236,7 @@ impl Model {
             };
             state.tracked.iter().skip(skip).take(usize::try_from(count).unwrap()).map(lease_ref).collect()
         };
-        vec![match pick(1, 200) {
+        match pick(1, 200) {
             0..70 => {
                 let count = [1, 1, 3, 40][usize::try_from(pick(2, 4)).unwrap()];
                 let messages = (0..count).map(|n| content(queue, first.plus(n))).collect();
@@ -240,7 +253,7 @@ impl Model {
             194..197 => Command::PurgeQueue { queue },
             197 => Command::DeleteQueue { queue },
             _ => create(),
-        }]
+        }
     }
 
     fn lease_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
@@ -304,17 +317,22 @@ impl Harness {
         Self::try_new(opened, seed).unwrap()
     }
 
-    /// Like `new`, but returns replay errors.
+    /// Like `new`, but returns the errors of reading pages and of the replay.
     #[expect(clippy::panic_in_result_fn, reason = "test code")]
     pub(super) fn try_new(opened: Opened, seed: u64) -> Result<Self, OpenError> {
         let Opened { journal, store, snapshot, replay, events } = opened;
-        let mut model = Model { engine: snapshot.engine, queues: BTreeMap::new() };
+        let mut model = Model { engine: snapshot.engine, ..Model::default() };
         for record in snapshot.queues {
             model.queues.insert(record.id, Queue { record, tracked: BTreeMap::new() });
         }
         for (queue, sequence, delivery_state) in snapshot.tracked {
             let before = model.queues.get_mut(&queue).unwrap().tracked.insert(sequence, delivery_state);
             assert_eq!(before, None);
+        }
+        for (queue, record) in snapshot.pages {
+            let entries = store.reader().read_page(queue, record.id);
+            let entries = entries.map_err(|error| store.shared.get().unwrap().open_error(&error))?;
+            model.restore_page(queue, record, entries.unwrap());
         }
         let (dirty, published) = (BTreeMap::new(), BTreeMap::new());
         let last = snapshot.applied;
@@ -347,10 +365,13 @@ impl Harness {
                 | Change::Deleted { .. } => {}
             }
         }
-        // Acks and nacks do not change a queue's record, and a checkpoint must not depend on one for them.
+        // These commands do not change a queue's record, and a checkpoint must not depend on one for them.
         for (id, queue) in &self.model.queues {
             if queue.record.created_at == now
-                || !matches!(command, Command::Ack { .. } | Command::Nack { .. })
+                || !matches!(
+                    command,
+                    Command::Ack { .. } | Command::Nack { .. } | Command::PageOut { .. } | Command::PageIn(_)
+                )
             {
                 self.dirty.insert(*id, ());
             }
@@ -428,9 +449,14 @@ impl Harness {
         }
     }
 
-    /// Asserts that every live message is readable with the right content, and that no settled one is in a
-    /// memtable.
+    /// Asserts that every live message and page is readable with the right content, and that no settled
+    /// message is in a memtable.
     pub(super) fn check(&self) {
+        for (&(queue, id), (_, entries)) in &self.model.pages {
+            let read =
+                self.store.hot_page(queue, id).or_else(|| self.store.reader().read_page(queue, id).unwrap());
+            assert_eq!(read.as_ref(), Some(entries), "{id:?}");
+        }
         for (&id, queue) in &self.model.queues {
             let Queue { record, tracked } = queue;
             let untracked = (cursor(record).0..record.next_sequence.0).map(Sequence);

@@ -186,7 +186,7 @@ fn orphaned_chunks_are_removed_at_startup() {
 }
 
 /// Interrupts the sweeps with a few restarts, then waits for them. Returns whether there were any.
-fn finish_sweeps(path: &std::path::Path) -> bool {
+pub(super) fn finish_sweeps(path: &std::path::Path) -> bool {
     let were_any = inspect(path).unwrap().sweeps > 0;
     (0..3).for_each(|_| drop(Harness::open(path, 0)));
     let harness = Harness::open(path, 0);
