@@ -369,7 +369,7 @@ pub(super) fn insert_block(
     for (key, value) in block.rows {
         match (block.tree.as_str(), key.len()) {
             ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) | ("pages", PageKey::BYTES) => {
-                writer.put(&key, value)?
+                writer.put(&key, value)?;
             }
             ("meta", _) if key.starts_with(blobs::LAST_FILE_KEY) => {}
             _ => {

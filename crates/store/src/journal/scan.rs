@@ -227,7 +227,7 @@ fn classify_tail(disk: &dyn Disk, scan: &mut Scan, current: &Segment) -> Result<
     match Tail::new(&open).examine(current.header, broken_index).context("read", path)? {
         Finding::Blank => {}
         Finding::Torn { bytes } => {
-            scan.torn = Some(TornRange { path: path.clone(), from, until: from + bytes })
+            scan.torn = Some(TornRange { path: path.clone(), from, until: from + bytes });
         }
         Finding::SyncProof { at } => {
             let reason = format!(

@@ -509,7 +509,7 @@ pub(crate) fn read_publication(input: &mut Input<'_>, payload: &Bytes) -> Result
         Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
     })?;
     let publisher = read_publisher(input)?;
-    let ranges: Vec<_> = read_list(input, 1, |input| input.byte_string())?;
+    let ranges: Vec<_> = (0..input.count(1)?).map(|_| input.byte_string()).collect::<Result<_, _>>()?;
     let messages = copy_contents(payload, &ranges);
     Ok(Publication { id, acks, messages, fanouts, publisher })
 }
