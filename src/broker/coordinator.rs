@@ -19,6 +19,7 @@ use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
 use super::maintenance::{Backups, Purges};
 use super::overflow::Trimmer;
+use super::paging::Pager;
 use super::publish::Publisher;
 use super::settings::BrokerSettings;
 use super::state::State;
@@ -37,6 +38,7 @@ pub(crate) struct Coordinator {
     trimmer: Trimmer,
     streams: Streams,
     dispatcher: Dispatcher,
+    pager: Pager,
     expiry: Expiry,
     dead_letters: DeadLetters,
     purges: Purges,
@@ -51,6 +53,7 @@ impl Coordinator {
             publisher: Publisher::default(),
             trimmer: Trimmer::default(),
             dispatcher: Dispatcher::default(),
+            pager: Pager::default(),
             expiry: Expiry::default(),
             dead_letters: DeadLetters::default(),
             purges: Purges::default(),
@@ -81,6 +84,7 @@ impl Coordinator {
         let grace = Duration(self.state.settings().session_grace_ms);
         self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
         self.state.build_derived_state();
+        self.pager.start(&self.state);
     }
 
     /// Fails every consumer with `error`, and gives up the replica.
@@ -102,9 +106,13 @@ impl Coordinator {
 
     /// When [`fire_timers`](Self::fire_timers) next has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        let Self { state, expiry, .. } = self;
-        let deadlines =
-            [leases::next_deadline(state), expiry.next_expiry(state), streams::next_deadline(state)];
+        let Self { state, expiry, pager, .. } = self;
+        let deadlines = [
+            leases::next_deadline(state),
+            expiry.next_expiry(state),
+            streams::next_deadline(state),
+            pager.next_deadline(state),
+        ];
         deadlines.into_iter().flatten().min()
     }
 
@@ -117,6 +125,7 @@ impl Coordinator {
             leases::fire_timers(state, batch, has_waiters);
         }
         streams::release_old_sessions(state, batch);
+        self.pager.fire_timers(state, batch);
         self.expiry.expire_due(state, batch);
     }
 
@@ -261,6 +270,7 @@ impl Coordinator {
             BrokerEvent::ExpiryRead(read) => self.expiry.on_expiry_read(state, batch, read)?,
             BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
             BrokerEvent::SizesRead(read) => self.trimmer.on_sizes_read(state, read)?,
+            BrokerEvent::PagesRead(read) => self.pager.on_read(state, batch, read)?,
             BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
             BrokerEvent::Stop => return Ok(true),
         }
@@ -299,13 +309,18 @@ impl Coordinator {
         self.publisher.has_large_publish() || self.has_chunked_work()
     }
 
-    /// The last stages of an entry: moves dead letters, trims overfull queues, then leases ready messages.
+    /// The last stages of an entry: moves dead letters, trims overfull queues, leases ready messages, and
+    /// pages out those that are left waiting.
     pub(crate) fn deliver(&mut self, batch: &mut Batch) {
         batch.begin_stage(Stage::DeadLetters);
         self.dead_letters.move_dead_letters(&mut self.state, batch);
         self.trim(batch);
         batch.begin_stage(Stage::Deliveries);
         self.dispatcher.dispatch(&mut self.state, &mut self.expiry, batch);
+        self.pager.run(&mut self.state, batch);
+        if !self.pager.is_behind(&self.state) {
+            self.publisher.on_pager_caught_up();
+        }
     }
 
     /// Drops the excess of DROP_OLDEST queues, and responds to the publishes that caused it.
@@ -320,6 +335,7 @@ impl Coordinator {
         let state = &self.state;
         state.usage().is_refreshing_totals()
             || dispatch::has_work(state)
+            || self.pager.has_work(state)
             || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
     }
 
@@ -328,6 +344,7 @@ impl Coordinator {
         let (_, usage) = self.state.engine_and_usage();
         usage.start_totals_refresh();
         self.state.schedule_mut().on_tick();
+        self.pager.on_checkpoint_tick(&mut self.state);
         self.state.retry_dead_letters_awaiting_memory();
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bbq_store::ReadError;
 use bbq_types::{
-    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, QueueId, QueueName, ReceiptFailure,
+    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, PageId, QueueId, QueueName, ReceiptFailure,
     RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
@@ -38,6 +38,14 @@ pub enum Stopped {
 }
 
 impl Stopped {
+    /// A page that has live entries is neither in memory nor on disk, or has lost entries.
+    pub(crate) fn missing_page(queue: QueueId, page: PageId) -> Self {
+        let (queue, page) = (queue.0, page.0);
+        Self::Damaged(
+            format!("the state database is damaged: page {page} of queue {queue} is missing").into(),
+        )
+    }
+
     /// A message that the engine counts is neither in memory nor on disk.
     pub(crate) fn missing_message(queue: QueueId, sequence: Sequence) -> Self {
         Self::Damaged(

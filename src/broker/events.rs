@@ -4,12 +4,13 @@
 //! starts no other read until that event arrives, so a lost event would stall the component.
 
 use bbq_store::{ReadError, Reader, Store};
-use bbq_types::{LeaseOwnerId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{LeaseOwnerId, PageId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::error::Stopped;
 use super::maintenance::expiry::Window;
+use super::paging::{PagesRead, Purpose};
 use super::types::Disconnect;
 
 /// An event for the broker task.
@@ -29,6 +30,8 @@ pub(crate) enum BrokerEvent {
     DeadLettersRead(ReadResult),
     /// A read of message sizes completed.
     SizesRead(SizesRead),
+    /// A read of the pager completed.
+    PagesRead(PagesRead),
     /// Close all consumers and refuse new ones.
     Drain(oneshot::Sender<()>),
     /// Finish pending work, take a last checkpoint, and exit.
@@ -43,6 +46,8 @@ pub(crate) enum DiskRead {
     Sizes { sub_queue: SubQueueId, from: Sequence, count: usize },
     /// Completes a window of the expiry scan.
     Expiry(Window),
+    /// Reads pages for the pager.
+    Pages { purpose: Purpose, pages: Vec<(QueueId, PageId)> },
 }
 
 /// The messages to read from disk.
@@ -113,6 +118,20 @@ impl BackgroundReader {
                 }
                 DiskRead::Expiry(window) => {
                     self.spawn(store, move |reader| window.read(reader), BrokerEvent::ExpiryRead);
+                }
+                DiskRead::Pages { purpose, pages } => {
+                    let hot: Vec<_> =
+                        pages.iter().map(|&(queue, page)| store.hot_page(queue, page)).collect();
+                    let read = move |reader: &Reader| {
+                        let entries = pages.into_iter().zip(hot).map(|((queue, page), hot)| match hot {
+                            Some(entries) => Ok(Some(entries)),
+                            None => reader.read_page(queue, page),
+                        });
+                        entries.collect::<Result<Vec<_>, _>>()
+                    };
+                    self.spawn(store, read, move |pages| {
+                        BrokerEvent::PagesRead(PagesRead { purpose, pages })
+                    });
                 }
                 DiskRead::Sizes { sub_queue, from, count } => {
                     let until = store.cold_end(sub_queue);

@@ -3,8 +3,8 @@
 //! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
-//! features are in `publish`, `dispatch`, `leases`, `admin` and `maintenance`. In a cluster, `node` runs a
-//! broker whenever this node is the leader.
+//! features are in `publish`, `dispatch`, `leases`, `paging`, `admin` and `maintenance`. In a cluster, `node`
+//! runs a broker whenever this node is the leader.
 //!
 //! Invariants:
 //! - No response or delivery is sent before its entry is committed. The one exception is the response to a
@@ -35,6 +35,7 @@ mod leases;
 mod maintenance;
 mod node;
 mod overflow;
+mod paging;
 mod publish;
 mod removals;
 mod schedule;

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use bbq_types::{QueueId, Timestamp};
+use bbq_types::{Lane, QueueId, Timestamp};
 
 /// The minimum interval between two warnings about parked queues.
 const WARNING_INTERVAL_MS: u64 = 60_000;
@@ -16,7 +16,7 @@ const WARNING_INTERVAL_MS: u64 = 60_000;
 /// Rechecking that many takes under 0.1 ms.
 const RECHECKS_MAX: usize = 512;
 
-/// The queues that wait for the dispatcher or for dead-lettering.
+/// The queues that wait for the dispatcher, for dead-lettering or for the pager.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     /// Queues to dispatch as soon as possible.
@@ -32,6 +32,12 @@ pub(crate) struct Schedule {
     parked_at_blocked_limit: ParkedQueues,
     /// Queues with dead messages to move.
     to_dead_letter: RoundRobinSet,
+    /// Queues that may have gained messages that can be paged out.
+    pageable_changes: RoundRobinSet,
+    /// The lanes with paged messages that consumers have reached.
+    paged_lanes: BTreeSet<(QueueId, Lane)>,
+    /// The lane that the pager served last.
+    last_paged_lane: Option<(QueueId, Lane)>,
 }
 
 impl Schedule {
@@ -114,6 +120,37 @@ impl Schedule {
 
     pub(crate) fn pop_queue_to_dead_letter(&mut self) -> Option<QueueId> {
         self.to_dead_letter.pop_next()
+    }
+
+    /// Records that a queue may have gained messages that can be paged out, or has been deleted.
+    pub(crate) fn on_pageable_changed(&mut self, queue: QueueId) {
+        self.pageable_changes.insert(queue);
+    }
+
+    pub(crate) fn pop_pageable_change(&mut self) -> Option<QueueId> {
+        self.pageable_changes.pop_next()
+    }
+
+    pub(crate) fn has_pageable_changes(&self) -> bool {
+        !self.pageable_changes.is_empty()
+    }
+
+    /// Asks the pager to keep a lane supplied with resident messages. It then schedules the queue again.
+    pub(crate) fn schedule_page_in(&mut self, queue: QueueId, lane: Lane) {
+        self.paged_lanes.insert((queue, lane));
+    }
+
+    /// Removes the first lane after the one served last, wrapping around.
+    pub(crate) fn pop_paged_lane(&mut self) -> Option<(QueueId, Lane)> {
+        let start = self.last_paged_lane.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = *self.paged_lanes.range((start, Bound::Unbounded)).next().or(self.paged_lanes.first())?;
+        self.paged_lanes.remove(&next);
+        self.last_paged_lane = Some(next);
+        Some(next)
+    }
+
+    pub(crate) fn has_paged_lanes(&self) -> bool {
+        !self.paged_lanes.is_empty()
     }
 
     pub(crate) fn pending_dead_lettering_count(&self) -> usize {

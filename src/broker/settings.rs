@@ -50,6 +50,11 @@ pub struct BrokerSettings {
     /// reach that limit after a few messages. Default: none.
     #[serde(skip)]
     pub tracked_bytes_max: u64,
+    /// The part of `state_bytes` that ready and delayed messages may take before they are paged out to disk.
+    /// A larger value means fewer reads when due times are in random order. With 0, every message is paged
+    /// out that is not needed within seconds. Default: 32 MiB, or 100,000 messages.
+    #[serde(skip)]
+    pub paging_threshold_bytes: u64,
     /// The maximum total size of the deliveries that no transport has taken yet, by fair share. Above its
     /// share, each of a caller's consumers gets one message at a time. Default: 1 GiB.
     #[serde(skip)]
@@ -84,6 +89,7 @@ impl Default for BrokerSettings {
             read_ahead_total_bytes: 64 << 20,
             state_bytes: 4 << 30,
             tracked_bytes_max: u64::MAX,
+            paging_threshold_bytes: 32 << 20,
             unsent_bytes_max: 1 << 30,
             session_grace_ms: 15_000,
             session_reconnect_ms: 3000,
@@ -103,5 +109,6 @@ impl BrokerSettings {
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
         cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
         self.state_bytes = budget.state();
+        cap(&mut self.paging_threshold_bytes, budget.state() / 6);
     }
 }

@@ -156,9 +156,11 @@ impl State {
                 self.schedule.schedule_dead_lettering(*queue);
                 self.on_message_removed_or_dead(*queue);
             }
-            Change::Tracked { queue, .. } | Change::PageUpdated { queue, .. } => {
+            Change::Tracked { queue, .. } => {
                 self.schedule.schedule_dispatch(*queue);
+                self.schedule.on_pageable_changed(*queue);
             }
+            Change::PageUpdated { queue, .. } => self.schedule.schedule_dispatch(*queue),
             Change::Stored { queue, .. } => {
                 // A publish to a topic can reach thousands of queues that have nothing to dispatch.
                 let may_expire = || self.engine().queue(*queue).is_some_and(Queue::may_expire);
@@ -166,8 +168,10 @@ impl State {
                     self.schedule.schedule_dispatch(*queue);
                 }
             }
-            Change::Settled { queue, .. } | Change::Deleted { queue } => {
+            Change::Settled { queue, .. } => self.on_message_removed_or_dead(*queue),
+            Change::Deleted { queue } => {
                 self.on_message_removed_or_dead(*queue);
+                self.schedule.on_pageable_changed(*queue);
             }
             Change::Purged { .. } | Change::PagedOut { .. } | Change::DeduplicationIdAdded { .. } => {}
         }

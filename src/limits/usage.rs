@@ -44,12 +44,12 @@ impl CallerUsage {
     pub(crate) fn refresh_messages<'a>(
         &mut self,
         queue: QueueId,
-        Footprint { scheduled, pages, tracked, blocked, .. }: Footprint,
+        Footprint { pageable, pages, tracked, blocked, .. }: Footprint,
         publisher: &CallerName,
         consumer: impl Fn() -> Option<&'a CallerName>,
     ) {
         // Resident messages count as one byte, which settles who is charged for their pages.
-        self.pages.set(queue, pages.max(scheduled.min(1)), || {
+        self.pages.set(queue, pages.max(pageable.min(1)), || {
             let consumer = self.tracked.caller_of(&queue).cloned().or_else(|| consumer().cloned());
             consumer.filter(|_| publisher.is_empty()).unwrap_or_else(|| Arc::clone(publisher))
         });
@@ -76,7 +76,7 @@ impl CallerUsage {
     pub(crate) fn is_consistent_with(&self, engine: &Engine) -> bool {
         let StateMemory { queues, topics, .. } = engine.memory();
         self.tracked.held() <= queues.tracked + queues.blocked
-            && self.pages.held() <= queues.pages + queues.scheduled
+            && self.pages.held() <= queues.pages + queues.pageable
             && self.deduplication_ids.held() <= queues.deduplication_ids
             && self.topics.held() <= topics
     }

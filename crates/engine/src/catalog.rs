@@ -166,7 +166,6 @@ impl Engine {
         queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
         self.blocked_count -= queue.blocked_count();
         self.tracked_count -= queue.tracked_count();
-        self.scheduled_count -= queue.scheduled_count();
         self.lease_owners.schedule_removal(id);
         effects.changes.push(Change::Deleted { queue: id });
         let messages = queue.depth().messages();

@@ -55,9 +55,7 @@ impl Engine {
             let DeliveryState { attempt, .. } = state;
             granted.push(GrantedLease { sequence, attempt, counted_attempts: state.counted_attempts() });
             if queue.at_most_once() {
-                if queue.remove(sequence).is_some_and(|state| state.sub_queue.is_delayed()) {
-                    self.scheduled_count -= 1;
-                }
+                queue.remove(sequence);
                 effects.settle(SettledMessage {
                     queue: id,
                     sub_queue: state.sub_queue,
@@ -246,7 +244,6 @@ impl Engine {
             self.log_dead_letter(id, sequence);
         }
         self.tracked_count -= 1;
-        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         self.remove_from_indexes(id, sequence, &state);
         self.report_lease_end(id, sequence, &state, end, effects);
         effects.settle(SettledMessage { queue: id, sub_queue: state.sub_queue, sequence, size: state.size });

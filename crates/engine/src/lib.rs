@@ -83,8 +83,6 @@ pub struct Engine {
     deduplication_id_count: usize,
     /// When the oldest deduplication id of each queue expires.
     prune_schedule: BTreeSet<(Timestamp, QueueId)>,
-    /// See [`Self::scheduled_count`].
-    scheduled_count: usize,
     /// See [`Self::blocked_count`].
     blocked_count: u64,
     /// See [`Self::tracked_count`].
@@ -117,7 +115,6 @@ impl Engine {
         for (id, sequence, state) in tracked {
             if engine.queues.contains_key(&id) {
                 engine.add_to_indexes(id, sequence, &state);
-                engine.scheduled_count += usize::from(state.sub_queue.is_delayed());
                 engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
         }
@@ -209,12 +206,6 @@ impl Engine {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         self.timers.next_deadline()
-    }
-
-    /// The sum of [`Queue::scheduled_count`] over all queues.
-    #[must_use]
-    pub fn scheduled_count(&self) -> usize {
-        self.scheduled_count
     }
 
     /// Takes the records that changed since the last call.
@@ -385,15 +376,9 @@ impl Engine {
         let deduplication_id_count =
             self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();
         assert_eq!(self.deduplication_id_count, deduplication_id_count, "wrong deduplication id count");
-        for queue in self.queues.values() {
-            let scheduled = queue.tracked().filter(|(_, state)| state.sub_queue.is_delayed()).count();
-            assert_eq!(queue.scheduled_count(), scheduled, "wrong scheduled count of a queue");
-        }
         let prune_at =
             self.queues.iter().filter_map(|(&id, queue)| Some((queue.deduplication.prune_at?, id)));
         assert_eq!(self.prune_schedule, prune_at.collect(), "the prune schedule is out of date");
-        let scheduled = self.queues.values().map(Queue::scheduled_count).sum::<usize>();
-        assert_eq!(self.scheduled_count, scheduled, "wrong scheduled count");
         let blocked = self.queues.values().map(Queue::blocked_count).sum::<u64>();
         assert_eq!(self.blocked_count, blocked, "wrong blocked count");
         let tracked = self.queues.values().map(Queue::tracked_count).sum::<usize>();

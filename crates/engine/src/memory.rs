@@ -57,7 +57,7 @@ pub struct Footprint {
     pub deduplication_ids: u64,
     /// The resident messages that can be paged out; see [`Queue::is_pageable`]. The leader's pager bounds
     /// their total.
-    pub scheduled: u64,
+    pub pageable: u64,
     /// The records of pages, which is all that paged messages cost.
     pub pages: u64,
     /// The other tracked messages with their error texts, and tombstones.
@@ -69,7 +69,7 @@ pub struct Footprint {
 impl Footprint {
     #[must_use]
     pub fn total(self) -> u64 {
-        self.queue + self.deduplication_ids + self.scheduled + self.pages + self.tracked + self.blocked
+        self.queue + self.deduplication_ids + self.pageable + self.pages + self.tracked + self.blocked
     }
 
     pub(super) fn plus(self, other: Self) -> Self {
@@ -84,7 +84,7 @@ impl Footprint {
         Self {
             queue: combine(self.queue, other.queue),
             deduplication_ids: combine(self.deduplication_ids, other.deduplication_ids),
-            scheduled: combine(self.scheduled, other.scheduled),
+            pageable: combine(self.pageable, other.pageable),
             pages: combine(self.pages, other.pages),
             tracked: combine(self.tracked, other.tracked),
             blocked: combine(self.blocked, other.blocked),
@@ -154,7 +154,7 @@ impl Queue {
         });
         if self.is_pageable(state) {
             let base = if state.attempt.0 == 0 { SCHEDULED_BYTES } else { TRACKED_BYTES };
-            return Footprint { scheduled: base + failure, ..Footprint::default() };
+            return Footprint { pageable: base + failure, ..Footprint::default() };
         }
         let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
         Footprint { tracked: TRACKED_BYTES + failure + reason, ..Footprint::default() }
@@ -168,7 +168,7 @@ impl Queue {
         self.tracked_footprint.plus(Footprint {
             queue: queue_bytes(self.record()) + index_roots,
             deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
-            scheduled: 0,
+            pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
             blocked: self.blocked_count() * BLOCKED_BYTES,

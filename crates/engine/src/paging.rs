@@ -122,7 +122,6 @@ impl Engine {
         let state = queue.remove(sequence)?;
         self.remove_from_indexes(id, sequence, &state);
         self.tracked_count -= 1;
-        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         Some(PageEntry { sequence, state })
     }
 
@@ -156,7 +155,6 @@ impl Engine {
             if index < page.summary.ready_end {
                 state.status = DeliveryStatus::Ready;
             }
-            self.scheduled_count += usize::from(state.sub_queue.is_delayed());
             self.set_delivery_state(id, sequence, state, effects);
             messages += 1;
         }

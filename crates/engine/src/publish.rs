@@ -301,7 +301,6 @@ impl Engine {
                 sub_queues,
             });
         }
-        self.scheduled_count += delayed_states.len();
         for (index, state) in delayed_states {
             self.set_delivery_state(id, first.plus(u64::from(index)), state, effects);
         }

@@ -245,7 +245,6 @@ impl Engine {
             messages += 1;
             match &reason {
                 Some(reason) => {
-                    self.scheduled_count += usize::from(state.sub_queue.is_delayed());
                     let status = DeliveryStatus::Dead { reason: Arc::clone(reason) };
                     self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
                 }
@@ -284,7 +283,6 @@ impl Engine {
         let state = queue.remove(sequence)?;
         self.remove_from_indexes(id, sequence, &state);
         self.tracked_count -= 1;
-        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         Some(state)
     }
 
@@ -311,7 +309,6 @@ impl Engine {
         queue.delivery_state(sequence).filter(|state| state.is_ready())?;
         let state = queue.remove(sequence)?;
         self.tracked_count -= 1;
-        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         Some(state)
     }
 

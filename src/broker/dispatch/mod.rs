@@ -5,7 +5,8 @@
 //! the batch. [`ring`] chooses each message's consumer, [`read_ahead`] fetches messages from disk,
 //! [`delivery`] hands them to the transport, and [`streams`] handles consumers that connect or disconnect.
 //!
-//! Invariant: a pass never waits for the disk. It stops at a message that has not been read yet.
+//! Invariant: a pass never waits for the disk. It stops at a message that has not been read yet, and
+//! where paged messages are next in line.
 
 pub(super) mod consumers;
 pub(super) mod delivery;
@@ -20,8 +21,9 @@ use std::collections::{BTreeSet, HashMap};
 use bbq_engine::{GrantedLease, Outcome, Queue, ReadyClass};
 use bbq_store::{Lookup, Pressure, Store};
 use bbq_types::{
-    Attempt, Command, DeliveryState, Epoch, LeaseCandidate, LeaseOwnerId, LeaseTerms, MessageRef,
-    OrderingKey, Priority, QueueId, Receipt, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+    Attempt, Command, DeliveryState, Epoch, Lane, LeaseCandidate, LeaseOwnerId, LeaseTerms, MessageRef,
+    OrderingKey, Position, Priority, QueueId, Receipt, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use self::consumers::QueueConsumers;
@@ -33,6 +35,7 @@ use super::error::Stopped;
 use super::events::{BrokerEvent, DiskRead, ReadResult};
 use super::gauges;
 use super::maintenance::expiry::{Expiry, expire, is_expired};
+use super::paging::SLICE_MIN;
 use super::state::State;
 use super::usage::RemainingCapacity;
 
@@ -56,6 +59,8 @@ enum ColdMessages {
 struct PassOutcome {
     /// See [`PassPlan::cold`].
     cold: ColdMessages,
+    /// See [`PassPlan::awaits_page`].
+    awaits_page: bool,
     /// Whether another pass may make further progress.
     needs_another_pass: bool,
     /// Whether the pass marked at least one message as blocked behind its ordering key.
@@ -97,8 +102,9 @@ impl Dispatcher {
 
     fn dispatch_queue(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         let (mut cold, mut has_blocked, mut passes) = (ColdMessages::None, false, 0);
+        let mut awaits_page = false;
         while let Some(outcome) = run_pass(state, batch, id) {
-            cold = outcome.cold;
+            (cold, awaits_page) = (outcome.cold, outcome.awaits_page);
             has_blocked |= outcome.has_blocked;
             passes += 1;
             if !outcome.needs_another_pass {
@@ -115,7 +121,9 @@ impl Dispatcher {
                 state.schedule_mut().schedule_dispatch_after_tick(id);
             }
             refill_read_ahead(state, batch, id, cold, has_blocked);
-            self.complete_timed_out_receives(state, batch, id);
+            if !awaits_page {
+                self.complete_timed_out_receives(state, batch, id);
+            }
         }
     }
 
@@ -177,7 +185,9 @@ fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOut
         state.schedule_mut().schedule_dispatch(id);
     }
     let has_blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
-    let outcome = PassOutcome { cold: pass.cold, needs_another_pass: pass.needs_another_pass, has_blocked };
+    let PassPlan { cold, awaits_page, needs_another_pass, .. } = pass;
+    let outcome = PassOutcome { cold, awaits_page, needs_another_pass, has_blocked };
+    pass.paged_lanes.iter().for_each(|&lane| state.schedule_mut().schedule_page_in(id, lane));
     if !pass.expired.is_empty() {
         expire(state, batch, id, std::mem::take(&mut pass.expired));
     }
@@ -353,7 +363,11 @@ pub struct PassPlan {
     skipped_tombstones: usize,
     /// Whether the pass met ready messages that must be read from disk.
     cold: ColdMessages,
-    /// How many untracked messages this pass starts to track.
+    /// The lanes with paged messages that the pass has reached.
+    paged_lanes: Vec<Lane>,
+    /// Whether the pass stopped because paged messages are next in line.
+    awaits_page: bool,
+    /// How many messages this pass adds to those that cannot be paged out.
     newly_tracked: usize,
     /// Whether the pass hit the limit on tracked messages.
     hit_tracked_limit: bool,
@@ -378,8 +392,8 @@ impl PassPlan {
         self.hit_tracked_limit
     }
 
-    /// Whether to go on to the next class after the walk over `class` has ended with `flow`. A memory limit
-    /// stops only the new messages, because those that are already tracked need no more memory.
+    /// Whether to go on to the next class after the walk over `class` has ended with `flow`. In an ordered
+    /// queue, a memory limit stops only the new messages, because the tracked ones need no more memory.
     fn continues_after(&self, class: ReadyClass, flow: WalkControl) -> bool {
         flow != WalkControl::Stop
             || class == ReadyClass::New && (self.hit_tracked_limit || self.hit_blocked_limit)
@@ -474,6 +488,26 @@ pub fn plan_pass(
     let classes =
         queue.ready_priorities().flat_map(|priority| queue.class_order().map(|class| (priority, class)));
     for (priority, class) in classes {
+        let lane = Lane { priority, class };
+        let page_barrier = queue.page_barrier(lane);
+        if let Some(last) = page_barrier {
+            if !selector.has_credit(ring) {
+                break;
+            }
+            if class == ReadyClass::Suspect && !selector.can_assign_suspect(ring, 0) {
+                continue;
+            }
+            pass.paged_lanes.push(lane);
+            // With so few resident messages, the page is likely to hold earlier ones.
+            if queue.ready_through(lane, last).nth(SLICE_MIN - 1).is_none() {
+                pass.awaits_page = true;
+                break;
+            }
+        }
+        let is_behind_page = |sequence| {
+            let position = || queue.delivery_state(sequence).map(|state| Position::of(sequence, state));
+            page_barrier.is_some() && position() > page_barrier
+        };
         let flow = walk_class(store, queue, (priority, class), read_ahead, |item| {
             if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return WalkControl::Stop;
@@ -491,11 +525,16 @@ pub fn plan_pass(
             if barrier.is_some_and(|barrier| message.sequence >= barrier) {
                 return WalkControl::Stop;
             }
+            if is_behind_page(message.sequence) {
+                pass.awaits_page = true;
+                return WalkControl::Stop;
+            }
             let size = message.content.size();
             if queue.is_deleted(priority, message.sequence) {
                 return pass.skip_tombstone(MessageRef { sequence: message.sequence, size, priority });
             }
-            let newly_tracked = has_leases && queue.is_untracked(sub_queue, message.sequence);
+            let newly_tracked =
+                has_leases && (!queue.is_ordered() || queue.is_untracked(sub_queue, message.sequence));
             if newly_tracked && pass.is_at_tracked_limit(capacity) {
                 return WalkControl::Stop;
             }
@@ -513,7 +552,8 @@ pub fn plan_pass(
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue
         });
-        if !pass.continues_after(class, flow) {
+        pass.awaits_page |= page_barrier.is_some() && flow == WalkControl::Continue;
+        if pass.awaits_page || !pass.continues_after(class, flow) {
             break;
         }
     }

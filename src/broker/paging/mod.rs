@@ -56,7 +56,7 @@ impl Limits {
 
 /// The memory of all pageable messages, in bytes.
 pub(crate) fn pageable_bytes(state: &State) -> u64 {
-    state.engine().memory().queues.scheduled
+    state.engine().memory().queues.pageable
 }
 
 /// Whether pageable messages take more memory than they may.
@@ -103,7 +103,7 @@ impl Pager {
     pub(crate) fn start(&mut self, state: &State) {
         for queue in state.engine().queues() {
             self.loader.add_pages(queue, queue.pages());
-            self.evictor.update_candidate(queue.record().id, queue.footprint().scheduled);
+            self.evictor.update_candidate(queue.record().id, queue.footprint().pageable);
         }
     }
 

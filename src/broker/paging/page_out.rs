@@ -142,7 +142,7 @@ impl Evictor {
         }
         let keep = if consumed.contains(state, queue) { 2 * consumed.slice(state) } else { 0 };
         let mut messages = choose(queue, now, keep, Scope::Distant);
-        let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).scheduled).sum::<u64>();
+        let freed = messages.iter().map(|(_, state)| queue.footprint_of(state).pageable).sum::<u64>();
         if pageable_bytes(state) > Limits::of(state).ceiling
             && freed < bytes / 2
             && messages.len() < SWEEP_MESSAGES_MAX
@@ -152,7 +152,11 @@ impl Evictor {
         // The sort is stable, so each sub-queue and class stays in the order of delivery.
         messages.sort_by_key(|(_, state)| (state.sub_queue, ReadyClass::of(state)));
         let is_partial = messages.len() == SWEEP_MESSAGES_MAX;
-        Some(Sweep { queue: id, sequences: messages.iter().map(|&(sequence, _)| sequence).collect(), is_partial })
+        Some(Sweep {
+            queue: id,
+            sequences: messages.iter().map(|&(sequence, _)| sequence).collect(),
+            is_partial,
+        })
     }
 
     fn finish_sweep(&mut self, state: &State, sweep: &Sweep) {
@@ -172,7 +176,7 @@ impl Evictor {
 
 /// The memory of a queue's pageable messages.
 fn bytes_in(state: &State, id: QueueId) -> u64 {
-    state.engine().queue(id).map_or(0, |queue| queue.footprint().scheduled)
+    state.engine().queue(id).map_or(0, |queue| queue.footprint().pageable)
 }
 
 /// The messages to page out. The first `keep` ready messages of each lane of the highest priority stay, and a

@@ -6,6 +6,8 @@
 //! - The response to a publish that overfills a DROP_OLDEST queue waits until the queue has been trimmed; see
 //!   `overflow`. Publishers therefore cannot outrun the trimming.
 
+use std::collections::BTreeSet;
+
 use bbq_engine::{
     COMPARISONS_MAX, Outcome, PriorResult, PublishError, Queue, Removals, RouteBudget, RouteError, StaleAck,
 };
@@ -20,6 +22,7 @@ use super::error::BrokerError;
 use super::inbox::SharedInbox;
 use super::leases;
 use super::overflow::estimate_drops;
+use super::paging;
 use super::state::State;
 use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
 use crate::limits::{CallerName, MemtableUsage, NamespaceChange, Permit};
@@ -54,6 +57,8 @@ pub(crate) struct Publisher {
     /// The bytes that each caller has added to the memtable.
     memtable_usage: MemtableUsage,
     held_responses: Vec<HeldResponse>,
+    /// The callers whose delayed messages have outrun the pager. They wait until it has caught up.
+    awaiting_pager: BTreeSet<CallerName>,
 }
 
 impl Publisher {
@@ -74,6 +79,7 @@ impl Publisher {
         let is_half_full = free < limit / 2;
         self.deferred_large.is_none()
             && free > 0
+            && !self.awaiting_pager.contains(caller)
             && state.store().disk_space() != DiskSpace::Unknown
             && (!is_half_full || self.memtable_usage.held_by(caller) <= free)
     }
@@ -112,6 +118,10 @@ impl Publisher {
         Some((caller, call))
     }
 
+    pub(crate) fn on_pager_caught_up(&mut self) {
+        self.awaiting_pager.clear();
+    }
+
     pub(crate) fn on_checkpoint_started(&mut self) {
         self.memtable_usage.begin_checkpoint();
     }
@@ -134,13 +144,17 @@ impl Publisher {
         if call.id.is_some() {
             state.limit_retained_results(batch);
         }
-        let memtable_before = state.store().memtable_bytes();
+        let (memtable_before, pageable_before) =
+            (state.store().memtable_bytes(), paging::pageable_bytes(state));
         let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
         let (fanouts, published) = match publish(state, batch, &mut call) {
             Ok(applied) => applied,
             Err(error) => return send_response(batch, call, Err(error), Durability::Synced),
         };
         self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
+        if paging::pageable_bytes(state) > pageable_before && paging::is_over_ceiling(state) {
+            self.awaiting_pager.insert(caller.clone());
+        }
         let results = part_results(state, &fanouts, published, &call.targets);
         record_unroutable(state, batch, &call.targets, &results);
         let durability = required_durability(state, &call, &fanouts);

@@ -65,8 +65,6 @@ pub struct Queue {
     held_back_count: u64,
     /// The time under which the queue's `delay` is listed in the engine's timers.
     delay_timer: Option<Timestamp>,
-    /// See [`Self::scheduled_count`].
-    scheduled_count: usize,
     pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
     tombstones: Tombstones,
@@ -140,7 +138,6 @@ impl Queue {
             tracked_bytes: 0,
             tracked_footprint: Footprint::default(),
             counted_footprint: Footprint::default(),
-            scheduled_count: 0,
             deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
@@ -423,13 +420,6 @@ impl Queue {
         (unleased, next.min())
     }
 
-    /// The number of messages that were published with a delay, whether or not the delay is over. They stay
-    /// tracked until they are removed.
-    #[must_use]
-    pub fn scheduled_count(&self) -> usize {
-        self.scheduled_count
-    }
-
     /// Removes all untracked messages.
     pub(super) fn purge_untracked(&mut self, effects: &mut Effects) {
         let (queue, until) = (self.record.id, self.record.next_sequence);
@@ -511,12 +501,10 @@ impl Queue {
         let (key, class) = (state.key, WaitingClass::of(&state));
         self.tracked_bytes += u64::from(state.size);
         self.tracked_footprint = self.tracked_footprint.plus(self.footprint_of(&state));
-        self.scheduled_count += usize::from(state.sub_queue.is_delayed());
         let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
             self.tracked_footprint = self.tracked_footprint.minus(self.footprint_of(old));
-            self.scheduled_count -= usize::from(old.sub_queue.is_delayed());
             if let Some(class) = WaitingClass::of(old) {
                 self.waiting.remove(&(class, sequence));
             }
@@ -553,7 +541,6 @@ impl Queue {
         }
         self.tracked_bytes -= u64::from(state.size);
         self.tracked_footprint = self.tracked_footprint.minus(self.footprint_of(&state));
-        self.scheduled_count -= usize::from(state.sub_queue.is_delayed());
         if let Some(key) = state.key {
             self.update_key_group(key, sequence, Some(set), None);
         }

@@ -12,7 +12,7 @@ use bbq_types::{
     SubQueue, Timestamp,
 };
 
-use super::{Queue, WaitingClass};
+use super::{Queue, RETRY_RANK_MIN, SUSPECT_RANK, WaitingClass};
 use crate::boxed_map::BoxedMap;
 
 /// The pages of a queue.
@@ -145,6 +145,26 @@ impl Queue {
         self.pages.iter().flat_map(move |pages| {
             pages.ready.range(range.clone()).filter_map(|(.., id)| pages.records.get(id))
         })
+    }
+
+    /// The position up to which the resident messages of `lane` may be delivered before its next page is
+    /// read. `None` if the lane has no paged messages that are ready.
+    #[must_use]
+    pub fn page_barrier(&self, lane: Lane) -> Option<Position> {
+        self.pages.as_ref()?;
+        self.ready_pages(lane).next().map(|page| page.summary.last_ready)
+    }
+
+    /// The resident messages of `lane` up to and including position `last`.
+    pub fn ready_through(&self, lane: Lane, last: Position) -> impl Iterator<Item = Sequence> {
+        let (first_rank, last_rank) = match lane.class {
+            ReadyClass::Requeued | ReadyClass::New => (0, 0),
+            ReadyClass::Suspect => (SUSPECT_RANK, SUSPECT_RANK),
+            ReadyClass::Retry => (RETRY_RANK_MIN, last.retry_at.0.saturating_add(RETRY_RANK_MIN)),
+        };
+        let priority = Reverse(lane.priority);
+        let range = (priority, first_rank, Sequence(0))..=(priority, last_rank, last.sequence);
+        self.requeued.range(range).map(|&(.., sequence)| sequence)
     }
 
     /// Whether any paged message of `priority` is ready.
