@@ -30,6 +30,14 @@ pub fn endpoint(profile: &Profile) -> quinn::Endpoint {
 }
 
 fn endpoint_with(profile: &Profile, transport: quinn::TransportConfig) -> quinn::Endpoint {
+    let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
+    let mut endpoint = quinn::Endpoint::client(any).expect("a socket");
+    endpoint.set_default_client_config(client_config(profile, transport));
+    endpoint
+}
+
+/// The configuration of a client that trusts the CA in `profile`.
+pub fn client_config(profile: &Profile, transport: quinn::TransportConfig) -> quinn::ClientConfig {
     let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile names the authority's file") };
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).expect("the server wrote it")).expect("it is a certificate");
@@ -41,12 +49,9 @@ fn endpoint_with(profile: &Profile, transport: quinn::TransportConfig) -> quinn:
         .with_no_client_auth();
     tls.alpn_protocols = vec![b"h3".to_vec()];
     let crypto = QuicClientConfig::try_from(tls).expect("TLS 1.3 fits QUIC");
-    let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-    let mut endpoint = quinn::Endpoint::client(any).expect("a socket");
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
-    endpoint.set_default_client_config(config);
-    endpoint
+    config
 }
 
 /// Encodes `request` with gRPC's length prefix.

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
+use bbq::transport::h2::H2Settings;
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
+use bbq_types::MemoryBudget;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -15,6 +17,16 @@ use crate::support::raw::{self, Raw, expect_status};
 use crate::support::{Server, eventually, within};
 use crate::{frames, wire_h3};
 
+/// The arguments for the smallest limits.
+const SMALLEST: [&str; 2] = ["--set", "memory=128MiB"];
+
+/// How many calls one caller may have in flight under the smallest limits.
+fn calls_share() -> usize {
+    let mut limits = bbq::config::Config::default().limits;
+    limits.fit(MemoryBudget::MIN);
+    limits.calls.div_ceil(2)
+}
+
 /// Creates a token with a single grant. Returns its id and its secret.
 async fn token(server: &Server, name: &str, permission: Permission, queue: &str) -> (String, String) {
     let grant = Grant { permission: permission.into(), queue_pattern: queue.to_owned() };
@@ -24,14 +36,14 @@ async fn token(server: &Server, name: &str, permission: Permission, queue: &str)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_polls_of_one_token_do_not_starve_others() {
-    attack("waiting calls of one token", &["--set", "memory=128MiB"], async |server: &Server| {
+    attack("waiting calls of one token", &SMALLEST, async |server: &Server| {
         let admin = server.client().await;
         admin.create_queue("empty", QueueSettings::default()).await.unwrap();
         let (id, secret) = token(server, "greedy", Permission::Consume, "empty").await;
         let mut waiting = JoinSet::new();
         for _ in 0..5 {
             let raw = Raw::with_token(server, &secret).await;
-            for _ in 0..100 {
+            for _ in 0..calls_share() / 5 + 20 {
                 let mut queues = raw.queues.clone();
                 let wait = prost_types::Duration { seconds: 60, nanos: 0 };
                 let request = proto::ReceiveRequest {
@@ -42,12 +54,12 @@ async fn long_polls_of_one_token_do_not_starve_others() {
                 waiting.spawn(async move { queues.receive(request).await });
             }
         }
-        // The token gets at most half of the 400 calls; the other 300 of its 500 are rejected.
-        for _ in 0..300 {
+        // The token gets at most half of the calls; the others are rejected.
+        for _ in calls_share()..waiting.len() {
             let refused = within("a rejection", waiting.join_next()).await.unwrap().unwrap();
             let (code, reason, _, message) = expect_status(refused);
             assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_CALLS"), "{message}");
-            assert!(message.contains("token greedy") && message.contains("limits.calls"), "{message}");
+            assert!(message.contains("token greedy") && message.contains("memory"), "{message}");
         }
         admin.revoke_token(&id).await.unwrap();
         waiting.shutdown().await;
@@ -61,17 +73,16 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
         let check = frames::call_with("/grpc.health.v1.Health/Check", &[]);
         let mut health = HealthClient::new(raw::channel(server).await);
         let mut held = Vec::new();
-        for _ in 0..2 * scale() {
+        // More than the limit on such calls, on as many connections as strangers may keep.
+        for _ in 0..36 {
             let raw = wire_h3::Raw::connect(server).await;
-            for _ in 0..600 {
+            for _ in 0..8 {
                 let (mut send, recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
                 send.write_all(&check).await.unwrap();
                 held.push((send, recv));
             }
-            for _ in 0..20 {
-                let response = within("a health check", health.check(HealthCheckRequest::default())).await;
-                assert_eq!(response.expect("the health check succeeds").into_inner().status, 1);
-            }
+            let response = within("a health check", health.check(HealthCheckRequest::default())).await;
+            assert_eq!(response.expect("the health check succeeds").into_inner().status, 1);
             // Keep the connection open for the held streams.
             std::mem::forget(raw);
         }
@@ -81,12 +92,13 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_at_its_call_limit_can_still_administer() {
-    let server = Server::start_with(&["--set", "memory=128MiB"]).await;
+    let server = Server::start_with(&SMALLEST).await;
     let admin = server.client().await;
     admin.create_queue("empty", QueueSettings::default()).await.unwrap();
-    let waiting: Vec<_> = (0..20)
-        .map(|_| {
-            let client = admin.clone();
+    let clients = [server.client().await, server.client().await];
+    let waiting: Vec<_> = (0..calls_share() + 20)
+        .map(|number| {
+            let client = clients[number % 2].clone();
             tokio::spawn(async move { client.receive("empty", 1, Duration::from_secs(60), None).await })
         })
         .collect();
@@ -165,8 +177,10 @@ async fn stalled_upload_times_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_of_one_caller_do_not_lock_out_others() {
-    let low_limits = ["--set", "memory=128MiB"];
-    attack("all connections", &low_limits, async |server: &Server| {
+    let mut settings = H2Settings::default();
+    settings.fit(MemoryBudget::MIN);
+    let half = settings.connections_max / 2;
+    attack("all connections", &SMALLEST, async |server: &Server| {
         let (id, secret) = token(server, "greedy", Permission::Consume, "").await;
         // Unauthenticated connections evict one another.
         let mut idle = Vec::new();
@@ -175,22 +189,19 @@ async fn connections_of_one_caller_do_not_lock_out_others() {
         }
         // Authenticated connections stay, up to the caller's fair share.
         let (mut kept, mut refused) = (Vec::new(), 0);
-        for _ in 0..40 {
+        for _ in 0..half + 20 {
             let mut raw = Raw::with_token(server, &secret).await;
             match raw.admin.list_queues(proto::ListQueuesRequest::default()).await {
                 Ok(_) => kept.push(raw),
                 Err(status) => {
                     let (_, reason, _, message) = expect_status::<()>(Err(status));
                     assert_eq!(reason, "TOO_MANY_CONNECTIONS", "{message}");
-                    assert!(
-                        message.contains("token greedy") && message.contains("http2.connections_max"),
-                        "{message}"
-                    );
+                    assert!(message.contains("token greedy") && message.contains("memory"), "{message}");
                     refused += 1;
                 }
             }
         }
-        assert!(kept.len() <= 20 && refused >= 20, "{} kept, {refused} refused", kept.len());
+        assert!(kept.len() <= half && refused >= 20, "{} kept, {refused} refused", kept.len());
         server.client().await.revoke_token(&id).await.unwrap();
         drop((idle, kept));
     })

@@ -21,6 +21,7 @@ mod operations;
 mod probe;
 mod publishers;
 mod shares;
+mod strangers;
 
 use std::sync::LazyLock;
 

@@ -5,6 +5,7 @@ mod support;
 
 mod cancel_storm;
 mod drain;
+mod flow_control;
 mod h2;
 mod h3_calls;
 mod h3_cancel;

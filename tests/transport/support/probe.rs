@@ -152,6 +152,11 @@ impl Probe {
                 tokio::spawn(async move { probe.read(request.into_body()).await });
                 pending().await
             }
+            "/t/Peek" => {
+                let mut body = request.into_body();
+                let _first = body.frame().await;
+                pending().await
+            }
             "/t/Early" => Status::unauthenticated("who are you?").into_http(),
             "/t/Fail" => {
                 Status::with_details(Code::NotFound, "no such queue", Bytes::from_static(b"why")).into_http()
