@@ -6,19 +6,20 @@ use std::fs;
 use std::path::Path;
 
 /// Each module of `src/`, with the modules that it may import.
-const LAYERS: [(&str, &[&str]); 15] = [
+const LAYERS: [(&str, &[&str]); 16] = [
     ("body", &[]),
     ("disconnect", &[]),
+    ("files", &[]),
     ("limits", &[]),
     ("raft", &[]),
     ("reason", &[]),
-    ("telemetry", &[]),
+    ("telemetry", &["files"]),
     ("broker", &["disconnect", "limits", "raft"]),
     ("middleware", &["body", "limits", "reason"]),
-    ("transport", &["body", "disconnect", "limits"]),
+    ("transport", &["body", "disconnect", "files", "limits"]),
     ("service", &["body", "broker", "disconnect", "limits", "reason"]),
-    ("web", &["reason", "service"]),
-    ("config", &["broker", "middleware", "service", "telemetry", "transport"]),
+    ("web", &["reason", "service", "telemetry"]),
+    ("config", &["broker", "files", "middleware", "service", "telemetry", "transport"]),
     (
         "cluster",
         &[
@@ -35,9 +36,20 @@ const LAYERS: [(&str, &[&str]); 15] = [
     ),
     (
         "server",
-        &["broker", "cluster", "config", "middleware", "raft", "service", "telemetry", "transport", "web"],
+        &[
+            "broker",
+            "cluster",
+            "config",
+            "files",
+            "middleware",
+            "raft",
+            "service",
+            "telemetry",
+            "transport",
+            "web",
+        ],
     ),
-    ("cli", &["config", "server"]),
+    ("cli", &["config", "files", "server"]),
 ];
 
 #[test]

@@ -14,15 +14,30 @@ export const session = {
   server: null,
   /** The error to show on the login form, if any. */
   loginError: "",
+  /** Whether a login code is being exchanged for a session. */
+  isRedeeming: false,
 };
 
-/** Logs in with the token in `#token=...`, and removes it from the URL and the tab's history. */
-export function logInFromUrl() {
-  const found = /^#token=([^&]+)/.exec(location.hash);
+/** The prefix of a session's secret, which takes the place of the token after a login with a code. */
+const SESSION_PREFIX = "bbqs_";
+
+/** Logs in with the one-time code in `#code=...`, and removes it from the URL and the tab's history. */
+export async function logInFromUrl() {
+  const found = /^#code=([\w-]+)/.exec(location.hash);
   if (!found) return;
-  logIn(decodeURIComponent(found[1]));
   history.replaceState(null, "", location.pathname + location.search);
+  logOut();
+  session.isRedeeming = true;
+  const reply = await postBearer("login", found[1])
+    .then((response) => response.json())
+    .catch(() => ({ message: "the server can't be reached; run `bbq web` again" }));
+  session.isRedeeming = false;
+  if (reply.session) logIn(reply.session);
+  else logOut(reply.message);
 }
+
+const postBearer = (path, secret) =>
+  fetch(path, { method: "POST", headers: { authorization: `Bearer ${secret}` }, credentials: "omit" });
 
 export function logIn(token) {
   session.token = token;
@@ -33,6 +48,8 @@ export function logIn(token) {
 }
 
 export function logOut(reason = "") {
+  // If this fails, the session expires by itself.
+  if (session.token.startsWith(SESSION_PREFIX)) postBearer("logout", session.token).catch(() => {});
   session.token = "";
   session.server = null;
   session.loginError = reason;
@@ -152,7 +169,8 @@ export async function* stream(method, request, signal, idleTimeout = RESPONSE_TI
 
 async function post(method, type, body, abort, signal) {
   const headers = { "content-type": type, "connect-protocol-version": "1" };
-  if (session.token) headers.authorization = `Bearer ${session.token}`;
+  const { token } = session;
+  if (token) headers.authorization = `Bearer ${token}`;
   // A relative URL, so that a proxy can serve the page under a path prefix.
   const request = { method: "POST", headers, body, signal: abort, cache: "no-store", credentials: "omit" };
   const response = await guarded(() => fetch(`bbq.v1.${method}`, request), signal);
@@ -163,7 +181,8 @@ async function post(method, type, body, abort, signal) {
   const error = await response.json().catch(() => null);
   if (!error?.code) throw connectionError(`the response was HTTP ${response.status}`);
   onConnected();
-  throw apiError(error);
+  // The rejection of an earlier login must not end the current one.
+  throw token === session.token ? apiError(error) : new ApiError(error.code, error.message);
 }
 
 /** Turns a failure of `read` into a `ConnectionError`, unless the caller aborted it. */

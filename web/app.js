@@ -114,11 +114,12 @@ async function loadSession() {
   if (isLoading || !session.token || session.server) return;
   isLoading = true;
   while (session.token && !session.server) {
+    const { token } = session;
     try {
       session.server = await call("AdminService/GetServer");
     } catch (error) {
       if (error instanceof ConnectionError) await waitForRetry();
-      else if (session.token) logOut(error.message);
+      else if (session.token === token) logOut(error.message);
     }
   }
   isLoading = false;
@@ -137,7 +138,7 @@ const login = () => html`
     <h1>BBQ</h1>
     ${errorMessage(session.loginError)}
     ${
-      session.token
+      session.token || session.isRedeeming
         ? html`<p role="status">
             ${connection.lostSince ? `No connection: ${connection.reason}. Trying again.` : "Connecting…"}
           </p>`
@@ -154,7 +155,7 @@ const login = () => html`
             />
             <button type="submit" class="primary">Log in</button>
             <p class="hint">
-              <code>bbq web</code> opens this page with your token. The initial token is in
+              <code>bbq web</code> opens this page and logs you in. The initial token is in
               <code>bbq-data/client.toml</code>. This tab forgets it when you close it.
             </p>
           </form>`
@@ -162,12 +163,10 @@ const login = () => html`
   </main>
 `;
 
-logInFromUrl();
-loadSession();
+logInFromUrl().then(loadSession);
 listenForKeys(() => current?.keys() ?? {});
 addEventListener("hashchange", () => {
-  logInFromUrl();
-  loadSession();
+  logInFromUrl().then(loadSession);
   dismissNotice();
 });
 // Keep the displayed ages current.

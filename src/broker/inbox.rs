@@ -28,7 +28,7 @@ use super::stats::{QueueMetrics, Watch};
 use super::types::{
     ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
     PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
-    RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, Waiting,
+    RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, UpdatedQueue, Waiting,
 };
 use crate::limits::{CallerName, Closed, FairSemaphore, Permit};
 
@@ -124,7 +124,7 @@ requests! {
     /// Creates `queue` if it is the missing default dead-letter queue of a queue that uses it. Safe to retry.
     EnsureDeadLetterQueue => pub fn ensure_dead_letter_queue(queue: QueueName) -> ();
     /// Changes a queue's settings, or validates the change. Safe to retry; fails if the result is invalid.
-    Update => pub fn try_update(queue: QueueName, patch: Patch, mode: RunMode) -> QueueView;
+    Update => pub fn try_update(queue: QueueName, patch: Patch, mode: RunMode) -> UpdatedQueue;
     /// Deletes a queue and returns the number of messages that it held. Fails if another queue or a topic
     /// refers to it.
     Delete => pub fn delete(queue: QueueName) -> u64;
@@ -310,7 +310,7 @@ impl Handle {
 
     /// Changes a queue's settings. See [`try_update`](Self::try_update).
     pub async fn update(&self, queue: QueueName, patch: Patch) -> Result<QueueView, BrokerError> {
-        self.try_update(queue, patch, RunMode::Real).await
+        Ok(self.try_update(queue, patch, RunMode::Real).await?.view)
     }
 
     /// When the oldest waiting message first became ready: its publish time, or the end of its delay.

@@ -75,7 +75,7 @@ pub use types::{
     ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState, MoveResult,
     NamedBinding, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, QueueView,
     Receipts, Routed, RunMode, SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
-    Waiting,
+    UpdatedQueue, Waiting,
 };
 pub use usage::{Activity, RemainingCapacity};
 

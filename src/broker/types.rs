@@ -68,6 +68,14 @@ pub struct QueueView {
     pub is_dead_letter_queue: bool,
 }
 
+/// The result of an update.
+#[derive(Clone, Debug)]
+pub struct UpdatedQueue {
+    /// The settings before the update.
+    pub previous: QueueSettings,
+    pub view: QueueView,
+}
+
 /// A condition on who created a queue. The broker checks it in the same step in which it handles a request,
 /// so the queue cannot be replaced in between.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,11 +4,10 @@
 //! file. `check` verifies a stopped server's data directory. Damage makes it fail. Harmless leftovers are
 //! reported, but are not a failure.
 //!
-//! Invariant: a backup is written to `FILE.partial`, and renamed only after it is synced and verified.
+//! Invariant: a backup is written to a new, private file, and renamed only after it is synced and verified.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,10 +23,8 @@ use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar, print_stderr};
 use super::record::{count_with_noun, format_time};
+use crate::files::{PRIVATE_MODE, PartialFile};
 use crate::server::{self, DirectoryOwner};
-
-/// The file mode of a backup: only its owner may read or write it, like the files in the data directory.
-const OWNER_ONLY_MODE: u32 = 0o600;
 
 const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
     again. While the old cluster lives, it must not use a node's address or the cluster's certificates";
@@ -53,12 +50,6 @@ pub(super) struct Restore {
     force_new_cluster: bool,
 }
 
-/// A temporary file that is removed on drop unless `should_keep` is set.
-struct PartialFile {
-    path: PathBuf,
-    should_keep: bool,
-}
-
 impl BackupArgs {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
@@ -81,12 +72,8 @@ impl BackupArgs {
         if fs::symlink_metadata(path).is_ok() {
             bail!("{} already exists; specify another file, or remove it first", path.display());
         }
-        let name = path.file_name().with_context(|| format!("{} is not a file name", path.display()))?;
-        let mut partial_name = name.to_owned();
-        partial_name.push(".partial");
-        let mut partial = PartialFile { path: path.with_file_name(partial_name), should_keep: false };
-        let error_context = |action: &str| format!("cannot {action} {}", partial.path.display());
-        let mut file = create_private_file(&partial.path).with_context(|| error_context("create"))?;
+        let error_context = |action: &str| format!("cannot {action} {}", path.display());
+        let mut partial = PartialFile::create(path, PRIVATE_MODE).with_context(|| error_context("create"))?;
         let mut chunks = client.backup().await?;
         let bar = byte_progress_bar();
         loop {
@@ -98,17 +85,15 @@ impl BackupArgs {
             let Some(chunk) = chunk else { break };
             bar.set_length(chunk.total_bytes);
             bar.inc(u64::try_from(chunk.data.len()).unwrap_or_default());
-            file.write_all(&chunk.data).with_context(|| error_context("write"))?;
+            partial.file().write_all(&chunk.data).with_context(|| error_context("write"))?;
         }
-        file.sync_all().with_context(|| error_context("sync"))?;
+        partial.file().sync_all().with_context(|| error_context("sync"))?;
         // Verify the file itself: a proxy may have ended the stream early, or the disk may have corrupted the
         // data.
         let backup =
-            verify(&partial.path, |_, _| {}).context("the received backup is incomplete or corrupt")?;
+            verify(partial.path(), |_, _| {}).context("the received backup is incomplete or corrupt")?;
         bar.finish_and_clear();
-        fs::rename(&partial.path, path).with_context(|| error_context("rename"))?;
-        partial.should_keep = true;
-        sync_parent(path)?;
+        partial.persist_new().with_context(|| error_context("create"))?;
         Ok(backup)
     }
 }
@@ -177,24 +162,6 @@ impl Restore {
     }
 }
 
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        if !self.should_keep {
-            // If this fails, the next backup overwrites the file.
-            let _ = fs::remove_file(&self.path);
-        }
-    }
-}
-
-/// Creates a file that only its owner can read, because a backup contains every message.
-fn create_private_file(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY_MODE).open(path)?;
-    // If an earlier attempt left the file behind, `open` has kept its old mode, so set the mode again.
-    file.set_permissions(Permissions::from_mode(OWNER_ONLY_MODE))?;
-    Ok(file)
-}
-
 fn backup_json(file: &Path, backup: BackupInfo) -> serde_json::Value {
     let created_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.created_at.0);
     json!({
@@ -204,16 +171,6 @@ fn backup_json(file: &Path, backup: BackupInfo) -> serde_json::Value {
         "rows": backup.rows,
         "bytes": backup.bytes,
     })
-}
-
-/// Syncs the parent directory, which makes the rename durable.
-fn sync_parent(file: &Path) -> Result<()> {
-    let parent = match file.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    let synced = File::open(parent).and_then(|directory| directory.sync_all());
-    synced.with_context(|| format!("cannot sync the directory {}", parent.display()))
 }
 
 #[derive(Debug, Args)]

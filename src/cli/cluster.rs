@@ -151,6 +151,7 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
         ("node", node.into()),
         ("expires_at", format_timestamp(expires_at).into()),
     ]);
+    crate::files::restrict_new_stdout();
     output.print_result(command, &json.into())
 }
 

@@ -4,17 +4,17 @@
 //! requeues this process's messages immediately.
 
 use std::io::{self, IsTerminal as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use bbq_client::{Client, Profile, ProfileSource, Transport};
+use bbq_client::{Client, Pem, Profile, ProfileSource, Transport};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::filter::EnvFilter;
 
 use super::GlobalArgs;
-use crate::config::trust::{self, FileOrigin};
+use crate::files::{self, Content, Origin};
 
 /// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(
@@ -30,7 +30,7 @@ pub(super) async fn with_client(
         .with_target(false)
         .try_init()
         .ok();
-    let (_, mut profile) = load_profile(global.profile.as_deref())?;
+    let mut profile = load_profile(global.profile.as_deref())?;
     if global.http2 {
         profile.transport = Transport::Http2;
     }
@@ -41,15 +41,37 @@ pub(super) async fn with_client(
     outcome
 }
 
-/// Finds the profile as every client does, but refuses a file that another user could have written. Returns
-/// the file's path too, unless the profile comes from variables alone.
-pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(Option<PathBuf>, Profile)> {
+/// Finds the profile as every client does, but refuses it if another user could have written it, or a file
+/// that it names.
+pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<Profile> {
     let source = ProfileSource::of(explicit_path);
-    if let Some(path) = source.path() {
-        let is_default = source == ProfileSource::Default;
-        trust::verify(path, if is_default { FileOrigin::DefaultPath } else { FileOrigin::Explicit })?;
+    let default_directory = source.path().filter(|_| source == ProfileSource::Default).and_then(Path::parent);
+    let verify = |path: &Path, content| {
+        let is_default = default_directory.is_some_and(|directory| path.starts_with(directory));
+        files::verify(path, if is_default { Origin::DefaultPath } else { Origin::Explicit }, content)
+    };
+    source.path().map(|path| verify(path, Content::Settings)).transpose()?;
+    let profile = Profile::find(explicit_path)?;
+    for path in [&profile.ca, &profile.client_certificate].into_iter().filter_map(pem_path) {
+        verify(path, Content::Settings)?;
     }
-    Ok((source.path().map(Path::to_owned), Profile::find(explicit_path)?))
+    for path in pem_path(&profile.client_key).into_iter().chain(profile.token_file.as_deref()) {
+        verify(path, Content::Secret)?;
+        files::warn_if_readable(path);
+    }
+    let has_secret = profile.token.is_some() || matches!(profile.client_key, Some(Pem::Inline(_)));
+    // With BBQ_TOKEN, the token is not the file's.
+    if let Some(path) = source.path().filter(|_| has_secret && std::env::var_os("BBQ_TOKEN").is_none()) {
+        files::warn_if_readable(path);
+    }
+    Ok(profile)
+}
+
+fn pem_path(pem: &Option<Pem>) -> Option<&Path> {
+    match pem.as_ref()? {
+        Pem::File(path) => Some(path),
+        Pem::Inline(_) => None,
+    }
 }
 
 /// Returns a token that is cancelled on the first SIGINT or SIGTERM. A second signal exits immediately.

@@ -10,6 +10,7 @@ use clap::Args;
 
 use super::output::OutputClosed;
 use crate::config::{self, Override};
+use crate::files::{self, Content, Origin};
 use crate::server::{self, Addresses};
 
 #[derive(Debug, Args)]
@@ -67,6 +68,7 @@ impl Serve {
         }
         let data_dir = config.data_dir.clone();
         let read_token_file = |file: PathBuf| {
+            files::verify(&file, Origin::Explicit, Content::Secret)?;
             std::fs::read_to_string(&file)
                 .with_context(|| format!("cannot read {} (--join-file)", file.display()))
         };

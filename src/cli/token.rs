@@ -16,6 +16,7 @@ use super::argument::{duration, grant};
 use super::connection::with_client;
 use super::output::{Column, Output, print_stderr};
 use super::record::{self, format_timestamp, json_object};
+use crate::files;
 use crate::server;
 
 #[derive(Debug, Subcommand)]
@@ -133,6 +134,7 @@ fn print_secret(output: &mut Output, (token, secret): (proto::Token, String)) ->
         .map(|expiry| format!(", valid until {expiry}"))
         .unwrap_or_default();
     print_stderr(format_args!("token {}{expiry}; save this secret, it is shown only once:", token.id));
+    files::restrict_new_stdout();
     output.print_result(secret, &json.into())
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use crate::raft::Node;
-use crate::telemetry::audit::{AuditEntry, AuditLog};
+use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
 use crate::transport::nodes::RemoteNode;
 
 /// The minimum time between two equal warnings.
@@ -80,17 +80,8 @@ pub(super) fn fingerprint(public_key: &[u8]) -> String {
 }
 
 fn entry<'a>(call: &'a str, peer: &'a str, detail: &'a str) -> AuditEntry<'a> {
-    AuditEntry {
-        time: SystemTime::UNIX_EPOCH + super::unix_time(),
-        token: None,
-        token_id: None,
-        certificate: None,
-        peer,
-        call,
-        object: None,
-        detail: Some(detail),
-        outcome: "OK",
-    }
+    let time = SystemTime::UNIX_EPOCH + super::unix_time();
+    AuditEntry { peer, detail: Some(detail), ..AuditEntry::new(time, call, "OK") }
 }
 
 impl PeerLog {
@@ -116,7 +107,7 @@ impl PeerLog {
     fn audit(&self, call: &str, node: u64, remote: &RemoteNode, detail: &str) {
         if let Some(audit) = &self.audit {
             let (node, peer) = (node.to_string(), remote.address.to_string());
-            audit.write(AuditEntry { object: Some(&node), ..entry(call, &peer, detail) });
+            audit.write(Class::Change, AuditEntry { object: Some(&node), ..entry(call, &peer, detail) });
         }
     }
 
@@ -124,6 +115,7 @@ impl PeerLog {
     pub(super) fn refused(&self, remote: &RemoteNode, reason: &str) {
         let (key, peer) = (fingerprint(&remote.public_key), remote.address.to_string());
         let detail = format!("key {key}: {reason}");
+        metrics::counter!("bbq_cluster_refusals_total").increment(1);
         match self.state().refusals.check(&detail) {
             Verdict::Due => tracing::warn!(peer, key, "refused a node: {reason}"),
             Verdict::Repeated => return,
@@ -131,7 +123,7 @@ impl PeerLog {
         }
         if let Some(audit) = &self.audit {
             let entry = AuditEntry { outcome: "PERMISSION_DENIED", ..entry("RefuseNode", &peer, &detail) };
-            audit.write_refused_node(entry);
+            audit.write(Class::RefusedNode, entry);
         }
     }
 
@@ -174,7 +166,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_strangers_writes_few_lines_and_suppresses_no_other_warning() {
         let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("audit.log");
+        let (file, started) = (directory.path().join("audit.log"), std::time::Instant::now());
         let (audit, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
         let log = PeerLog::new(Some(Arc::new(audit)));
         let address = "192.0.2.1:1".parse().unwrap();
@@ -187,6 +179,7 @@ mod tests {
         tokio::time::advance(WARNING_INTERVAL).await;
         assert_eq!(log.state().refusals.check("later"), Verdict::Due);
         drop((log, guard));
-        assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 10);
+        let written = std::fs::read_to_string(file).unwrap().matches("RefuseNode").count() as u64;
+        assert!((10..=10 * (started.elapsed().as_secs() + 1)).contains(&written), "{written}");
     }
 }

@@ -13,8 +13,8 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::trust::{FileOrigin, UntrustedFile};
-use super::{AvailableMemory, Config, InvalidSetting, Tls, trust};
+use super::{AvailableMemory, Config, InvalidSetting, Tls};
+use crate::files::{self, Content, Origin, UntrustedFile};
 use crate::middleware::jwt::JwtSettings;
 use crate::telemetry::audit;
 
@@ -127,7 +127,11 @@ pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, Confi
 
 fn read_config_file(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
-    trust::verify(path, if file.is_some() { FileOrigin::Explicit } else { FileOrigin::DefaultPath })?;
+    files::verify(
+        path,
+        if file.is_some() { Origin::Explicit } else { Origin::DefaultPath },
+        Content::Settings,
+    )?;
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some((path.display().to_string(), text))),
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(None),

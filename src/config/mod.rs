@@ -14,7 +14,6 @@ mod load;
 mod memory;
 #[cfg(test)]
 mod reference;
-pub mod trust;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@
 //! - The profile is written before the token, so a crash cannot leave an admin token whose secret is lost.
 //! - A member of a cluster creates an admin token only on request.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,8 +23,10 @@ use super::first_start::{PROFILE_FILE, https_url, save_profile, update_profile_a
 use super::tokens::{TokenWriter, now};
 use crate::cluster::{Cluster, Route};
 use crate::config::Config;
+use crate::files;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
+use crate::telemetry::audit::{AuditEntry, AuditLog, Class};
 
 /// The empty file that asks the server for a new admin token.
 const REQUEST_FILE: &str = "admin-token.request";
@@ -42,7 +44,7 @@ pub fn request_admin_token(directory: &Path) -> anyhow::Result<PathBuf> {
         directory.join("FORMAT").is_file(),
         "{shown} is not a data directory, or this user cannot read it; pass the server's --data-dir"
     );
-    let created = File::create(directory.join(REQUEST_FILE)).and_then(|_| File::open(directory)?.sync_all());
+    let created = files::replace(&directory.join(REQUEST_FILE), b"", files::PRIVATE_MODE);
     created.with_context(|| format!("cannot write to {shown}; run the command as the server's user"))?;
     Ok(directory.join(PROFILE_FILE))
 }
@@ -56,6 +58,7 @@ pub(super) struct AdminTokenIssuer {
     pub(super) ca: Option<Pem>,
     pub(super) table: Arc<TokenTable>,
     pub(super) cluster: Arc<Cluster>,
+    pub(super) audit: Option<Arc<AuditLog>>,
 }
 
 impl AdminTokenIssuer {
@@ -66,7 +69,9 @@ impl AdminTokenIssuer {
     /// another valid admin token behind.
     pub(super) async fn start_standalone(&self) -> anyhow::Result<()> {
         let path = self.profile_path();
-        if self.take_request()? || !self.table.has_admin(now()) {
+        if self.take_request()? {
+            self.issue_on_request().await?;
+        } else if !self.table.has_admin(now()) {
             self.issue().await?;
         } else if path.exists() {
             save_profile(&Profile { url: https_url(self.address), ..Profile::load(&path)? }, &path)?;
@@ -104,7 +109,7 @@ impl AdminTokenIssuer {
                 !is_follower,
                 "this node is not the leader; run the command on the node whose bbq_cluster_is_leader is 1"
             );
-            self.issue().await?;
+            self.issue_on_request().await?;
         }
         Ok(())
     }
@@ -120,7 +125,17 @@ impl AdminTokenIssuer {
         Ok(exists)
     }
 
-    async fn issue(&self) -> anyhow::Result<()> {
+    async fn issue_on_request(&self) -> anyhow::Result<()> {
+        let detail = format!("new token {}: admin", self.issue().await?);
+        if let Some(audit) = &self.audit {
+            let entry = AuditEntry::new(now(), "RecoverToken", "OK");
+            audit.write(Class::Change, AuditEntry { object: Some("admin"), detail: Some(&detail), ..entry });
+        }
+        Ok(())
+    }
+
+    /// Returns the new token's ID.
+    async fn issue(&self) -> anyhow::Result<String> {
         let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
         let path = self.profile_path();
         let plan = |table: &TokenTable| {
@@ -141,7 +156,7 @@ impl AdminTokenIssuer {
             profile = %path.display(),
             "created an admin token and a profile that contains it"
         );
-        Ok(())
+        Ok(token.id)
     }
 
     fn profile_path(&self) -> PathBuf {

@@ -1,6 +1,5 @@
-//! Sets up the certificates, and keeps the client profile and the web URL current.
+//! Sets up the certificates, and keeps the client profile current.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -8,9 +7,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bbq_client::{Pem, Profile};
 
-use super::permissions;
 use crate::cluster::{self, NodeContext};
 use crate::config::{Config, Tls};
+use crate::files::{self, Content, Origin};
 use crate::transport::tls::{
     CertificateFiles, ClientAuthConfig, GeneratedCertificate, GeneratedFiles, IdentityError, ServerIdentity,
 };
@@ -18,8 +17,9 @@ use crate::transport::tls::{
 /// The client profile, which the CLI reads by default.
 pub(super) const PROFILE_FILE: &str = "client.toml";
 
-/// The file next to the profile that holds the URL of the web page.
-pub const WEB_URL_FILE: &str = "web.url";
+/// The files in the data directory that hold a key or a token.
+const SECRET_FILES: [&str; 6] =
+    [PROFILE_FILE, "server.key", "ca.key", "quic.key", "identity-0", "identity-1"];
 
 /// Opens the generated certificate with `open`. It covers `tls.names` and the server's own address.
 ///
@@ -29,9 +29,7 @@ pub(super) fn open_generated(
     open: fn(&Path, &[String]) -> Result<GeneratedCertificate, IdentityError>,
 ) -> anyhow::Result<Arc<GeneratedCertificate>> {
     let config = &context.config;
-    let files = GeneratedFiles::in_directory(&config.data_dir);
-    permissions::restrict_to_owner(&files.key)?;
-    permissions::restrict_to_owner(&files.ca_key)?;
+    SECRET_FILES.iter().try_for_each(|name| files::restrict_to_owner(&config.data_dir.join(name)))?;
     let address = context.advertised_address().unwrap_or_default();
     let host = address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
     let names: Vec<_> = config.tls.names.iter().cloned().chain(host).collect();
@@ -44,9 +42,10 @@ pub(super) fn load_tls_identity(
     config: &Config,
     generated: &GeneratedCertificate,
 ) -> anyhow::Result<(ServerIdentity, Option<Pem>)> {
+    verify_tls_files(&config.tls)?;
     let Tls { certificate, key, client_ca, client_crl, client_auth, .. } = config.tls.clone();
     let (mut identity, ca) = if let (Some(certificate), Some(key)) = (certificate, key) {
-        permissions::verify_key_permissions(&key)?;
+        files::warn_if_readable(&key);
         (ServerIdentity::load(&CertificateFiles { certificate, key })?, None)
     } else {
         let ca = GeneratedFiles::in_directory(&config.data_dir).ca;
@@ -56,6 +55,19 @@ pub(super) fn load_tls_identity(
         identity = identity.with_client_auth(ClientAuthConfig { ca, crl: client_crl, auth: client_auth })?;
     }
     Ok((identity, ca))
+}
+
+/// Rejects a configured certificate, key or revocation list that another user could have written. Blocks.
+pub(super) fn verify_tls_files(tls: &Tls) -> anyhow::Result<()> {
+    for (setting, path, content) in [
+        ("tls.key", &tls.key, Content::Secret),
+        ("tls.certificate", &tls.certificate, Content::Settings),
+        ("tls.client_ca", &tls.client_ca, Content::Settings),
+        ("tls.client_crl", &tls.client_crl, Content::Settings),
+    ] {
+        path.iter().try_for_each(|path| files::verify(path, Origin::Explicit, content)).context(setting)?;
+    }
+    Ok(())
 }
 
 /// Updates the profile, if there is one, with the addresses of all cluster nodes.
@@ -69,19 +81,6 @@ pub(super) fn update_profile_addresses(config: &Config, addresses: &[String]) {
             tracing::warn!(%error, "cannot update the profile with the cluster's addresses");
         }
     }
-}
-
-/// Writes the web page's URL for `bbq web`, or removes the file if the page is disabled.
-pub(super) fn write_web_url(config: &Config, url: Option<&str>) -> anyhow::Result<()> {
-    let path = config.data_dir.join(WEB_URL_FILE);
-    let result = match url {
-        Some(url) => std::fs::write(&path, url),
-        None => std::fs::remove_file(&path).or_else(|error| match error.kind() {
-            io::ErrorKind::NotFound => Ok(()),
-            _ => Err(error),
-        }),
-    };
-    result.with_context(|| format!("cannot write {}", path.display()))
 }
 
 pub(super) fn save_profile(profile: &Profile, path: &Path) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use ureq::Agent;
 use ureq::tls::{Certificate, TlsConfig};
 
+use crate::files::{self, Content, Origin};
 use crate::middleware::auth::Authenticator;
 use crate::middleware::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 
@@ -76,6 +77,7 @@ pub(super) async fn refresh_keys(
 fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
     let mut source = settings.keys.clone();
     let jwks = if settings.has_key_file() {
+        files::verify(source.as_ref(), Origin::Explicit, Content::Settings).context("jwt.keys")?;
         std::fs::read(&source).with_context(|| format!("cannot read {source} (jwt.keys)"))?
     } else {
         let agent = build_agent(settings)?;
@@ -113,6 +115,7 @@ fn download(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
 fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
     let roots = match &settings.ca {
         Some(file) => {
+            files::verify(file, Origin::Explicit, Content::Settings).context("jwt.ca")?;
             let roots = rustls_native_certs::load_certs_from_paths(Some(file), None).certs;
             ensure!(!roots.is_empty(), "{} is unreadable or has no certificate (jwt.ca)", file.display());
             roots

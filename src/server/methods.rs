@@ -41,8 +41,17 @@ pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
         NONE { "Check" "Watch" "List" };
 };
 
-/// The audited RPCs: administrative changes, token listings and backups.
-pub(super) const AUDITED: [&str; 20] = [
+pub(super) const BACKUP: &str = "/bbq.v1.AdminService/Backup";
+
+/// The audited RPCs that only read: those that reveal tokens, or a message without consuming it.
+pub(super) const READS: [&str; 3] = [
+    "/bbq.v1.AdminService/PeekMessages",
+    "/bbq.v1.AdminService/ExplainDelivery",
+    "/bbq.v1.AdminService/ListTokens",
+];
+
+/// The other audited RPCs: administrative changes, and backups.
+pub(super) const CHANGES: [&str; 19] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -55,10 +64,9 @@ pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.AdminService/CreateBinding",
     "/bbq.v1.AdminService/DeleteBinding",
     "/bbq.v1.AdminService/CreateToken",
-    "/bbq.v1.AdminService/ListTokens",
     "/bbq.v1.AdminService/RotateToken",
     "/bbq.v1.AdminService/RevokeToken",
-    "/bbq.v1.AdminService/Backup",
+    BACKUP,
     "/bbq.v1.ClusterService/InviteNode",
     "/bbq.v1.ClusterService/TransferLeader",
     "/bbq.v1.ClusterService/RemoveNode",
@@ -71,25 +79,32 @@ pub(super) const STREAMING: [&str; 5] = [
     "/bbq.v1.QueueService/Receive",
     "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/WatchStats",
-    "/bbq.v1.AdminService/Backup",
+    BACKUP,
 ];
+
+/// The RPCs that a session of the web page cannot make: those for admins, which can create credentials or
+/// copy all data. The exception is the one that the page needs.
+pub(super) fn forbidden_to_web_sessions() -> Vec<&'static str> {
+    let is_forbidden =
+        |(path, required): &RequiredPermissions| *required == ADMIN && !path.ends_with("/GetCluster");
+    METHODS.into_iter().filter(is_forbidden).map(|(path, _)| path).collect()
+}
 
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 
-    use super::{ADMIN, AUDITED, MANAGE, METHODS, STREAMING};
+    use super::{ADMIN, CHANGES, MANAGE, METHODS, READS, STREAMING};
     use crate::service::proto;
 
-    /// The web page polls the read-only calls, which would flood the audit log.
     #[test]
-    fn administrative_calls_are_audited_unless_read_only() {
-        let read_only = ["PeekMessages", "ListLeases", "ExplainDelivery", "GetCluster"];
+    fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {
+        let read_only = ["ListLeases", "GetCluster"];
         for (path, required) in METHODS {
             let is_administrative =
                 [MANAGE, ADMIN].contains(&required) && !read_only.iter().any(|name| path.ends_with(name));
-            assert_eq!(AUDITED.contains(&path), is_administrative, "{path}");
+            assert_eq!(CHANGES.contains(&path) || READS.contains(&path), is_administrative, "{path}");
         }
     }
 

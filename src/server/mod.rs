@@ -5,13 +5,13 @@
 
 mod admin_token;
 mod advice;
+mod audit;
 mod check;
 mod connections;
 mod first_start;
 mod jwks;
 mod memory;
 mod methods;
-mod permissions;
 mod ports;
 mod public;
 mod renewal;
@@ -29,7 +29,6 @@ pub use admin_token::request_admin_token;
 pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
 pub use check::check;
-pub use first_start::WEB_URL_FILE;
 use signals::{SignalAction, Signals};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -54,7 +53,7 @@ use crate::telemetry::operations::{
 use crate::transport::h2::{self, PlainListener};
 use crate::transport::tls::{GeneratedCertificate, ServerIdentity};
 use crate::transport::{Drain, ListenerEnv, TransportObserver, WindowPool, browsers, h3, http1, quic};
-use crate::web::{OriginGuard, Web};
+use crate::web::{IssueCodes, Logins, OriginGuard, Web};
 
 /// The task that runs the broker.
 type BrokerTask = JoinHandle<anyhow::Result<()>>;
@@ -117,7 +116,7 @@ pub async fn run(
     let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 
     let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
-    let peers = PeerConnections::new(config.data_dir.clone(), audit);
+    let peers = PeerConnections::new(config.data_dir.clone(), audit.clone());
     if let Some(join_token) = join_token {
         tokio::select! {
             joined = cluster::join(&context, join_token) => joined?,
@@ -153,7 +152,6 @@ pub async fn run(
     // 0 means that there has been no backup since startup.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
     let is_new_member = matches!(&started, Startup::NeedsRepair(repair) if repair.cause == Cause::NoData);
-    permissions::restrict_to_owner(&config.data_dir.join(first_start::PROFILE_FILE))?;
     let tokens = Arc::new(TokenTable::default());
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
@@ -177,7 +175,9 @@ pub async fn run(
     let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_last_use_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_peer_connection = cluster.peer_connection_handler();
-    let router = cluster.router(public);
+    let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
+    let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
+    let router = IssueCodes::new(cluster.router(public), Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {
@@ -186,6 +186,7 @@ pub async fn run(
         ca,
         table: Arc::clone(&tokens),
         cluster: Arc::clone(&cluster),
+        audit,
     };
     if !is_member {
         tokio::select! {
@@ -228,12 +229,16 @@ pub async fn run(
         tasks.spawn(h2::serve_plain(listener, router.clone(), http2, env));
     }
     let web = match web_listener {
-        Some(listener) => {
-            Some(start_web_listener(listener, router, &config, &identity, (&drain, observer), &mut tasks)?)
-        }
+        Some(listener) => Some(start_web_listener(
+            listener,
+            (router, logins),
+            &config,
+            &identity,
+            (&drain, observer),
+            &mut tasks,
+        )?),
         None => None,
     };
-    first_start::write_web_url(&config, web.as_deref())?;
 
     tasks.spawn(track_readiness(route.clone(), cluster.is_disk_stalled(), readiness.clone()));
     if is_new_member {
@@ -246,7 +251,7 @@ pub async fn run(
     }
     ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
 
-    let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, &identity).await;
+    let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, &config, &identity).await;
     if let Err(error) = result {
         readiness.set(Phase::Failed);
         // The broker has failed all pending calls. Let those errors reach the clients before exiting.
@@ -333,13 +338,14 @@ async fn wait_for_shutdown(
     signals: &mut Signals,
     broker_task: &mut BrokerTask,
     tasks: &mut JoinSet<()>,
+    config: &Config,
     identity: &ServerIdentity,
 ) -> anyhow::Result<()> {
     loop {
         tokio::select! {
             action = signals.next() => match action {
                 SignalAction::Shutdown => return Ok(()),
-                SignalAction::Reload => renewal::reload(identity),
+                SignalAction::Reload => renewal::reload(&config.tls, identity),
             },
             result = &mut *broker_task => {
                 result.context("the broker's task failed")??;
@@ -415,7 +421,9 @@ async fn start_operations_listener(
         );
     }
     tasks.spawn(telemetry::metrics::upkeep(metrics.recorded.clone()));
-    let routes = operations_router(readiness.clone(), metrics);
+    let advertised_host = config.advertise.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let names = config.tls.names.iter().cloned().chain(advertised_host).collect();
+    let routes = operations_router(readiness.clone(), metrics, names);
     // The listener is not drained, so probes get a response until the process exits.
     tasks.spawn(http1::serve(operations.into_listener(), routes, config.operations.clone()));
     Ok(Some(address))
@@ -432,7 +440,7 @@ fn bind_plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
 /// Starts the web listener and returns its URL.
 fn start_web_listener(
     listener: TcpListener,
-    router: Router,
+    (router, logins): (IssueCodes<Router>, Arc<Logins>),
     config: &Config,
     identity: &ServerIdentity,
     (drain, observer): (&Drain, Arc<dyn TransportObserver>),
@@ -442,7 +450,7 @@ fn start_web_listener(
     // TLS is required everywhere except on loopback.
     let on_loopback = address.ip().is_loopback();
     let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
-    let web = Web::new(router, guard, config.limits.request_bytes)?;
+    let web = Web::new(router, guard, logins, config.limits.request_bytes)?;
     let identity = (!on_loopback).then_some(identity);
     let connection_limits = (config.web.connections_max, config.http2.clone());
     tasks.spawn(browsers::serve((listener, identity), web, connection_limits, drain.clone(), observer)?);

@@ -13,6 +13,7 @@ use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::first_start::verify_tls_files;
 use crate::cluster::follow_authority;
 use crate::config::Tls;
 use crate::raft::ClusterConfig;
@@ -23,14 +24,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the generated files are checked for damage and expiry.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A file's inode, modification time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
-/// stamp changes whenever the file is written or replaced.
+/// A file's inode, status change time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
+/// stamp changes whenever the file is written or replaced, or gets another owner or mode.
 type FileStamp = Option<(u64, i64, i64, u64)>;
 
 pub(super) fn read_file_stamps(tls: &Tls) -> Vec<FileStamp> {
     let stamp = |file: &PathBuf| {
         let metadata = fs::metadata(file).ok()?;
-        Some((metadata.ino(), metadata.mtime(), metadata.mtime_nsec(), metadata.size()))
+        Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec(), metadata.size()))
     };
     [&tls.certificate, &tls.key, &tls.client_ca, &tls.client_crl].into_iter().flatten().map(stamp).collect()
 }
@@ -45,7 +46,7 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
             // If this poll sees the new certificate before its new key, the reload fails. Replacing the key
             // changes the stamps again, so a later poll retries.
             if current_stamps != previous_stamps {
-                reload(&identity);
+                reload(&tls, &identity);
             }
             current_stamps
         });
@@ -82,13 +83,18 @@ async fn refresh(certificate: &Arc<GeneratedCertificate>) -> Result<(), Identity
     spawn_blocking(move || certificate.refresh(UnixTime::now())).await.unwrap_or(Ok(()))
 }
 
-pub(super) fn reload(identity: &ServerIdentity) {
-    match identity.reload() {
+pub(super) fn reload(tls: &Tls, identity: &ServerIdentity) {
+    match verify_tls_files(tls).and_then(|()| Ok(identity.reload()?)) {
         Ok(()) => {
             tracing::info!("certificate reloaded");
             record_expiry(identity);
         }
-        Err(error) => tracing::error!(%error, "certificate not reloaded; the old one stays in use"),
+        Err(error) => {
+            tracing::error!(
+                error = format!("{error:#}"),
+                "certificate not reloaded; the old one stays in use"
+            );
+        }
     }
 }
 

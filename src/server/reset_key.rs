@@ -6,11 +6,10 @@
 //! Invariant: the file is only an optimization. A lost or damaged key delays clients once, and never stops
 //! the server.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
 use std::path::Path;
 
+use crate::files;
 use crate::transport::quic::ResetKey;
 
 /// The file, which holds the key's 32 bytes and nothing else.
@@ -23,7 +22,7 @@ pub(super) fn load_or_create(data_dir: &Path) -> ResetKey {
         return ResetKey(key);
     }
     let key = ResetKey::random();
-    if let Err(error) = save(&path, &key) {
+    if let Err(error) = files::replace(&path, &key.0, files::PRIVATE_MODE) {
         tracing::warn!(
             %error,
             file = %path.display(),
@@ -31,10 +30,6 @@ pub(super) fn load_or_create(data_dir: &Path) -> ResetKey {
         );
     }
     key
-}
-
-fn save(path: &Path, key: &ResetKey) -> io::Result<()> {
-    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(&key.0)
 }
 
 #[cfg(test)]

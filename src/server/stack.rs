@@ -4,7 +4,7 @@
 //! adapters between their types, and the observers that feed tracing and the audit log.
 
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_types::Owner;
@@ -15,21 +15,22 @@ use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
-use super::methods::{AUDITED, METHODS, STREAMING};
-use super::tokens::{IdentityPrincipal, now};
+use super::audit;
+use super::methods::{METHODS, STREAMING};
+use super::tokens::IdentityPrincipal;
 use crate::cluster::{self, Stack};
 use crate::config::Config;
 use crate::middleware::auth::Authenticator;
 use crate::middleware::identity::Identity;
-use crate::middleware::metrics::{CallObserver, CallOutcome};
+use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
 use crate::middleware::rejection::Rejection;
 use crate::middleware::{
     auth, connection, deadline, metrics, peer, permission, quota, revocation, shed, unauthenticated_calls,
     upload,
 };
-use crate::service::{AuditContext, Caller, ClusterServer, Services, attach_guards, status};
-use crate::telemetry::audit::{AuditEntry, AuditLog};
+use crate::service::{Caller, ClusterServer, Services, attach_guards, status};
+use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Spans;
 use crate::transport::PeerInfo;
 
@@ -93,14 +94,14 @@ pub(super) fn upload_layer(config: &Config, pressure: upload::MemoryPressure) ->
 }
 
 /// Returns the enabled call observers: tracing and the audit log.
-pub(super) fn call_observers(spans: Option<Spans>, audit: Option<Arc<AuditLog>>) -> Vec<CallObserver> {
+pub(super) fn call_observers(spans: Option<Spans>, audit_log: Option<Arc<AuditLog>>) -> Vec<CallObserver> {
     let span_observer = |spans: Spans| -> CallObserver {
         Arc::new(move |method, request| {
             let span = spans.begin(method, request.headers())?;
             Some(Box::new(move |outcome| span.end(outcome.name())))
         })
     };
-    let audit_log_observer = audit.map(audit_observer);
+    let audit_log_observer = audit_log.map(audit::observer);
     spans.map(span_observer).into_iter().chain(audit_log_observer).collect()
 }
 
@@ -138,7 +139,7 @@ pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
 
 /// Runs for every authenticated call.
 fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
-    record_identity(request);
+    audit::record_identity(request);
     cluster::claim_connection(request, identity)
 }
 
@@ -153,54 +154,9 @@ fn attach_caller(mut request: Request<Body>) -> Request<Body> {
             transport: peer.transport,
             stream_ends_at: connection.and_then(|info| info.expires_at),
             disconnect: connection.map(|info| info.disconnect.clone()).unwrap_or_default(),
-            audit: extensions.get::<AuditTrail>().map(|trail| trail.audit.clone()).unwrap_or_default(),
+            audit: audit::enter_handler(extensions),
         };
         extensions.insert(caller);
     }
     request
-}
-
-/// Collects who made a call and what it acted on. Requests carry this extension if the audit log is enabled.
-#[derive(Clone, Default)]
-struct AuditTrail {
-    identity: Arc<OnceLock<Arc<Identity>>>,
-    audit: AuditContext,
-}
-
-/// Records the identity of an authenticated request for the audit log.
-fn record_identity(request: &Request<Body>) {
-    let extensions = request.extensions();
-    if let (Some(trail), Some(identity)) = (extensions.get::<AuditTrail>(), extensions.get::<Arc<Identity>>())
-    {
-        _ = trail.identity.set(Arc::clone(identity));
-    }
-}
-
-/// Logs the calls in [`AUDITED`], and every call that fails authentication or authorization.
-fn audit_observer(log: Arc<AuditLog>) -> CallObserver {
-    Arc::new(move |method, request| {
-        let trail = AuditTrail { audit: AuditContext::enabled(), ..AuditTrail::default() };
-        let peer = request.extensions().get::<Peer>().cloned();
-        request.extensions_mut().insert(trail.clone());
-        let log = Arc::clone(&log);
-        Some(Box::new(move |outcome: CallOutcome| {
-            let is_denied = ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&outcome.name());
-            if !is_denied && !AUDITED.contains(&method) {
-                return;
-            }
-            let identity = trail.identity.get();
-            let entry = AuditEntry {
-                time: now(),
-                token: identity.map(|identity| identity.name.as_str()),
-                token_id: identity.map(|identity| identity.token_id.as_str()).filter(|id| !id.is_empty()),
-                certificate: peer.as_ref().and_then(|peer| peer.certificate.as_ref()?.first()),
-                peer: peer.as_ref().map_or("", |peer| &peer.address),
-                call: method.rsplit('/').next().unwrap_or(method),
-                object: trail.audit.name(),
-                detail: trail.audit.detail(),
-                outcome: outcome.name(),
-            };
-            if is_denied { log.write_denied(entry) } else { log.write(entry) }
-        }))
-    })
 }

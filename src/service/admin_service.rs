@@ -15,8 +15,8 @@ use super::selection::{Filter, Selection};
 use super::status::InvalidField;
 use super::tokens::grant_to_proto;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, proto, queue_settings, validate, wire};
-use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, Waiting};
+use super::{Services, audit, proto, queue_settings, validate, wire};
+use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE_DEFAULT: u32 = 10;
@@ -120,8 +120,10 @@ impl AdminService for Services {
         name.check_new().map_err(|error| InvalidField::new("name", error.to_string()))?;
         services.authorize_new(&caller, &[Permission::Manage], &name)?;
         let settings = queue_settings::parse_new(&name, settings)?;
+        let chosen = audit::changed_fields(&QueueSettings::default(), &settings);
+        let mode = run_mode(&caller, validate_only, audit::settings(&settings, &chosen));
         services.authorize_dead_letter_queue(&caller, &settings)?;
-        let result = services.broker.try_create(name, settings, run_mode(&caller, validate_only)).await;
+        let result = services.broker.try_create(name, settings, mode).await;
         let view = result.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::CreateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
@@ -153,7 +155,8 @@ impl AdminService for Services {
         let (mut services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
         services.authorize(&caller, &[Permission::Manage], &name)?;
-        services.broker.delete(name).await.map_err(|error| caller.redact(error))?;
+        let deleted = services.broker.delete(name).await.map_err(|error| caller.redact(error))?;
+        caller.audit.set_result(&format!("messages deleted: {deleted}"));
         Ok(Response::new(proto::DeleteQueueResponse {}))
     }
 
@@ -165,6 +168,7 @@ impl AdminService for Services {
         let name = validate::queue_name("name", &request.into_inner().name)?;
         services.authorize(&caller, &[Permission::Manage], &name)?;
         let purged = services.broker.purge(name).await?;
+        caller.audit.set_result(&format!("messages deleted: {purged}"));
         Ok(Response::new(proto::PurgeQueueResponse { purged }))
     }
 
@@ -176,7 +180,12 @@ impl AdminService for Services {
         let request = request.into_inner();
         let queue = validate::queue_name("queue", &request.queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
-        services.with_read_permit(&caller, services.peek(queue, request)).await
+        caller.audit.set_request(&[audit::state(request.state), audit::attribute_keys(&request.attributes)]);
+        let response = services.with_read_permit(&caller, services.peek(queue, request)).await?;
+        let read: Vec<_> = response.get_ref().messages.iter().map(|message| message.sequence).collect();
+        let described = if read.is_empty() { "nothing".to_owned() } else { audit::sequences(&read) };
+        caller.audit.set_result(&format!("read {described}"));
+        Ok(response)
     }
 
     async fn list_leases(
@@ -206,6 +215,9 @@ impl AdminService for Services {
         let proto::ExplainDeliveryRequest { queue, sequence } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
+        if sequence > 0 {
+            caller.audit.set_request(&[audit::sequences(&[sequence])]);
+        }
         services.with_read_permit(&caller, services.explain(queue, sequence)).await
     }
 
@@ -217,8 +229,11 @@ impl AdminService for Services {
         let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
+        caller.audit.set_request(&audit::selection(&sequences, filter.as_ref()));
         let selection = Selection { sequences, filter, page_token };
-        services.with_read_permit(&caller, services.delete_selected(queue, selection)).await
+        let response = services.with_read_permit(&caller, services.delete_selected(queue, selection)).await?;
+        caller.audit.set_result(&format!("messages deleted: {}", response.get_ref().deleted));
+        Ok(response)
     }
 
     async fn promote_messages(
@@ -229,8 +244,12 @@ impl AdminService for Services {
         let proto::PromoteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
         let queue = validate::queue_name("queue", &queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
+        caller.audit.set_request(&audit::selection(&sequences, filter.as_ref()));
         let selection = Selection { sequences, filter, page_token };
-        services.with_read_permit(&caller, services.promote_selected(queue, selection)).await
+        let response =
+            services.with_read_permit(&caller, services.promote_selected(queue, selection)).await?;
+        caller.audit.set_result(&format!("messages promoted: {}", response.get_ref().promoted));
+        Ok(response)
     }
 
     async fn create_token(
@@ -246,8 +265,11 @@ impl AdminService for Services {
         &self,
         request: Request<proto::ListTokensRequest>,
     ) -> Result<Response<proto::ListTokensResponse>, Status> {
-        Caller::from_request(&request)?.require_admin("")?;
-        self.token_page(request.get_ref()).map(Response::new)
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin("")?;
+        let page = self.token_page(request.get_ref())?;
+        caller.audit.set_result(&format!("tokens listed: {}", page.tokens.len()));
+        Ok(Response::new(page))
     }
 
     async fn rotate_token(
@@ -263,8 +285,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::RevokeTokenRequest>,
     ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
-        Caller::from_request(&request)?.require_admin(&request.get_ref().id)?;
-        self.tokens.revoke(&request.into_inner().id).await?;
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin(&request.get_ref().id)?;
+        self.remove_token(&caller, &request.get_ref().id).await?;
         Ok(Response::new(proto::RevokeTokenResponse {}))
     }
 
@@ -349,8 +372,9 @@ impl AdminService for Services {
         &self,
         request: Request<proto::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        Caller::from_request(&request)?.require_admin("")?;
-        Ok(Response::new(Box::pin(self.stream_backup().await?)))
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin("")?;
+        Ok(Response::new(Box::pin(self.stream_backup(caller.audit).await?)))
     }
 }
 
@@ -382,26 +406,25 @@ impl Services {
         let name = validate::queue_name("name", &request.name)?;
         self.authorize(caller, &[Permission::Manage], &name)?;
         let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
+        let mode = run_mode(caller, request.validate_only, audit::settings(&patch.settings, &patch.fields));
         self.authorize_dead_letter_queue(caller, &patch.settings)?;
         if !request.validate_only {
             self.ensure_dead_letter_queue(caller, Permission::Manage, &name).await?;
         }
-        let result = self.broker.try_update(name, patch, run_mode(caller, request.validate_only)).await;
-        let view = result.map_err(|error| caller.redact(error))?;
+        let result = self.broker.try_update(name, patch, mode).await;
+        let UpdatedQueue { previous, view } = result.map_err(|error| caller.redact(error))?;
+        caller.audit.set_result(&audit::changes(&previous, &view.record.settings));
         Ok(proto::UpdateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
         })
     }
 }
 
-/// Converts `validate_only`, and marks a dry run in the audit log.
-fn run_mode(caller: &Caller, validate_only: bool) -> RunMode {
-    if validate_only {
-        caller.audit.set_detail("validate_only");
-        RunMode::Dry
-    } else {
-        RunMode::Real
-    }
+/// Converts `validate_only`, and reports it to the audit log together with the requested `settings`.
+fn run_mode(caller: &Caller, validate_only: bool, settings: String) -> RunMode {
+    let (mode, mark) = if validate_only { (RunMode::Dry, "validate_only") } else { (RunMode::Real, "") };
+    caller.audit.set_request(&[mark.to_owned(), settings]);
+    mode
 }
 
 impl Services {

@@ -10,7 +10,7 @@ use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{Services, proto};
+use super::{AuditContext, Services, proto};
 use crate::broker::{Backup, BrokerError, wall_clock};
 use crate::reason::Reason;
 
@@ -25,11 +25,16 @@ type BackupChunk = Result<Option<bytes::Bytes>, BrokerError>;
 impl Services {
     pub(super) async fn stream_backup(
         &self,
+        audit: AuditContext,
     ) -> Result<impl Stream<Item = Result<proto::BackupResponse, Status>> + use<>, Status> {
         let backup = self.broker.backup().await?;
         let total_bytes = backup.total_bytes();
-        Ok(backup_chunks(backup, record_completion)
-            .map_ok(move |data| proto::BackupResponse { data, total_bytes }))
+        let mut sent_bytes = 0;
+        Ok(backup_chunks(backup, record_completion).map_ok(move |data| {
+            sent_bytes += data.len();
+            audit.set_result(&format!("sent {sent_bytes} of {total_bytes} bytes"));
+            proto::BackupResponse { data, total_bytes }
+        }))
     }
 }
 

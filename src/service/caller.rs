@@ -8,73 +8,17 @@
 //!   `NAME.dead` by prefix cover it only if a user created it. An exact grant covers both.
 //! - Redacting an error changes neither its code nor its reason.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
+use super::audit::AuditContext;
 use super::{Services, status};
 use crate::broker::{BrokerError, IfMissing, Precondition, Routed};
 use crate::disconnect::DisconnectCause;
-
-/// The maximum length of an object name in the audit log, in characters. Longer names are truncated.
-const NAME_CHARS_MAX: usize = 300;
-
-/// The length of the public prefix of a secret: `bbq_` and the token ID.
-const SECRET_PREFIX_LEN: usize = 16;
-
-/// Detects a secret passed by mistake as a token ID, so that it stays out of the audit log.
-fn is_secret(name: &str) -> bool {
-    name.starts_with("bbq_") && name.len() >= 60 && name.as_bytes()[SECRET_PREFIX_LEN] == b'_'
-}
-
-/// Collects the audit log fields of a call. The default value discards them.
-#[derive(Clone, Debug, Default)]
-pub struct AuditContext(Option<Arc<AuditFields>>);
-
-#[derive(Debug, Default)]
-struct AuditFields {
-    name: OnceLock<String>,
-    detail: OnceLock<String>,
-}
-
-impl AuditContext {
-    /// Returns a context that records its fields.
-    #[must_use]
-    pub fn enabled() -> Self {
-        Self(Some(Arc::default()))
-    }
-
-    /// The queue, topic, token or node that the call acts on, once the handler has parsed it.
-    #[must_use]
-    pub fn name(&self) -> Option<&str> {
-        self.0.as_ref()?.name.get().map(String::as_str)
-    }
-
-    /// Extra information for the audit log, such as `validate_only`.
-    #[must_use]
-    pub fn detail(&self) -> Option<&str> {
-        self.0.as_ref()?.detail.get().map(String::as_str)
-    }
-
-    pub(super) fn set_detail(&self, detail: impl Into<String>) {
-        if let Some(fields) = &self.0 {
-            _ = fields.detail.set(detail.into());
-        }
-    }
-
-    fn set_object(&self, name: &str) {
-        if let Some(fields) = &self.0 {
-            // Only the first object name that a handler reports is recorded. It may not have been validated,
-            // so limit its length.
-            _ = fields.name.set(
-                name.chars().take(if is_secret(name) { SECRET_PREFIX_LEN } else { NAME_CHARS_MAX }).collect(),
-            );
-        }
-    }
-}
 
 /// The caller of an RPC. Every authenticated request has one in its extensions.
 #[derive(Clone)]

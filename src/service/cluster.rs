@@ -103,8 +103,11 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<proto::InviteNodeRequest>,
     ) -> Result<Response<proto::InviteNodeResponse>, Status> {
-        let (cluster, _) = self.authorize(request, |_| String::new())?;
-        Ok(Response::new(cluster.invite().await?))
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin("")?;
+        let invitation = self.0.invite().await?;
+        caller.audit.set_object(&invitation.node.to_string());
+        Ok(Response::new(invitation))
     }
 
     async fn transfer_leader(

@@ -6,6 +6,7 @@
 //! Invariants: every field is validated once, here. An unsupported value is rejected, never ignored.
 
 mod admin_service;
+mod audit;
 mod autoscaler;
 mod backup;
 mod caller;
@@ -38,9 +39,10 @@ pub mod proto {
 
 use std::sync::Arc;
 
+pub use audit::{AuditContext, AuditFields};
 pub use backup::backup_chunks;
 use bbq_types::FairShare;
-pub use caller::{AuditContext, Caller, Principal, TokenGrant};
+pub use caller::{Caller, Principal, TokenGrant};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;

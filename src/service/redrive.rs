@@ -10,7 +10,7 @@
 //! Invariants: a redrive runs in steps, each of which moves a bounded batch in one journal entry. Other calls
 //! can run between steps.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use bbq_types::{QueueName, QueueOrigin, QueueRecord, Sequence};
@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::caller::{Caller, Permission};
 use super::response::ResponseStream;
 use super::status::InvalidField;
-use super::{Services, proto, status, validate};
+use super::{Services, audit, proto, status, validate};
 use crate::broker::{
     BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
     dead_letter_source,
@@ -49,6 +49,8 @@ struct RedriveRun {
     /// The exclusive end of the scan: the queue's next sequence number at the time the redrive started.
     scan_end: Sequence,
     moved: u64,
+    /// The destinations so far, for the audit log.
+    destinations: BTreeSet<QueueName>,
     moves_left: u64,
     /// The selected sequence numbers that are still to be processed, in descending order.
     selected: Option<Vec<u64>>,
@@ -70,6 +72,13 @@ impl Services {
         };
         let mut source = parse_optional_queue("source_queue", &request.source_queue)?;
         let target = parse_optional_queue("target_queue", &request.target_queue)?;
+        let limit = Some(request.max_messages).filter(|&max| max > 0).map(|max| format!("at most {max}"));
+        caller.audit.set_request(&[
+            audit::labelled("source", &request.source_queue),
+            audit::labelled("target", &request.target_queue),
+            audit::sequences(&request.sequences),
+            limit.unwrap_or_default(),
+        ]);
         if let Some(target) = &target {
             check_target(target, &queue)?;
             self.authorize(&caller, &[Permission::Publish, Permission::Manage], target)?;
@@ -105,6 +114,7 @@ impl Services {
             scan_position: Sequence(0),
             scan_end: view.record.next_sequence,
             moved: 0,
+            destinations: BTreeSet::new(),
             moves_left,
             selected,
             pending_error: None,
@@ -187,14 +197,23 @@ impl RedriveRun {
         if moves.is_empty() {
             return Ok(page.next);
         }
+        self.destinations.extend(moves.iter().map(|planned| planned.to.clone()));
+        // Before the move too, because it takes effect even if the call is cancelled meanwhile.
+        self.audit_progress();
         let MoveResult { messages: moved, full } = self.move_with_retry(moves).await?;
         self.moved += moved;
+        self.audit_progress();
         self.moves_left = self.moves_left.saturating_sub(moved);
         if let Some(full) = full {
             self.pending_error = Some(full.into());
             return Ok(Some(self.scan_position));
         }
         Ok(page.next)
+    }
+
+    fn audit_progress(&self) {
+        let destinations = self.destinations.iter().map(QueueName::as_str).collect::<Vec<_>>().join(" ");
+        self.caller.audit.set_result(&format!("moved {} from {} to {destinations}", self.moved, self.queue));
     }
 
     /// The messages of the next page, in any state.

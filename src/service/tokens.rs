@@ -144,8 +144,11 @@ impl Services {
         let pattern = (!certificate_name.is_empty()).then(|| certificate_name.parse::<CertificatePattern>());
         let pattern =
             pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
+        caller.audit.set_request(&[describe_grants(&grants)]);
         let created = self.tokens.create(&name, &grants, time_to_live, pattern).await?;
-        caller.audit.set_detail(describe_for_audit(&created.token));
+        // The result repeats the grants.
+        caller.audit.set_request(&[]);
+        caller.audit.set_result(&format!("new {}", describe_for_audit(&created.token)));
         Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
     }
 
@@ -156,9 +159,18 @@ impl Services {
     ) -> Result<proto::RotateTokenResponse, Status> {
         let overlap =
             request.overlap.map_or(Ok(OVERLAP_DEFAULT), |overlap| validate::duration("overlap", overlap))?;
+        caller.audit.set_request(&[format!("overlap {overlap}")]);
         let created = self.tokens.rotate(&request.id, overlap).await?;
-        caller.audit.set_detail(describe_for_audit(&created.token));
+        let token = &created.token;
+        caller.audit.set_result(&format!("name {}, new {}", token.name, describe_for_audit(token)));
         Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
+    }
+
+    pub(super) async fn remove_token(&self, caller: &Caller, id: &str) -> Result<(), Status> {
+        if let Some(token) = self.tokens.list().into_iter().find(|token| token.id == id) {
+            caller.audit.set_request(&[format!("name {}", token.name), describe_for_audit(&token)]);
+        }
+        Ok(self.tokens.revoke(id).await?)
     }
 
     /// Returns the page of tokens that `request` asks for.
@@ -175,14 +187,18 @@ impl Services {
     }
 }
 
-/// Describes a new token for the audit log.
 fn describe_for_audit(token: &TokenRecord) -> String {
-    let format_grant = |grant: &TokenGrant| {
+    let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
+    let expiry = token.expires_at.map(|at| format!(" until {}", timestamp(at)));
+    let [certificate, expiry] = [certificate, expiry].map(Option::unwrap_or_default);
+    format!("token {}{certificate}{expiry}: {}", token.id, describe_grants(&token.grants))
+}
+
+fn describe_grants(grants: &[TokenGrant]) -> String {
+    let describe = |grant: &TokenGrant| {
         format!("{}:{}", grant.permission.as_str(), grant.queues).trim_end_matches(':').to_owned()
     };
-    let grants: Vec<_> = token.grants.iter().map(format_grant).collect();
-    let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
-    format!("new token {}{}: {}", token.id, certificate.unwrap_or_default(), grants.join(" "))
+    grants.iter().map(describe).collect::<Vec<_>>().join(" ")
 }
 
 fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<TokenGrant, InvalidField> {

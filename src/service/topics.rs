@@ -10,7 +10,7 @@ use tonic::Status;
 use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, proto, validate, wire};
+use super::{Services, audit, proto, validate, wire};
 use crate::broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
 /// The number of topics fetched per broker request while listing.
@@ -80,12 +80,19 @@ impl Services {
         binding: Option<proto::Binding>,
     ) -> Result<(TopicName, NamedBinding), Status> {
         let topic = validate::topic_name("topic", topic)?;
+        caller.audit.set_object(topic.as_str());
         let Some(proto::Binding { queue, pattern, attributes }) = binding else {
             return Err(InvalidField::new("binding", "is required").into());
         };
         let queue = validate::queue_name("binding.queue", &queue)?;
         let pattern = pattern.parse::<RoutingPattern>();
         let pattern = pattern.map_err(|error| InvalidField::new("binding.pattern", error.to_string()))?;
+        let (shown_pattern, keys) = (pattern.to_string(), audit::attribute_keys(&attributes));
+        caller.audit.set_request(&[
+            format!("queue {queue}"),
+            audit::labelled("pattern", &shown_pattern),
+            keys,
+        ]);
         let attributes = binding_attributes(attributes)?;
         if queue.namespace() != topic.namespace() {
             let problem = format!("{queue} must be in the same namespace as topic {topic}");

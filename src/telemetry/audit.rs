@@ -1,25 +1,29 @@
 //! The audit log: one JSON object per line, in its own file.
 //!
-//! Invariants: the log never contains a message body or a secret, and never blocks a call. A background
-//! thread writes it, and lines are dropped and counted if the disk cannot keep up.
+//! Invariants:
+//! - The log never contains a message body or a secret, and never blocks a call.
+//! - Refused callers cause a bounded number of lines per second, and cannot crowd out other lines.
+//! - Every line that is not written is counted: in a metric, and in a `LeftOut` line if the file is writable.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// The number of lines buffered for the writer thread.
-const LINES_MAX: usize = 10_000;
-/// The maximum number of denied calls logged per second, so that guessing tokens cannot fill the disk.
-const DENIED_PER_SECOND_MAX: u64 = 10;
+use super::lines::{FlushGuard, LineQueue, Priority, Sink};
+use crate::files::{self, Content, Origin};
+
+/// The maximum number of lines per second for each rate-limited [`Class`], so that guessing tokens cannot
+/// fill the disk.
+const REFUSALS_PER_SECOND_MAX: u64 = 10;
 
 const LINES_LOST_METRIC: &str = "bbq_audit_lines_lost_total";
+const LINES_SUPPRESSED_METRIC: &str = "bbq_audit_lines_suppressed_total";
 
 /// The `[audit]` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,32 +58,66 @@ pub struct AuditEntry<'a> {
     pub outcome: &'a str,
 }
 
+impl<'a> AuditEntry<'a> {
+    /// An entry without a caller, an object or a detail.
+    #[must_use]
+    pub fn new(time: SystemTime, call: &'a str, outcome: &'a str) -> Self {
+        let (token, token_id, certificate, object, detail) = (None, None, None, None, None);
+        Self { time, token, token_id, certificate, peer: "", call, object, detail, outcome }
+    }
+}
+
+/// The kind of a line. The last three have a rate limit each, so that a flood of one cannot hide another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// A change, or a copy of all data.
+    Change,
+    /// A call that only reads. If the disk cannot keep up, these lines are lost before those of changes.
+    Read,
+    /// A call without a valid token.
+    Unauthenticated,
+    /// An authenticated call that was refused.
+    Denied,
+    /// Another node's connection or join that was refused.
+    RefusedNode,
+}
+
 /// A line of the file.
 #[derive(Serialize)]
 struct AuditLine<'a> {
     #[serde(flatten)]
     entry: AuditEntry<'a>,
-    /// The number of denied calls that the rate limit suppressed before this one.
+    /// The number of lines that this one stands for.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<u64>,
 }
 
-/// The rate limiter state for the current second.
-#[derive(Default)]
-struct DeniedCallLimiter {
-    window_start: Option<Instant>,
-    written: u64,
-    left_out: u64,
+impl AuditLine<'_> {
+    fn encode(&self) -> Vec<u8> {
+        let mut line = serde_json::to_vec(self).unwrap_or_default();
+        line.push(b'\n');
+        line
+    }
 }
 
-/// The audit log's file. This wrapper reports write errors, which `tracing_appender`'s thread would swallow.
+/// Counts of the current second.
+#[derive(Default)]
+struct Counts {
+    unauthenticated: AtomicU64,
+    denied: AtomicU64,
+    refused_nodes: AtomicU64,
+    /// The lines that did not fit into the queue.
+    lost: AtomicU64,
+}
+
 struct AuditFile {
     file: File,
     is_failing: bool,
+    counts: Arc<Counts>,
 }
 
-impl Write for AuditFile {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+impl Sink for AuditFile {
+    fn write(&mut self, line: &[u8]) {
         let result = self.file.write_all(line);
         if let Err(error) = &result {
             metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(1);
@@ -88,77 +126,67 @@ impl Write for AuditFile {
             }
         }
         self.is_failing = result.is_err();
-        Ok(line.len())
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    /// Starts the next second of the rate limits, and records what the last one has left out.
+    fn tick(&mut self) {
+        let Counts { unauthenticated, denied, refused_nodes, lost } = &*self.counts;
+        let beyond = |count: &AtomicU64, limit| count.swap(0, Ordering::Relaxed).saturating_sub(limit);
+        let left_out = [
+            ("calls without a valid token", beyond(unauthenticated, REFUSALS_PER_SECOND_MAX)),
+            ("refused calls with a valid token", beyond(denied, REFUSALS_PER_SECOND_MAX)),
+            ("refused nodes", beyond(refused_nodes, REFUSALS_PER_SECOND_MAX)),
+            ("lines that were lost because the disk was too slow", beyond(lost, 0)),
+        ];
+        for (detail, count) in left_out.into_iter().filter(|(_, count)| *count > 0) {
+            let entry = AuditEntry::new(SystemTime::now(), "LeftOut", "SUPPRESSED");
+            let entry = AuditEntry { detail: Some(detail), ..entry };
+            self.write(&AuditLine { entry, left_out: Some(count) }.encode());
+        }
     }
 }
 
 pub struct AuditLog {
-    writer: NonBlocking,
-    /// The rate limiters for unauthenticated callers, authenticated callers and nodes. They are separate so
-    /// that a flood of one kind cannot suppress the lines about another.
-    denied_call_limiters: [Mutex<DeniedCallLimiter>; 3],
+    queue: LineQueue,
+    counts: Arc<Counts>,
 }
 
 impl AuditLog {
     /// Opens the file, if one is configured. Dropping the guard flushes the buffered lines.
     ///
     /// # Errors
-    /// If the file cannot be opened for appending.
-    pub fn open(settings: &AuditSettings) -> io::Result<Option<(Self, WorkerGuard)>> {
+    /// If the file cannot be opened for appending, or another user could write it.
+    pub fn open(settings: &AuditSettings) -> io::Result<Option<(Self, FlushGuard)>> {
         let Some(path) = &settings.file else { return Ok(None) };
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
+        let verified = files::verify(path, Origin::Explicit, Content::Settings).map_err(io::Error::other);
+        let file =
+            verified.and_then(|()| OpenOptions::new().append(true).create(true).mode(0o600).open(path));
         let file = file.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot write {} (audit.file): {error}", path.display()))
         })?;
-        let (writer, guard) = NonBlockingBuilder::default()
-            .buffered_lines_limit(LINES_MAX)
-            .finish(AuditFile { file, is_failing: false });
+        let counts = Arc::<Counts>::default();
+        let file = AuditFile { file, is_failing: false, counts: Arc::clone(&counts) };
+        let (queue, guard) = LineQueue::start("bbq-audit", file)?;
         metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(0);
-        Ok(Some((Self { writer, denied_call_limiters: Default::default() }, guard)))
+        metrics::counter!(LINES_LOST_METRIC, "reason" => "slow").increment(0);
+        metrics::counter!(LINES_SUPPRESSED_METRIC).increment(0);
+        Ok(Some((Self { queue, counts }, guard)))
     }
 
-    pub fn write(&self, entry: AuditEntry<'_>) {
-        self.write_line(entry, None);
-    }
-
-    /// Logs a call that failed authentication or authorization, subject to the rate limit.
-    pub fn write_denied(&self, entry: AuditEntry<'_>) {
-        self.write_limited(entry, &self.denied_call_limiters[usize::from(entry.token.is_some())]);
-    }
-
-    /// Logs that another node's connection or join was refused, subject to the rate limit.
-    pub fn write_refused_node(&self, entry: AuditEntry<'_>) {
-        self.write_limited(entry, &self.denied_call_limiters[2]);
-    }
-
-    fn write_limited(&self, entry: AuditEntry<'_>, limiter: &Mutex<DeniedCallLimiter>) {
-        let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_window_over =
-            limiter.window_start.is_none_or(|window_start| window_start.elapsed().as_secs() > 0);
-        if is_window_over {
-            (limiter.window_start, limiter.written) = (Some(Instant::now()), 0);
-        }
-        if limiter.written == DENIED_PER_SECOND_MAX {
-            limiter.left_out += 1;
-            return;
-        }
-        limiter.written += 1;
-        let left_out = Some(std::mem::take(&mut limiter.left_out)).filter(|&count| count > 0);
-        drop(limiter);
-        self.write_line(entry, left_out);
-    }
-
-    fn write_line(&self, entry: AuditEntry<'_>, left_out: Option<u64>) {
-        if let Ok(mut line) = serde_json::to_vec(&AuditLine { entry, left_out }) {
-            line.push(b'\n');
-            // The writer is lossy, so this never blocks or fails.
-            _ = self.writer.clone().write_all(&line);
-            metrics::counter!(LINES_LOST_METRIC, "reason" => "slow")
-                .absolute(self.writer.error_counter().dropped_lines() as u64);
+    /// Queues a line, subject to the rate limit of its class.
+    pub fn write(&self, class: Class, entry: AuditEntry<'_>) {
+        let (priority, rate) = match class {
+            Class::Change => (Priority::High, None),
+            Class::Read => (Priority::Normal, None),
+            Class::Unauthenticated => (Priority::Low, Some(&self.counts.unauthenticated)),
+            Class::Denied => (Priority::Low, Some(&self.counts.denied)),
+            Class::RefusedNode => (Priority::Low, Some(&self.counts.refused_nodes)),
+        };
+        if rate.is_some_and(|count| count.fetch_add(1, Ordering::Relaxed) >= REFUSALS_PER_SECOND_MAX) {
+            metrics::counter!(LINES_SUPPRESSED_METRIC).increment(1);
+        } else if !self.queue.push(priority, &AuditLine { entry, left_out: None }.encode()) {
+            self.counts.lost.fetch_add(1, Ordering::Relaxed);
+            metrics::counter!(LINES_LOST_METRIC, "reason" => "slow").increment(1);
         }
     }
 }
@@ -171,33 +199,24 @@ fn rfc3339<S: serde::Serializer>(time: &SystemTime, serializer: S) -> Result<S::
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn denied_calls_are_rate_limited_and_counted() {
+    #[test]
+    fn refused_calls_are_rate_limited_by_class_and_counted() {
         let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("audit.log");
+        let (file, started) = (directory.path().join("audit.log"), std::time::Instant::now());
         let (log, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
-        let entry = AuditEntry {
-            time: SystemTime::UNIX_EPOCH,
-            token: None,
-            token_id: None,
-            certificate: None,
-            peer: "a",
-            call: "Publish",
-            object: None,
-            detail: None,
-            outcome: "UNAUTHENTICATED",
-        };
-        for _ in 0..100 {
-            log.write_denied(entry);
+        let entry = |call| AuditEntry::new(SystemTime::UNIX_EPOCH, call, "any");
+        for _ in 0..1000 {
+            log.write(Class::Unauthenticated, entry("stranger"));
+            log.write(Class::Change, entry("change"));
         }
-        log.write_denied(AuditEntry { token: Some("known"), ..entry });
-        tokio::time::advance(std::time::Duration::from_secs(1)).await;
-        log.write_denied(entry);
-        drop((log, guard));
+        log.write(Class::Denied, entry("known"));
+        drop(guard);
         let text = std::fs::read_to_string(file).unwrap();
         let lines: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert_eq!(lines.len(), 12);
-        assert_eq!(lines[11]["left_out"], 90);
+        let count = |call: &str| lines.iter().filter(|line| line["call"] == call).count() as u64;
+        let left_out: u64 = lines.iter().filter_map(|line| line["left_out"].as_u64()).sum();
+        assert_eq!([count("stranger") + left_out, count("change"), count("known")], [1000, 1000, 1]);
+        assert!(count("stranger") <= REFUSALS_PER_SECOND_MAX * (started.elapsed().as_secs() + 1));
     }
 }

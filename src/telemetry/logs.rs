@@ -3,17 +3,25 @@
 //! Libraries' warnings about misbehaving clients are suppressed by default, so that one client cannot flood
 //! the log.
 //!
-//! Invariants: logging never blocks. A background thread writes the lines, and lines are dropped if standard
-//! error is not being read.
+//! Invariants:
+//! - Logging never blocks. If standard error is not being read, lines are dropped, warnings and errors last.
+//! - A statement that a client can reach without a token writes a bounded number of lines per second, unless
+//!   its level is `debug` or `trace`.
+//! - `bbq_log_lines_lost_total` counts the lines that either rule drops.
 
-use std::io::{self, IsTerminal as _};
+use std::collections::HashMap;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tracing::Subscriber;
+use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
-use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
+use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::{EnvFilter, fmt};
+
+use super::lines::{FlushGuard, LineQueue, Priority, Sink};
 
 /// The `[log]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,10 +54,16 @@ pub enum LogsError {
     Level { level: String, reason: String },
     #[error("a logger is already installed")]
     Installed,
+    #[error("cannot start the thread that writes the log: {0}")]
+    Thread(#[from] io::Error),
 }
 
-/// The number of lines buffered for the writer thread.
-const LINES_MAX: usize = 10_000;
+/// The modules that run before a call is authenticated. Libraries count as such too.
+const EXPOSED_MODULES: [&str; 3] = ["bbq::transport", "bbq::middleware", "bbq::web"];
+/// The maximum number of lines per second from one statement in those modules.
+const EXPOSED_LINES_PER_SECOND_MAX: u32 = 10;
+const LINES_LOST_METRIC: &str = "bbq_log_lines_lost_total";
+
 /// Libraries that log a warning when a client misbehaves.
 const NOISY_LIBRARIES: [&str; 4] = ["h2=error", "hyper=error", "quinn_proto=error", "rustls=error"];
 
@@ -104,12 +118,82 @@ enum ResolvedFormat {
 }
 
 /// Installs the global logger. Dropping the guard flushes the buffered lines.
-pub fn install(settings: &LogSettings) -> Result<WorkerGuard, LogsError> {
+pub fn install(settings: &LogSettings) -> Result<FlushGuard, LogsError> {
     let filter = settings.filter()?;
-    let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(io::stderr());
+    let (queue, guard) = LineQueue::start("bbq-log", io::stderr())?;
+    let writer = QueueWriter { queue, rates: StatementRates::default() };
     let subscriber = subscriber(filter, settings.resolved_format(), writer);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogsError::Installed)?;
     Ok(guard)
+}
+
+impl Sink for io::Stderr {
+    fn write(&mut self, line: &[u8]) {
+        _ = self.write_all(line);
+    }
+}
+
+/// The start of the current second, and the number of lines in it, for each exposed statement.
+#[derive(Default)]
+struct StatementRates(Mutex<HashMap<Identifier, (Instant, u32)>>);
+
+impl StatementRates {
+    fn admit(&self, statement: Identifier, now: Instant) -> bool {
+        let mut rates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, count) = rates.entry(statement).or_insert((now, 0));
+        if now.duration_since(*since) >= Duration::from_secs(1) {
+            (*since, *count) = (now, 0);
+        }
+        *count = count.saturating_add(1);
+        *count <= EXPOSED_LINES_PER_SECOND_MAX
+    }
+}
+
+struct QueueWriter {
+    queue: LineQueue,
+    rates: StatementRates,
+}
+
+/// Writes one line. It has no priority if the rate limit has suppressed it.
+struct LineWriter<'a>(&'a LineQueue, Option<Priority>);
+
+impl<'a> MakeWriter<'a> for QueueWriter {
+    type Writer = LineWriter<'a>;
+
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter(&self.queue, Some(Priority::Normal))
+    }
+
+    fn make_writer_for(&'a self, statement: &Metadata<'_>) -> LineWriter<'a> {
+        let target = statement.target();
+        let is_exposed =
+            !target.starts_with("bbq") || EXPOSED_MODULES.iter().any(|module| target.starts_with(module));
+        let priority = match *statement.level() {
+            Level::DEBUG | Level::TRACE => Some(Priority::Low),
+            _ if is_exposed => {
+                self.rates.admit(statement.callsite(), Instant::now()).then_some(Priority::Low)
+            }
+            Level::INFO => Some(Priority::Normal),
+            _ => Some(Priority::High),
+        };
+        LineWriter(&self.queue, priority)
+    }
+}
+
+impl io::Write for LineWriter<'_> {
+    /// The subscriber passes each line in a single call.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match self.1.map(|priority| self.0.push(priority, line)) {
+            Some(true) => {}
+            Some(false) => metrics::counter!(LINES_LOST_METRIC, "reason" => "slow").increment(1),
+            None => metrics::counter!(LINES_LOST_METRIC, "reason" => "flood").increment(1),
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn subscriber<W>(
@@ -131,7 +215,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use super::*;
 
@@ -170,6 +254,35 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    impl Sink for Lines {
+        fn write(&mut self, line: &[u8]) {
+            self.0.lock().unwrap().extend(line);
+        }
+    }
+
+    #[test]
+    fn only_statements_that_strangers_can_reach_are_rate_limited() {
+        let (lines, started) = (Lines::default(), Instant::now());
+        let (queue, guard) = LineQueue::start("test", lines.clone()).unwrap();
+        let writer = QueueWriter { queue, rates: StatementRates::default() };
+        let subscriber = subscriber(at_level("info").filter().unwrap(), ResolvedFormat::Json, writer);
+        tracing::subscriber::with_default(subscriber, || {
+            for _ in 0..500 {
+                tracing::warn!(target: "bbq::transport::h2", "listener");
+                tracing::error!(target: "rustls::conn", "library");
+                tracing::info!(target: "bbq::broker", "change");
+            }
+        });
+        drop(guard);
+        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        let limit = u64::from(EXPOSED_LINES_PER_SECOND_MAX);
+        for flood in ["listener", "library"] {
+            let count = text.matches(flood).count() as u64;
+            assert!((limit..=limit * (started.elapsed().as_secs() + 1)).contains(&count), "{flood}: {count}");
+        }
+        assert_eq!(text.matches("change").count(), 500);
     }
 
     fn logged(resolved_format: ResolvedFormat) -> String {

@@ -4,6 +4,7 @@
 //! [`operations::Readiness`].
 
 pub mod audit;
+mod lines;
 pub mod logs;
 pub mod metrics;
 pub mod operations;

@@ -3,20 +3,28 @@
 //! `/healthz` succeeds while the process responds. `/readyz` succeeds while the server accepts calls, and its
 //! body gives the [`Phase`]. There is no authentication, and the metrics include queue names, so only
 //! operators should be able to reach this listener.
+//!
+//! Invariant: a web page cannot read a response by pointing its own name at this machine (DNS rebinding),
+//! because a request for a name that a stranger could register is refused.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+
+/// Domains in which nobody can register a name: those of RFC 6761, of ICANN for private use, and of Kubernetes.
+const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
 
 /// The server's life cycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,11 +165,39 @@ impl OperationsListener {
     }
 }
 
-pub fn router(readiness: Readiness, metrics: MetricsSources) -> Router {
+/// The routes. `names` are the public DNS names of this server.
+pub fn router(readiness: Readiness, metrics: MetricsSources, names: Arc<[String]>) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(serve_readiness).with_state(readiness))
         .route("/metrics", get(serve_metrics).with_state(Arc::new(MetricsPages::new(metrics))))
+        .layer(from_fn_with_state(names, check_host))
+}
+
+/// A request without `Host` passes: some health checkers send none, but a browser always does.
+async fn check_host(State(names): State<Arc<[String]>>, request: Request, next: Next) -> Response {
+    let is_allowed = |value: &[u8]| Authority::try_from(value).is_ok_and(|it| is_own_host(it.host(), &names));
+    if request.headers().get_all(header::HOST).iter().all(|value| is_allowed(value.as_bytes())) {
+        return next.run(request).await;
+    }
+    let refusal =
+        "the name in the Host header is not allowed; use an IP address, or add the name to tls.names\n";
+    (StatusCode::FORBIDDEN, refusal).into_response()
+}
+
+fn is_own_host(host: &str, names: &[String]) -> bool {
+    let is_address = host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
+    // Such as `localhost`, or a service of Docker Compose or Kubernetes.
+    let is_single_label = !host.contains('.');
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    let matches = |name: &String| match name.to_ascii_lowercase().strip_prefix('*') {
+        Some(domain) => host.ends_with(domain),
+        None => name.eq_ignore_ascii_case(&host),
+    };
+    is_address
+        || is_single_label
+        || PRIVATE_DOMAINS.iter().any(|domain| host.ends_with(domain))
+        || names.iter().any(matches)
 }
 
 async fn serve_readiness(State(readiness): State<Readiness>) -> impl IntoResponse {
@@ -213,7 +249,6 @@ async fn serve_metrics(State(pages): State<Arc<MetricsPages>>) -> impl IntoRespo
 #[cfg(test)]
 mod tests {
     use axum::body::Body;
-    use axum::http::Request;
     use http_body_util::BodyExt as _;
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tower::ServiceExt as _;
@@ -221,7 +256,7 @@ mod tests {
     use super::*;
 
     async fn fetch(router: &Router, path: &str) -> (u16, String) {
-        let request = Request::get(path).body(Body::empty()).unwrap();
+        let request = http::Request::get(path).body(Body::empty()).unwrap();
         let response = router.clone().oneshot(request).await.unwrap();
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -235,7 +270,7 @@ mod tests {
         let readiness = Readiness::new();
         let per_queue = Arc::new(|| "other_things 4\n".to_owned());
         let exported = MetricsSources { recorded: recorder.handle(), per_queue };
-        let router = router(readiness.clone(), exported);
+        let router = router(readiness.clone(), exported, Arc::default());
 
         assert_eq!(fetch(&router, "/healthz").await, (200, "ok\n".into()));
         for (phase, expected) in [
@@ -264,6 +299,30 @@ mod tests {
         let unread: Vec<_> = (0..10).map(|_| pages.get()).collect();
         let distinct: std::collections::HashSet<_> = unread.iter().map(|page| page.as_ptr()).collect();
         assert_eq!(distinct.len(), PAGES_MAX);
+    }
+
+    #[tokio::test]
+    async fn a_name_that_a_stranger_could_register_is_refused() {
+        let recorded = PrometheusBuilder::new().build_recorder().handle();
+        let names = ["Queue.example.com", "*.nodes.example.com"].map(str::to_owned).into();
+        let router =
+            router(Readiness::new(), MetricsSources { recorded, per_queue: Arc::new(String::new) }, names);
+        let status = async |path: &str, host: &str| {
+            let request = http::Request::get(path).header("host", host).body(Body::empty()).unwrap();
+            router.clone().oneshot(request).await.unwrap().status()
+        };
+        let own = "localhost:6790 10.1.2.3:6790 [fd00::1]:6790 shop_bbq_1:6790 bbq-0.bbq-nodes.prod.svc \
+            bbq.prod.svc.cluster.local. host.docker.internal:6790 queue.EXAMPLE.com:6790 a.nodes.example.com";
+        let foreign = "evil.example:6790 evil. localhost.evil.example 127.0.0.1.evil.example evilsvc.example \
+            a.queue.example.com evil.local evil.example/x";
+        for path in ["/healthz", "/metrics"] {
+            for host in own.split(' ') {
+                assert_eq!(status(path, host).await, 200, "{host}");
+            }
+            for host in foreign.split(' ') {
+                assert_eq!(status(path, host).await, 403, "{host}");
+            }
+        }
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! The web listener: the static page, and every RPC as JSON over the Connect protocol.
 //!
-//! It only translates. Authentication and the RPCs themselves are handled by the regular gRPC stack.
+//! Apart from the page's logins, it only translates. Authentication and the RPCs themselves are handled by the
+//! regular gRPC stack.
 //!
 //! Invariants:
 //! - A page from another origin can neither call the API nor read its responses.
@@ -9,6 +10,7 @@
 mod call;
 mod files;
 mod guard;
+mod login;
 mod response;
 mod schema;
 mod upload;
@@ -18,13 +20,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use call::Translator;
 pub use guard::OriginGuard;
 use http::header::{
-    ALLOW, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::Full;
+pub use login::{IssueCodes, Logins};
 use response::error_response;
+use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
@@ -51,6 +58,7 @@ pub struct Web<S> {
 
 struct WebContext {
     guard: OriginGuard,
+    logins: Arc<Logins>,
     translator: Arc<Translator>,
 }
 
@@ -62,10 +70,11 @@ impl<S> Web<S> {
     pub fn new(
         grpc_service: S,
         guard: OriginGuard,
+        logins: Arc<Logins>,
         request_bytes: usize,
     ) -> Result<Self, prost_reflect::DescriptorError> {
         let translator = Arc::new(Translator::new(request_bytes)?);
-        Ok(Self { grpc_service, shared: Arc::new(WebContext { guard, translator }) })
+        Ok(Self { grpc_service, shared: Arc::new(WebContext { guard, logins, translator }) })
     }
 }
 
@@ -104,7 +113,10 @@ impl WebContext {
         }
         match *request.method() {
             Method::GET | Method::HEAD => files::serve(&request),
-            Method::POST => self.translator.handle(grpc_service, request).await,
+            Method::POST => {
+                let response = self.post(grpc_service, request).await;
+                response.unwrap_or_else(|status| error_response(&status, &self.translator.schema))
+            }
             _ => {
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
@@ -113,4 +125,32 @@ impl WebContext {
             }
         }
     }
+
+    async fn post<S>(&self, grpc_service: S, mut request: Request<Body>) -> Result<Response<Body>, Status>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    {
+        match request.uri().path() {
+            "/login" => Ok(json_response(&serde_json::json!({ "session": self.logins.redeem(&request)? }))),
+            "/logout" => {
+                self.logins.log_out(&request);
+                Ok(json_response(&serde_json::json!({})))
+            }
+            _ => {
+                let session = self.logins.resolve(&mut request)?;
+                let response = self.translator.handle(grpc_service, request).await;
+                Ok(match session {
+                    Some(session) => response.map(|body| session.limit(body)),
+                    None => response,
+                })
+            }
+        }
+    }
+}
+
+fn json_response(json: &serde_json::Value) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(Bytes::from(json.to_string()))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }

@@ -3,7 +3,7 @@
 import test from "node:test";
 import assert from "node:assert/strict";
 import { open, row, violations } from "./browser.js";
-import { TcpProxy, call, createQueue, deadLetter, publish, tokenFor } from "./server.js";
+import { TcpProxy, call, createQueue, deadLetter, loginFragment, publish, tokenFor } from "./server.js";
 
 test("a wrong token returns to the login with the server's error", async () => {
   const scenario = async (page) => {
@@ -15,16 +15,29 @@ test("a wrong token returns to the login with the server's error", async () => {
   await open("/queues", scenario, { as: "" });
 });
 
-test("a token in the URL is used and removed, and a revoked one returns to the login", async () => {
+test("a code is removed from the URL, and a revoked token returns to the login", async () => {
   const secret = await tokenFor("MANAGE");
   const scenario = async (page) => {
-    assert.ok(!page.url().includes(secret));
+    assert.ok(!page.url().includes("code="));
+    assert.ok(!(await page.evaluate(() => JSON.stringify(sessionStorage))).includes(secret));
     const { tokens } = await call("AdminService/ListTokens");
     await call("AdminService/RevokeToken", { id: tokens.find((token) => secret.includes(token.id)).id });
     await page.getByLabel("Token").waitFor();
     await page.getByRole("alert").filter({ hasText: "revoked" }).waitFor();
   };
   await open("/queues", scenario, { as: secret });
+});
+
+test("a code logs in once, and then the login says what to do", async () => {
+  const fragment = await loginFragment();
+  const scenario = async (page) => {
+    await page.evaluate((fragment) => (location.hash = fragment), fragment);
+    await page.getByRole("button", { name: "Log out" }).click();
+    await page.getByLabel("Token").waitFor();
+    await page.evaluate((fragment) => (location.hash = fragment), fragment);
+    await page.getByRole("alert").filter({ hasText: "bbq web" }).waitFor();
+  };
+  await open("/queues", scenario, { as: "" });
 });
 
 test("a token without write permissions sees no buttons that change anything", async () => {

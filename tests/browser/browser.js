@@ -5,7 +5,7 @@
 import assert from "node:assert/strict";
 import { after, before } from "node:test";
 import { axe, browser as executablePath, chromium } from "./packages.js";
-import { address, token } from "./server.js";
+import { address, loginFragment, token } from "./server.js";
 
 const ARGS = [
   "--disable-background-networking",
@@ -30,7 +30,7 @@ function delayRendering() {
   globalThis.requestAnimationFrame = (draw) => setTimeout(() => requestFrame(draw), 100);
 }
 
-/** Opens the page at `#path`, logged in with the token `as`, and calls `check(page)`. */
+/** Opens the page at `#path`, logged in by a code for the token `as`, and calls `check(page)`. */
 export async function open(path, check, { as = token, at = address, colorScheme = "light" } = {}) {
   const page = await context.newPage();
   await page.emulateMedia({ colorScheme });
@@ -49,7 +49,7 @@ export async function open(path, check, { as = token, at = address, colorScheme 
     if (!request.url().startsWith(`${at}/`)) problems.push(`a request to ${request.url()}`);
   });
   try {
-    await page.goto(`${at}/${as ? `#token=${as}` : ""}`);
+    await page.goto(`${at}/${as ? await loginFragment(as) : ""}`);
     if (as) await page.getByRole("navigation", { name: "Main" }).waitFor();
     await page.evaluate((path) => (location.hash = path), path);
     await check(page);

@@ -2,7 +2,7 @@
 
 import { join } from "node:path";
 import { browser as executablePath, chromium } from "./packages.js";
-import { address, call, createQueue, deadLetter, publish, receive, token } from "./server.js";
+import { address, call, createQueue, deadLetter, loginFragment, publish, receive } from "./server.js";
 
 const directory = process.argv[2];
 
@@ -36,7 +36,7 @@ for (const colorScheme of ["light", "dark"]) {
     const receipts = ((await receive("invoices", 100)) ?? []).map((delivery) => delivery.receipt);
     if (receipts.length) await call("QueueService/Ack", { queue: "invoices", receipts });
   }, 300);
-  await page.goto(`${address}/#token=${token}`);
+  await page.goto(`${address}/${await loginFragment()}`);
   await page.waitForFunction(() => document.querySelector("polyline")?.points.length > 12, null, {
     timeout: 60_000,
   });

@@ -1,7 +1,9 @@
 // JSON calls to the server under test, to set up queues and check results, and a proxy in front of it.
 
+import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { connect, createServer } from "node:net";
+import { promisify } from "node:util";
 
 export const address = process.env.BBQ_PAGE;
 export const token = process.env.BBQ_TOKEN;
@@ -16,6 +18,13 @@ export async function call(method, request = {}) {
   const body = await response.json();
   if (!response.ok) throw new Error(`${method}: ${body.code}: ${body.message}`);
   return body;
+}
+
+/** The `#code=...` of the address that `bbq web` prints for a token. */
+export async function loginFragment(secret = token) {
+  const options = { env: { ...process.env, BBQ_TOKEN: secret } };
+  const { stdout } = await promisify(execFile)(process.env.BBQ_BINARY, ["web", "--no-open"], options);
+  return new URL(stdout).hash;
 }
 
 export const createQueue = (name, settings = {}) => call("AdminService/CreateQueue", { name, settings });

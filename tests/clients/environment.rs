@@ -173,7 +173,7 @@ async fn the_cli_reads_the_environment_like_a_client_and_its_flag_wins() {
     let setup = variables.iter().fold(Setup::new(), |setup, (name, value)| setup.env(name, value));
     setup.env("BBQ_BINARY", "bbq").start().await;
     let empty = tempfile::tempdir().unwrap();
-    for args in [&["queue", "list"][..], &["web", "--no-open"], &["bench", "--messages", "1"]] {
+    for args in [&["queue", "list"][..], &["bench", "--messages", "1"]] {
         let cli = Cli::new(args).current_dir(empty.path());
         variables.iter().fold(cli, |cli, (name, value)| cli.env(name, value)).run().await.ok();
     }

@@ -136,9 +136,7 @@ async fn a_member_with_damaged_small_files_starts_and_keeps_the_ca() {
     files::flip(&data.join("ca.pem"), 300);
     files::cut(&data.join("server.pem"), 100);
     fs::remove_file(data.join("server.key")).unwrap();
-    for name in ["client.toml", "web.url"] {
-        fs::write(data.join(name), b"\xff=").unwrap();
-    }
+    fs::write(data.join("client.toml"), b"\xff=").unwrap();
     cluster.restart(0).await;
     assert_eq!(fs::read_to_string(data.join("ca.pem")).unwrap(), ca);
     assert!(is_trusted(cluster.profile_of(0)).await);

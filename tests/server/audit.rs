@@ -1,9 +1,36 @@
 //! The audit log records who did what, and no secrets.
 
+use std::collections::HashMap;
+
 use bbq_client::{Client, Transport, proto};
 use serde_json::{Value, json};
+use tower::ServiceExt as _;
 
-use crate::support::Setup;
+use crate::support::raw::{Raw, channel, endpoint};
+use crate::support::{Server, Setup, eventually};
+
+/// A server with an audit log.
+struct Audited {
+    server: Server,
+    file: tempfile::NamedTempFile,
+}
+
+impl Audited {
+    async fn start() -> Self {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let server = Server::start_with(&[&format!("--set=audit.file={}", file.path().display())]).await;
+        Self { server, file }
+    }
+
+    fn text(&self) -> String {
+        std::fs::read_to_string(&self.file).unwrap()
+    }
+
+    /// The complete lines so far.
+    fn lines(&self) -> Vec<Value> {
+        self.text().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_audit_log_records_admin_calls_and_denied_calls() {
@@ -62,4 +89,121 @@ async fn a_full_disk_is_reported_as_lost_audit_lines() {
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.process.stderr.contains("cannot write the audit log").await;
     assert!(server.get("/metrics").await.1.contains("bbq_audit_lines_lost_total{reason=\"write\"} 1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
+    let mut audited = Audited::start().await;
+    let mut raw = Raw::connect(&audited.server).await;
+    let client = audited.server.client().await;
+    let attributes = HashMap::from([("customer".to_owned(), "private value".to_owned())]);
+    let (jobs, other) = (|| "jobs".to_owned(), || "other".to_owned());
+    client.create_queue("jobs", proto::QueueSettings::default()).await.unwrap();
+    let settings = proto::QueueSettings { dead_letter_queue: jobs(), ..Default::default() };
+    client.create_queue("other", settings).await.unwrap();
+    let message =
+        proto::Message { body: "private body".into(), attributes: attributes.clone(), ..Default::default() };
+    let publish = proto::PublishRequest {
+        target: Some(proto::publish_request::Target::Queue(jobs())),
+        messages: vec![message; 3],
+        ..Default::default()
+    };
+    raw.queues.publish(publish).await.unwrap();
+
+    let peek =
+        proto::PeekMessagesRequest { queue: jobs(), attributes: attributes.clone(), ..Default::default() };
+    raw.admin.peek_messages(peek).await.unwrap();
+    raw.admin.explain_delivery(proto::ExplainDeliveryRequest { queue: jobs(), sequence: 2 }).await.unwrap();
+    let delete = proto::DeleteMessagesRequest { queue: jobs(), sequences: vec![1, 9], ..Default::default() };
+    raw.admin.delete_messages(delete).await.unwrap();
+    let redrive =
+        proto::RedriveMessagesRequest { queue: jobs(), target_queue: other(), ..Default::default() };
+    let mut progress = raw.admin.redrive_messages(redrive).await.unwrap().into_inner();
+    while progress.message().await.unwrap().is_some() {}
+    let update = proto::UpdateQueueRequest {
+        name: jobs(),
+        settings: Some(proto::QueueSettings { max_attempts: Some(3), ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["max_attempts".to_owned()] }),
+        ..Default::default()
+    };
+    raw.admin.update_queue(update).await.unwrap();
+    raw.admin.create_topic(proto::CreateTopicRequest { name: "news".to_owned() }).await.unwrap();
+    let binding = Some(proto::Binding { queue: other(), pattern: "eu.#".to_owned(), attributes });
+    raw.admin
+        .create_binding(proto::CreateBindingRequest { topic: "news".to_owned(), binding })
+        .await
+        .unwrap();
+    client.purge_queue("other").await.unwrap();
+    drop((raw, progress));
+    assert!(audited.server.stop().await.success());
+
+    let describe = |line: &Value| {
+        let [call, object, detail] =
+            ["call", "object", "detail"].map(|key| line[key].as_str().unwrap_or("-"));
+        format!("{call} {object}: {detail}")
+    };
+    let expected = [
+        "CreateQueue jobs: -",
+        "CreateQueue other: dead_letter_queue=jobs",
+        "PeekMessages jobs: attributes customer; read sequences 1-3",
+        "ExplainDelivery jobs: sequences 2",
+        "DeleteMessages jobs: sequences 1 9; messages deleted: 1",
+        "RedriveMessages jobs: target other; moved 2 from jobs to other",
+        "UpdateQueue jobs: max_attempts=3; max_attempts: 25 -> 3",
+        "CreateTopic news: -",
+        "CreateBinding news: queue other, pattern eu.#, attributes customer",
+        "PurgeQueue other: messages deleted: 2",
+    ];
+    assert_eq!(audited.lines().iter().map(describe).collect::<Vec<_>>(), expected);
+    assert!(!audited.text().contains("private"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_through_a_follower_is_recorded_when_it_starts_and_when_it_is_cancelled() {
+    let audited = Audited::start().await;
+    let leader = &audited.server;
+    let follower = Server::start_with(&["--join", &leader.join_token().await]).await;
+    let client = leader.client().await;
+    client.create_queue("jobs", proto::QueueSettings::default()).await.unwrap();
+    // More than the windows and buffers on the way hold, so that the backup cannot end unread.
+    for _ in 0..32 {
+        client.publish("jobs", vec![7_u8; 1 << 20]).await.unwrap();
+    }
+    let endpoint = endpoint(leader, follower.address).initial_stream_window_size(64 << 10);
+    let mut admin = Raw::over(&endpoint.connect().await.unwrap(), &leader.profile().token.unwrap()).admin;
+    let mut backup = admin.backup(proto::BackupRequest {}).await.unwrap().into_inner();
+    backup.message().await.unwrap();
+    let until_line = async |outcome: &str| {
+        let is_wanted = |line: &Value| line["call"] == "Backup" && line["outcome"] == outcome;
+        eventually(outcome, async || audited.lines().into_iter().find(is_wanted)).await
+    };
+    assert_eq!(until_line("STARTED").await["token"], "admin");
+    drop(backup);
+    let cancelled = until_line("CANCELLED").await;
+    assert!(cancelled["detail"].as_str().unwrap().starts_with("sent "), "{cancelled}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_rest_is_counted() {
+    const CALLS: u64 = 300;
+    let started = std::time::Instant::now();
+    let mut audited = Audited::start().await;
+    for number in 0..CALLS / 10 {
+        let channel = channel(&audited.server).await;
+        for timeout in ["x", "0n", "1n", "1H", "999999999S"].repeat(2) {
+            let request = http::Request::post("/bbq.v1.AdminService/DeleteQueue")
+                .header("content-type", "application/grpc")
+                .header("grpc-timeout", timeout);
+            channel.clone().oneshot(request.body(tonic::body::Body::empty()).unwrap()).await.unwrap();
+        }
+        if number == 20 {
+            audited.server.run(&["queue", "create", "jobs"]).await.ok();
+        }
+    }
+    assert!(audited.server.stop().await.success());
+    let lines = audited.lines();
+    let count = |call: &str| lines.iter().filter(|line| line["call"] == call).count() as u64;
+    let left_out: u64 = lines.iter().filter_map(|line| line["left_out"].as_u64()).sum();
+    assert_eq!([count("DeleteQueue") + left_out, count("CreateQueue")], [CALLS, 1]);
+    assert!(count("DeleteQueue") <= 10 * (started.elapsed().as_secs() + 1), "{}", audited.text());
 }

@@ -182,7 +182,7 @@ async fn an_invalid_backup_file_is_rejected_with_the_offset() {
     server.run(&["queue", "create", "q"]).await.ok();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    // A leftover partial file must not pass on its permissions.
+    // Another file with a similar name must not pass on its permissions.
     fs::write(path("good.partial"), "").unwrap();
     fs::set_permissions(path("good.partial"), fs::Permissions::from_mode(0o644)).unwrap();
     server.run(&["backup", &path("good")]).await.ok();

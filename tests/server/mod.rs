@@ -19,6 +19,7 @@ mod documentation;
 mod drain;
 mod ephemeral;
 mod exec;
+mod files;
 mod full_disk;
 mod jwt;
 mod lease_recovery;

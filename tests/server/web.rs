@@ -1,6 +1,7 @@
 //! The web listener: the page itself, and Connect calls with JSON.
 
 use bbq_client::proto::QueueSettings;
+use bbq_client::{Client, Transport};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
@@ -9,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::support::{Server, Setup, eventually, within};
+use crate::support::{Cli, Server, Setup, eventually, within};
 
 /// A server and the address of its web listener.
 struct Page {
@@ -255,11 +256,76 @@ async fn a_follower_forwards_web_calls_to_the_leader() {
     assert_eq!((status.as_u16(), &error["code"]), (400, &"invalid_argument".into()), "{error}");
 }
 
+/// Runs `bbq web` against the page's server, and returns the code in the address.
+async fn login_code(page: &Page, ca_of: &Server, token: &str) -> String {
+    let cli = Cli::new(&["web", "--no-open"])
+        .env("BBQ_URL", &format!("https://{}", page.server.address))
+        .env("BBQ_CA_FILE", ca_of.data().join("ca.pem").to_str().unwrap())
+        .env("BBQ_TOKEN", token);
+    let printed = cli.run().await.ok();
+    assert!(!printed.contains(token), "{printed}");
+    printed.trim().strip_prefix(&format!("http://{}/#code=", page.address)).expect(&printed).to_owned()
+}
+
+impl Page {
+    /// Posts an empty message with `secret` as the bearer.
+    async fn post_as(&self, secret: &str, path: &str) -> (StatusCode, Value) {
+        let request = Request::post(path).header("content-type", "application/json");
+        json(self.send(request.header("authorization", format!("Bearer {secret}")), b"{}").await).await
+    }
+
+    async fn redeem(&self, code: &str) -> String {
+        let (_, reply) = self.post_as(code, "/login").await;
+        reply["session"].as_str().unwrap_or_else(|| panic!("{reply}")).to_owned()
+    }
+}
+
+const GET_SERVER: &str = "/bbq.v1.AdminService/GetServer";
+
 #[tokio::test(flavor = "multi_thread")]
-async fn the_web_command_prints_the_url() {
+async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
     let page = Page::start(&[]).await;
-    let printed = page.server.run(&["web", "--no-open"]).await.ok();
-    assert_eq!(printed.trim(), format!("http://{}/#token={}", page.address, page.token));
+    let code = login_code(&page, &page.server, &page.token).await;
+    assert_eq!(page.post_as(&code, GET_SERVER).await.0, 401, "a code is not a token");
+    assert_eq!(page.post_as(&page.token, "/login").await.0, 401, "a token is not a code");
+    let session = page.redeem(&code).await;
+    assert_eq!(page.post_as(&session, GET_SERVER).await.1["tokenName"], "admin");
+    assert_eq!(page.post_as(&session, "/bbq.v1.ClusterService/GetCluster").await.0, 200);
+    for method in ["AdminService/CreateToken", "AdminService/RotateToken", "ClusterService/InviteNode"] {
+        assert_eq!(page.post_as(&session, &format!("/bbq.v1.{method}")).await.0, 403, "{method}");
+    }
+    assert_eq!(page.post_as(&session, bbq_client::WebLogin::PATH).await.0, 501, "it cannot renew itself");
+    let elsewhere =
+        Client::connect_lazily(&page.server.profile_of(Some(&session), Transport::Http2)).unwrap();
+    assert!(elsewhere.get_server().await.is_err() && elsewhere.create_web_login().await.is_err());
+
+    assert_eq!(page.post_as(&code, "/login").await.0, 401);
+    assert_eq!(page.post_as(&session, GET_SERVER).await.0, 401, "a stolen code ends its session");
+    let session = page.redeem(&login_code(&page, &page.server, &page.token).await).await;
+    page.post_as(&session, "/logout").await;
+    assert_eq!(page.post_as(&session, GET_SERVER).await.0, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_on_a_follower_works_only_there_and_ends_with_its_token() {
+    let leader = Page::start(&[]).await;
+    let args = ["--set", "web.listen=127.0.0.1:0", "--join", &leader.server.join_token().await];
+    let follower = Page::of(Server::start_with(&args).await, String::new()).await;
+    let created =
+        leader.server.run(&["token", "create", "seer", "--grant", "consume", "--json"]).await.json();
+    let code = login_code(&follower, &leader.server, created[0]["secret"].as_str().unwrap()).await;
+    assert_eq!(leader.post_as(&code, "/login").await.0, 401);
+    let session = follower.redeem(&code).await;
+    assert_eq!(follower.post_as(&session, GET_SERVER).await.1["tokenName"], "seer");
+    assert_eq!(leader.post_as(&session, GET_SERVER).await.0, 401);
+    leader.server.run(&["token", "revoke", created[0]["id"].as_str().unwrap()]).await.ok();
+    assert_eq!(follower.post_as(&session, GET_SERVER).await.0, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_web_command_guesses_no_address() {
+    let error = Server::start().await.run(&["web"]).await.error_line();
+    assert!(error.contains("web.listen"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,11 +10,20 @@ use serde_json::{Value, json};
 pub struct JwtIssuer {
     id: &'static str,
     key: Ed25519KeyPair,
+    /// The default `exp`, in seconds since the Unix epoch.
+    expiry: u64,
 }
 
 impl JwtIssuer {
+    /// Its JWTs are valid for the next twelve hours.
     pub fn new(id: &'static str) -> Self {
-        Self { id, key: Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>()).unwrap() }
+        Self::at(id, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs())
+    }
+
+    /// Like [`Self::new`], at a time in seconds since the Unix epoch.
+    pub fn at(id: &'static str, now: u64) -> Self {
+        let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>()).unwrap();
+        Self { id, key, expiry: now + 12 * 3600 }
     }
 
     pub fn jwks(&self) -> String {
@@ -30,7 +39,7 @@ impl JwtIssuer {
 
     pub fn sign_as(&self, algorithm: &str, changes: &Value) -> String {
         let mut claims = json!({
-            "iss": "issuer", "aud": "bbq", "sub": "mail", "exp": 1_u64 << 33, "bbq_grants": "manage",
+            "iss": "issuer", "aud": "bbq", "sub": "mail", "exp": self.expiry, "bbq_grants": "manage",
         });
         let all = claims.as_object_mut().unwrap();
         all.extend(changes.as_object().unwrap().clone());

@@ -6,7 +6,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -137,8 +137,10 @@ pub(crate) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
 /// Takes the exclusive lock on a data directory and records our pid in `LOCK`.
 pub(crate) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenError> {
     let path = root.join("LOCK");
-    let options = OpenOptions::new().read(true).write(true).create(true).truncate(false).clone();
-    let mut file = options.open(&path).context("open", &path)?;
+    let mut options = OpenOptions::new().read(true).write(true).create(true).truncate(false).clone();
+    // `bbq check` may run as root, and must not truncate the target of a link.
+    let no_follow = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
+    let mut file = options.custom_flags(no_follow).open(&path).context("open", &path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {

@@ -22,7 +22,9 @@ use super::error::BrokerError;
 use super::maintenance::dead_letters::content_for_move;
 use super::overflow::Incoming;
 use super::state::State;
-use super::types::{MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage};
+use super::types::{
+    MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage, UpdatedQueue,
+};
 use super::usage::Activity;
 use crate::limits::{CallerName, NamespaceChange};
 
@@ -89,10 +91,11 @@ pub(crate) fn update(
     name: QueueName,
     patch: &Patch,
     mode: RunMode,
-) -> Result<QueueView, BrokerError> {
+) -> Result<UpdatedQueue, BrokerError> {
     let queue = state.queue_by_name(&name)?;
     let id = queue.record().id;
-    let settings = patch.apply_to(queue.settings());
+    let previous = queue.settings().clone();
+    let settings = patch.apply_to(&previous);
     settings.check().map_err(BrokerError::Settings)?;
     match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
@@ -105,14 +108,14 @@ pub(crate) fn update(
     state.usage().check_standing(state.engine(), &creator, growth).map_err(BrokerError::TooManyQueues)?;
     if mode == RunMode::Dry {
         let view = state.queue_view(queue);
-        return Ok(QueueView { record: updated, ..view });
+        return Ok(UpdatedQueue { previous, view: QueueView { record: updated, ..view } });
     }
     state.apply(batch, Command::UpdateQueue { queue: id, settings });
     let (engine, usage) = state.engine_and_usage();
     usage.refresh_queue(engine, id, &creator);
     state.schedule_mut().schedule_dispatch(id);
     state.retry_stalled_dead_letters();
-    state.queue_by_name(&name).map(|queue| state.queue_view(queue))
+    state.queue_by_name(&name).map(|queue| UpdatedQueue { previous, view: state.queue_view(queue) })
 }
 
 /// Moves the selected messages that still exist to their targets, stopping at the first full target. A

@@ -49,7 +49,8 @@ async fn a_dry_run_returns_the_real_result_and_changes_nothing() {
         let name: QueueName = name.parse().unwrap();
         let patch = Patch::new(vec![field], settings);
         let before = all(&rig).await;
-        let dry = outcome(rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await);
+        let dry = rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await;
+        let dry = outcome(dry.map(|updated| updated.view));
         assert_eq!(all(&rig).await, before, "{name}");
         assert_eq!(dry, outcome(rig.handle.update(name, patch).await));
     }

@@ -53,7 +53,7 @@ impl BenchServer {
             let profile = Profile::load(spawned.profile_path())?;
             (Some(spawned), profile)
         } else {
-            (None, load_profile(global.profile.as_deref())?.1)
+            (None, load_profile(global.profile.as_deref())?)
         };
         // Pin the transport: a silent fallback to HTTP/2 would make the results misleading.
         if global.http2 {

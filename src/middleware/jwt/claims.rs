@@ -17,6 +17,8 @@ pub(super) const MALFORMED: &str = "it is malformed, or not signed with RSA, ES2
 /// The maximum length of the caller's name, in bytes. This is the limit for `sub` in OpenID Connect Core,
 /// section 2.
 const NAME_BYTES_MAX: usize = 255;
+/// Marks a grant as BBQ's in a claim such as `scope`, `groups` or `roles`.
+const GRANT_PREFIX: &str = "bbq:";
 
 /// Returns the identity and its expiry time including leeway, or the reason the JWT is invalid.
 pub(super) fn verify(
@@ -39,8 +41,8 @@ pub(super) fn verify(
     let claims = decoded.map_err(|error| describe_error(error.kind(), settings))?.claims;
 
     let leeway = Duration::from_millis(settings.leeway_ms);
-    let expires_at = parse_numeric_date(&claims["exp"])
-        .and_then(|at| at.checked_add(leeway))
+    let (expiry, expires_at) = parse_numeric_date(&claims["exp"])
+        .and_then(|at| Some((at, at.checked_add(leeway)?)))
         .ok_or("`exp` is missing or invalid")?;
     if expires_at <= now {
         return Err("it has expired; get a new one".to_owned());
@@ -49,6 +51,15 @@ pub(super) fn verify(
         parse_numeric_date(not_before).is_none_or(|not_before| not_before > now + leeway)
     }) {
         return Err("it is not valid yet (`nbf`); check the clocks, or raise jwt.leeway_ms".to_owned());
+    }
+    // A JWT cannot be revoked. `iat` is optional, and one in the future must not shorten the lifetime.
+    let start = parse_numeric_date(&claims["iat"]).map_or(now + leeway, |issued| issued.min(now + leeway));
+    let lifetime_max = Duration::from_millis(settings.lifetime_max_ms);
+    if !lifetime_max.is_zero() && expiry.duration_since(start).is_ok_and(|lifetime| lifetime > lifetime_max) {
+        let limit = humantime::format_duration(lifetime_max);
+        return Err(format!(
+            "its lifetime is longer than {limit}; have the issuer shorten it, or raise jwt.lifetime_max_ms"
+        ));
     }
     Ok((identity_from_claims(&claims, settings)?, expires_at))
 }
@@ -79,14 +90,22 @@ fn identity_from_claims(
             "it needs a name of 1 to {NAME_BYTES_MAX} bytes in `{name_claim}` (jwt.name_claim)"
         ));
     };
+    // In a claim that other applications share, `admin` or `manage:users` is probably meant for one of them.
+    let is_own_claim = grants_claim
+        .split(|it: char| !it.is_ascii_alphanumeric())
+        .any(|word| word.eq_ignore_ascii_case("bbq"));
+    let grant_of =
+        |word: &str| parse_grant(word.strip_prefix(GRANT_PREFIX).or(is_own_claim.then_some(word))?);
     let grants: Vec<_> = match claim(grants_claim) {
-        Some(Value::String(words)) => words.split(' ').filter_map(parse_grant).collect(),
-        Some(Value::Array(words)) => words.iter().filter_map(Value::as_str).filter_map(parse_grant).collect(),
+        Some(Value::String(words)) => words.split(' ').filter_map(grant_of).collect(),
+        Some(Value::Array(words)) => words.iter().filter_map(Value::as_str).filter_map(grant_of).collect(),
         _ => Vec::new(),
     };
     if !(1..=GRANTS_MAX).contains(&grants.len()) {
+        let prefix = if is_own_claim { "" } else { GRANT_PREFIX };
         return Err(format!(
-            "it needs 1 to {GRANTS_MAX} grants such as publish:jobs in `{grants_claim}` (jwt.grants_claim)"
+            "it needs 1 to {GRANTS_MAX} grants such as {prefix}publish:jobs in `{grants_claim}` \
+             (jwt.grants_claim)"
         ));
     }
     // The issuer chooses the name. Without the `jwt:` prefix, a JWT could share the sessions and limits of a

@@ -21,7 +21,10 @@ pub struct JwtSettings {
     pub ca: Option<PathBuf>,
     /// The tolerated clock skew for `exp` and `nbf`, in milliseconds. Default: 30 s.
     pub leeway_ms: u64,
-    /// The claim that lists the grants, or a JSON pointer such as `/a/b`. Default: `bbq_grants`.
+    /// The longest accepted lifetime of a JWT, in milliseconds. Default: 24 h. 0 means no limit.
+    pub lifetime_max_ms: u64,
+    /// The claim that lists the grants, or a JSON pointer such as `/a/b`. Default: `bbq_grants`. Unless the
+    /// claim has `bbq` in its name, each grant needs the prefix `bbq:`.
     pub grants_claim: String,
     /// The claim that names the caller, for limits and sessions. Default: `sub`.
     pub name_claim: String,
@@ -35,6 +38,7 @@ impl Default for JwtSettings {
             keys: String::new(),
             ca: None,
             leeway_ms: 30_000,
+            lifetime_max_ms: 24 * 60 * 60 * 1000,
             grants_claim: "bbq_grants".to_owned(),
             name_claim: "sub".to_owned(),
         }

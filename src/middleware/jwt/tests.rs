@@ -13,7 +13,11 @@ fn at(seconds: u64) -> SystemTime {
 }
 
 fn trusting(jwks: &str) -> JwtVerifier {
-    let settings = JwtSettings { issuer: "issuer".into(), audience: "bbq".into(), ..JwtSettings::default() };
+    trusting_with(jwks, JwtSettings::default())
+}
+
+fn trusting_with(jwks: &str, settings: JwtSettings) -> JwtVerifier {
+    let settings = JwtSettings { issuer: "issuer".into(), audience: "bbq".into(), ..settings };
     let (jwts, _) = JwtVerifier::new(settings);
     jwts.set_keys(KeySet::parse(jwks.as_bytes()).unwrap());
     jwts
@@ -21,7 +25,7 @@ fn trusting(jwks: &str) -> JwtVerifier {
 
 #[test]
 fn an_invalid_jwt_is_rejected_with_the_reason() {
-    let issuer = JwtIssuer::new("1");
+    let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     for good in [json!({}), json!({ "aud": ["other", "bbq"] }), json!({ "exp": 970.5, "nbf": 1030 })] {
         assert_eq!(jwts.authenticate(&issuer.sign(&good), at(1000)).unwrap().name, "jwt:mail");
@@ -55,6 +59,52 @@ fn an_invalid_jwt_is_rejected_with_the_reason() {
     }
 }
 
+#[test]
+fn the_lifetime_is_bounded_whatever_iat_says() {
+    const NOW: u64 = 1_000_000;
+    const DAY: u64 = 86_400;
+    let issuer = JwtIssuer::at("1", NOW);
+    let jwts = trusting(&issuer.jwks());
+    let unlimited =
+        trusting_with(&issuer.jwks(), JwtSettings { lifetime_max_ms: 0, ..JwtSettings::default() });
+    for good in [json!({ "exp": NOW + DAY }), json!({ "iat": NOW + 30, "exp": NOW + 30 + DAY })] {
+        jwts.authenticate(&issuer.sign(&good), at(NOW)).unwrap();
+    }
+    for bad in [
+        json!({ "exp": NOW + DAY + 31 }),
+        json!({ "iat": NOW - DAY, "exp": NOW + 1 }),
+        json!({ "iat": NOW + 99 * DAY, "exp": NOW + 100 * DAY }),
+        json!({ "iat": "now", "exp": NOW + 100 * DAY }),
+    ] {
+        let status = jwts.authenticate(&issuer.sign(&bad), at(NOW)).unwrap_err().status();
+        assert!(status.message().contains("jwt.lifetime_max_ms"), "{bad}: {status}");
+        unlimited.authenticate(&issuer.sign(&bad), at(NOW)).unwrap();
+    }
+}
+
+#[test]
+fn in_a_shared_claim_only_grants_with_the_prefix_count() {
+    let issuer = JwtIssuer::at("1", 0);
+    let authenticate = |claim: &str, words: &str| {
+        let settings = JwtSettings { grants_claim: claim.into(), ..JwtSettings::default() };
+        let roles = json!({ "roles": words.split(' ').collect::<Vec<_>>() });
+        let claims =
+            json!({ "bbq_grants": words, "scope": words, "access": { "bbq": roles, "realm": roles } });
+        trusting_with(&issuer.jwks(), settings).authenticate(&issuer.sign(&claims), at(0))
+    };
+    for shared in ["scope", "/access/realm/roles"] {
+        let status =
+            authenticate(shared, "admin admin:* manage manage:users publish:*").unwrap_err().status();
+        assert!(status.message().contains("such as bbq:publish:jobs"), "{status}");
+        let identity = authenticate(shared, "admin bbq:consume:jobs").unwrap();
+        assert!(identity.grants.len() == 1 && !identity.is_admin());
+        assert!(authenticate(shared, "bbq:admin").unwrap().is_admin());
+    }
+    for own in ["bbq_grants", "/access/bbq/roles"] {
+        assert!(["admin", "bbq:admin"].iter().all(|word| authenticate(own, word).unwrap().is_admin()));
+    }
+}
+
 /// The fixtures were signed with PyJWT.
 #[test]
 fn each_algorithm_accepts_only_a_valid_signature() {
@@ -71,7 +121,7 @@ fn each_algorithm_accepts_only_a_valid_signature() {
 
 #[test]
 fn a_cached_jwt_ends_on_expiry_or_key_removal() {
-    let issuer = JwtIssuer::new("1");
+    let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     let [short, long] = [100, 1000].map(|end| issuer.sign(&json!({ "exp": end })));
     let streams = [&short, &long].map(|jwt| jwts.authenticate(jwt, at(0)).unwrap());
@@ -85,7 +135,7 @@ fn a_cached_jwt_ends_on_expiry_or_key_removal() {
 
 #[test]
 fn the_cache_is_bounded_and_keeps_jwts_in_use() {
-    let issuer = JwtIssuer::new("1");
+    let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     let stream = jwts.authenticate(&issuer.sign(&json!({ "exp": 100 })), at(0)).unwrap().abort_signal.clone();
     for number in 0..=CACHE_MAX {
@@ -98,7 +148,7 @@ fn the_cache_is_bounded_and_keeps_jwts_in_use() {
 
 #[tokio::test]
 async fn unknown_key_ids_do_not_block_valid_jwts() {
-    let (issuer, from) = (JwtIssuer::new("1"), Owner::from_address(None));
+    let (issuer, from) = (JwtIssuer::at("1", 0), Owner::from_address(None));
     let (requests, mut received) = mpsc::channel(WAITING_MAX);
     let jwts = Arc::new(JwtVerifier { key_requests: requests, ..trusting(&issuer.jwks()) });
     let mut waiting = Vec::new();

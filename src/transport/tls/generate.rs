@@ -9,12 +9,10 @@
 //! - A CA is generated only for a standalone server without any certificate file. The CA that clients trust
 //!   is never replaced by accident.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
 
 use rcgen::KeyPair;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -23,6 +21,7 @@ use tokio::sync::Notify;
 
 use super::authority::{ServerKind, VALIDITY_SECS};
 use super::{Authority, CertificateFiles, IdentityError, ReloadingResolver, pem, provider, x509};
+use crate::files::{self, PRIVATE_MODE};
 
 /// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
 pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore it from a backup, or move \
@@ -35,7 +34,6 @@ const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
 /// Names that every generated certificate has.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-const SECRET_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
 
 /// The paths of the generated files.
@@ -223,7 +221,7 @@ impl GeneratedCertificate {
     /// If `ca.key` cannot be written. The old authority then stays in use.
     pub fn replace_authority(&self, authority: Authority) -> Result<(), IdentityError> {
         let _writing = lock(&self.writing);
-        write_if_different(&self.files.ca_key, &authority.to_pem(), SECRET_MODE)?;
+        write_if_different(&self.files.ca_key, &authority.to_pem(), PRIVATE_MODE)?;
         *lock(&self.issuer) = Some((authority, ServerKind::Standalone));
         self.issuer_changed.notify_one();
         Ok(())
@@ -245,7 +243,7 @@ impl GeneratedCertificate {
         let files = &self.files;
         // The authority must be durable before anything that it has signed.
         if kind == ServerKind::Standalone {
-            write_if_different(&files.ca_key, &authority.to_pem(), SECRET_MODE)?;
+            write_if_different(&files.ca_key, &authority.to_pem(), PRIVATE_MODE)?;
         }
         let stored = files.read_certified_key(std::slice::from_ref(authority.root()));
         let problem = match &stored {
@@ -316,7 +314,7 @@ impl GeneratedCertificate {
         let certified = CertifiedKey::from_der(chain, key_der, &provider())
             .map_err(|error| IdentityError::unusable(&files.key, &error))?;
         self.resolver.present(Arc::new(certified));
-        write_if_different(&files.key, &key.serialize_pem(), SECRET_MODE)?;
+        write_if_different(&files.key, &key.serialize_pem(), PRIVATE_MODE)?;
         write_if_different(&files.certificate, &chain_text, PUBLIC_MODE)
     }
 
@@ -379,19 +377,5 @@ fn write_if_different(path: &Path, text: &str, mode: u32) -> Result<(), Identity
     if fs::read(path).is_ok_and(|stored| stored == text.as_bytes()) {
         return Ok(());
     }
-    let write = || -> io::Result<()> {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let temporary_path = path.with_file_name(format!(".{name}.new"));
-        // Remove any file left by a crash, because it may have wider permissions than `mode`.
-        match fs::remove_file(&temporary_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary_path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(temporary_path, path)?;
-        File::open(path.with_file_name("."))?.sync_all()
-    };
-    write().map_err(io_error(path))
+    files::replace(path, text.as_bytes(), mode).map_err(io_error(path))
 }

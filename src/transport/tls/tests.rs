@@ -73,7 +73,7 @@ fn the_generated_set_loads_and_is_made_once() {
 #[test]
 fn the_generated_keys_are_readable_only_by_their_owner() {
     let directory = tempfile::tempdir().unwrap();
-    let left_by_a_crash = directory.path().join(".server.key.new");
+    let left_by_a_crash = directory.path().join("server.key.abcdef.partial");
     fs::write(&left_by_a_crash, "half").unwrap();
     fs::set_permissions(&left_by_a_crash, fs::Permissions::from_mode(0o644)).unwrap();
     let files = generate_if_absent(directory.path(), &[]).unwrap();
