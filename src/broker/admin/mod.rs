@@ -4,6 +4,7 @@
 //! Invariant: a dry run performs the same checks as a real run and changes nothing.
 
 pub(super) mod explain;
+mod page_search;
 pub(super) mod peek;
 pub(super) mod tokens;
 pub(super) mod topics;

@@ -4,8 +4,9 @@
 //! blocking thread then reads the rest from disk and sends the response. Both phases are bounded, so a page
 //! may be short, or even empty, without being the last one.
 //!
-//! The engine holds the delivery state of *tracked* messages (leased, requeued, delayed or dead) in memory.
-//! All other messages are *untracked*, and are found by scanning the store.
+//! The engine holds the delivery state of *tracked* messages (leased, requeued, delayed or dead) in memory,
+//! unless they are *paged*; see `page_search`. All other messages are *untracked*, and are found by scanning
+//! the store.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,6 +18,7 @@ use bbq_types::{
     SubQueueId, Timestamp,
 };
 
+use super::page_search::{PageSearch, Wanted};
 use crate::broker::batch::{Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::state::State;
@@ -36,6 +38,8 @@ pub(crate) struct PeekJob {
     cold_ranges: Vec<(SubQueueId, Sequence, Sequence)>,
     /// The messages within those ranges that were deleted, but are still stored.
     deleted: BTreeSet<Sequence>,
+    /// Finds the paged matches, if the queue has any pages.
+    search: Option<PageSearch>,
     /// The page size in messages.
     count: usize,
     /// The first sequence number that has not been scanned completely. The page must end before it.
@@ -120,6 +124,7 @@ pub(crate) fn plan_page(
     let scanned_until = next.unwrap_or(SEQUENCE_END);
     let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
     add_blocked(store, queue, page_request.from, state, &mut job);
+    add_paged(store, queue, Wanted::Range { from: page_request.from, state, count: job.count }, &mut job);
     let untracked = match state {
         None => page_request.from..SEQUENCE_END,
         Some(MessageState::Ready) => page_request.from..job.delay_barrier,
@@ -153,6 +158,19 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
         added += 1;
         let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
         job.hits.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
+    }
+}
+
+/// Adds the wanted messages whose pages are in memory, and the search of the other pages.
+fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, job: &mut PeekJob) {
+    if queue.page_count() == 0 {
+        return;
+    }
+    let (search, found) = PageSearch::plan(store, queue, wanted, job.scanned_until);
+    job.search = Some(search);
+    for (sequence, state) in found {
+        let message = lookup_in_memory(store, SubQueueId::new(job.queue, state.sub_queue), sequence);
+        job.hits.push(PeekHit { message, ..PeekHit::tracked(sequence, state) });
     }
 }
 
@@ -220,14 +238,7 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
     let mut job = PeekJob::new(queue, sequences.len(), bytes_max);
     for &sequence in sequences {
         if let Some(delivery_state) = queue.delivery_state(sequence) {
-            let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(delivery_state));
-            job.hits.push(PeekHit {
-                sequence,
-                sub_queue,
-                state,
-                delivery_state: Some(delivery_state.clone()),
-                message: None,
-            });
+            job.hits.push(PeekHit::tracked(sequence, delivery_state.clone()));
         } else if queue.is_blocked(sequence) {
             let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
             job.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
@@ -254,11 +265,20 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
         Lookup::Cold => true,
         Lookup::Gone => false,
     });
-    job.count = job.hits.len();
+    let mut absent = sequences.to_vec();
+    absent.retain(|&sequence| queue.delivery_state(sequence).is_none());
+    absent.sort_unstable();
+    job.count = job.hits.len() + absent.len();
+    add_paged(store, queue, Wanted::Listed(absent), &mut job);
     job
 }
 
 impl PeekHit {
+    fn tracked(sequence: Sequence, delivery_state: DeliveryState) -> Self {
+        let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(&delivery_state));
+        Self { sequence, sub_queue, state, delivery_state: Some(delivery_state), message: None }
+    }
+
     fn untracked(sub_queue: SubQueue, message: StoredMessage, delay_barrier: Sequence) -> Self {
         let (sequence, state) =
             (message.sequence, MessageState::of_untracked(message.sequence, delay_barrier));
@@ -296,6 +316,7 @@ impl PeekJob {
             hits: Vec::new(),
             cold_ranges: Vec::new(),
             deleted: BTreeSet::new(),
+            search: None,
             count,
             scanned_until: SEQUENCE_END,
             queue: queue.record().id,
@@ -310,7 +331,7 @@ impl PeekJob {
     fn start(mut self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
         // If the closure never runs, `reply` is dropped and the caller sees a stopped broker.
         drop(reader.spawn_blocking(move |reader| {
-            let page = self.read_untracked(reader).and_then(|next| load_page(reader, &mut self, next));
+            let page = self.read_matches(reader).and_then(|next| load_page(reader, &mut self, next));
             let page = page.map_err(|error| {
                 tracing::error!(%error, "cannot read messages for a peek");
                 BrokerError::ReadFailed
@@ -319,8 +340,13 @@ impl PeekJob {
         }));
     }
 
-    /// Reads the on-disk ranges and cuts the matches down to one page. Returns where the next page starts.
-    fn read_untracked(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
+    /// Adds the matches that are on disk, and cuts all down to one page. Returns where the next page starts.
+    fn read_matches(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
+        if let Some(mut search) = self.search.take() {
+            let found = search.read(reader)?;
+            self.hits.extend(found.into_iter().map(|(sequence, state)| PeekHit::tracked(sequence, state)));
+            self.scanned_until = self.scanned_until.min(search.until());
+        }
         for (sub_queue, from, until) in std::mem::take(&mut self.cold_ranges) {
             let messages =
                 reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes_max)?;
