@@ -72,6 +72,7 @@ impl NodeTask {
     ) -> Result<(Self, NodeHandle), NodeError> {
         let (checkpoint_index, required) = (opened.snapshot.applied.index, opened.snapshot.config_index);
         let (mut replica, events) = recover(opened, &settings)?;
+        let checkpoint_index = checkpoint_index.max(replica.checkpointed_index());
         let (commands, command_inbox) = mpsc::unbounded_channel();
         let publishers = StatePublishers::default();
         let (config, sync_state) = (publishers.config.subscribe(), publishers.sync_state.subscribe());
@@ -177,7 +178,7 @@ impl NodeTask {
                 }
             }
             self.replica.store.check_disk_if_due();
-            if self.replica.store.checkpoint_due() {
+            if self.replica.checkpoint_due() {
                 self.replica.begin_checkpoint();
             }
         }

@@ -378,7 +378,7 @@ impl Broker {
         );
         self.send_committed();
         self.coordinator.replica_mut().store.check_disk_if_due();
-        if self.replica().store.checkpoint_due() || self.is_stopping {
+        if self.replica().checkpoint_due() || self.is_stopping {
             self.coordinator.begin_checkpoint();
         }
         Ok(())
@@ -506,9 +506,9 @@ pub(super) fn recover(
     opened: Opened,
     settings: &BrokerSettings,
 ) -> Result<(Replica, UnboundedReceiver<StoreEvent>), RecoveryError> {
-    let Opened { journal, store, snapshot, replay, events } = opened;
+    let Opened { journal, store, snapshot, replay, mut events } = opened;
     let (replica, replayed) =
-        Replica::recover(journal, store, (snapshot, replay), settings.state_hashes.as_deref())?;
+        Replica::recover(journal, store, (snapshot, replay), &mut events, settings.state_hashes.as_deref())?;
     let Replica { engine, journal, store, .. } = &replica;
     if let Some(torn) = journal.torn_tail() {
         tracing::warn!(

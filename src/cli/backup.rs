@@ -23,6 +23,7 @@ use super::GlobalArgs;
 use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar, print_stderr};
 use super::record::{count_with_noun, format_time};
+use crate::config::{AvailableMemory, Memory};
 use crate::files::{PRIVATE_MODE, PartialFile};
 use crate::server::{self, DirectoryOwner};
 
@@ -76,6 +77,7 @@ impl BackupArgs {
         let mut partial = PartialFile::create(path, PRIVATE_MODE).with_context(|| error_context("create"))?;
         let mut chunks = client.backup().await?;
         let bar = byte_progress_bar();
+        let mut unsynced_bytes = 0;
         loop {
             let chunk = tokio::select! {
                 biased;
@@ -86,6 +88,12 @@ impl BackupArgs {
             bar.set_length(chunk.total_bytes);
             bar.inc(u64::try_from(chunk.data.len()).unwrap_or_default());
             partial.file().write_all(&chunk.data).with_context(|| error_context("write"))?;
+            // In the server's container, unsynced data would count towards the server's memory limit.
+            unsynced_bytes += chunk.data.len();
+            if unsynced_bytes >= bbq_store::env::UNSYNCED_BYTES_MAX {
+                unsynced_bytes = 0;
+                partial.file().sync_data().with_context(|| error_context("sync"))?;
+            }
         }
         partial.file().sync_all().with_context(|| error_context("sync"))?;
         // Verify the file itself: a proxy may have ended the stream early, or the disk may have corrupted the
@@ -132,10 +140,12 @@ impl Restore {
                 bar.set_length(total);
                 bar.set_position(read);
             };
+            let mut options = StoreOptions::default();
+            options.fit(Memory::Auto.budget(AvailableMemory::detect()));
             let restored = if keep_tokens {
-                restore_keeping_tokens(&from, &to, &StoreOptions::default(), progress)
+                restore_keeping_tokens(&from, &to, &options, progress)
             } else {
-                restore(&from, &to, &StoreOptions::default(), progress)
+                restore(&from, &to, &options, progress)
             };
             bar.finish_and_clear();
             restored

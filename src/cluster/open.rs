@@ -15,7 +15,7 @@ use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::broker::{NodeError, NodeHandle, NodeTask};
 use crate::config::Config;
-use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions};
+use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
 use crate::transport::tls::GeneratedFiles;
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
@@ -66,8 +66,8 @@ pub(super) async fn open(
     membership: Option<Membership>,
 ) -> anyhow::Result<StartedNode> {
     let config = Arc::clone(&context.config);
-    let mailbox =
-        Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
+    let transport = PeerTransport { peers: Arc::clone(peers), limits: ReplicationLimits::new(config.budget) };
+    let mailbox = Mailbox { transport: Arc::new(transport), inbound: peers.create_inbox() };
     let opened = tokio::task::spawn_blocking(move || {
         let opened =
             retry_while_locked(|| store::open(&config.data_dir, &config.store), membership.is_some())?;

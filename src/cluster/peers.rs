@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ use tokio::time::{sleep, timeout};
 
 use super::members::Members;
 use super::peer_log::PeerLog;
-use crate::raft::{Node, RaftMessage, Transport};
+use crate::raft::{Node, RaftMessage, ReplicationLimits, Transport};
 use crate::telemetry::audit::AuditLog;
-use crate::transport::nodes::{FramedConnection, RemoteNode};
+use crate::transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 
-/// The capacity, in messages, of each outbound queue and of the inbox.
+/// The capacity, in messages, of each outbound queue and of the inbox. The bytes in the inbox are bounded by
+/// the leader's window for this node.
 const QUEUE_CAPACITY: usize = 256;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for a peer's `Hello`.
@@ -41,10 +43,40 @@ struct Hello {
 /// Identifies an outbound connection: the peer's id, and whether the connection carries log entries.
 type ConnectionKey = (u64, bool);
 
+/// The sending end of the queue for one connection.
+#[derive(Clone)]
+struct OutboundQueue {
+    messages: mpsc::Sender<QueuedMessage>,
+    /// The size of the entries that are queued or being written.
+    bytes: Arc<AtomicUsize>,
+}
+
+/// A message that counts towards the bytes of its queue until it is dropped.
+struct QueuedMessage {
+    message: RaftMessage,
+    queue_bytes: Arc<AtomicUsize>,
+}
+
+impl OutboundQueue {
+    /// Queues `message`, or drops it if the queue is full or holds `bytes_max` already.
+    fn push(&self, message: RaftMessage, bytes_max: usize) {
+        if self.bytes.load(Ordering::Relaxed) < bytes_max {
+            self.bytes.fetch_add(message.entry_bytes(), Ordering::Relaxed);
+            _ = self.messages.try_send(QueuedMessage { message, queue_bytes: Arc::clone(&self.bytes) });
+        }
+    }
+}
+
+impl Drop for QueuedMessage {
+    fn drop(&mut self) {
+        self.queue_bytes.fetch_sub(self.message.entry_bytes(), Ordering::Relaxed);
+    }
+}
+
 /// This node's connections to its peers.
 pub struct PeerConnections {
     pub(super) members: Arc<Members>,
-    outbound_queues: Mutex<HashMap<ConnectionKey, mpsc::Sender<RaftMessage>>>,
+    outbound_queues: Mutex<HashMap<ConnectionKey, OutboundQueue>>,
     /// Delivers inbound messages to the running node.
     inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
 }
@@ -82,8 +114,8 @@ impl PeerConnections {
             return Some(connection);
         }
         let own_id = self.members.membership()?.node;
-        while let Some(Ok(frame)) = connection.next().await {
-            let problem = match RaftMessage::decode(frame.freeze()) {
+        while let Some(frame) = receive_frame(&mut connection).await {
+            let problem = match RaftMessage::decode(frame) {
                 Some(message) if (message.from(), message.to()) == (from, own_id) => {
                     self.deliver_to_inbox(message).await;
                     continue;
@@ -110,17 +142,17 @@ impl PeerConnections {
     }
 
     /// The outbound queue for `key`. The first call starts its sender task.
-    fn outbound_queue(self: &Arc<Self>, key: ConnectionKey) -> mpsc::Sender<RaftMessage> {
+    fn outbound_queue(self: &Arc<Self>, key: ConnectionKey) -> OutboundQueue {
         let spawn_sender_task = || {
             let (sender, messages) = mpsc::channel(QUEUE_CAPACITY);
             tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
-            sender
+            OutboundQueue { messages: sender, bytes: Arc::default() }
         };
         lock(&self.outbound_queues).entry(key).or_insert_with(spawn_sender_task).clone()
     }
 
     /// Sends queued messages to node `to`, reconnecting after each failure.
-    async fn run_sender(self: Arc<Self>, to: u64, mut messages: mpsc::Receiver<RaftMessage>) {
+    async fn run_sender(self: Arc<Self>, to: u64, mut messages: mpsc::Receiver<QueuedMessage>) {
         while let Some(first) = messages.recv().await {
             if let Some(peer) = self.members.peer(to)
                 && let sending = self.connect_and_send(&peer, first, &mut messages)
@@ -150,13 +182,14 @@ impl PeerConnections {
     async fn connect_and_send(
         &self,
         peer: &Node,
-        first: RaftMessage,
-        messages: &mut mpsc::Receiver<RaftMessage>,
+        first: QueuedMessage,
+        messages: &mut mpsc::Receiver<QueuedMessage>,
     ) -> io::Result<()> {
         let mut connection = self.connect(peer, Hello::default()).await?;
         let mut next = Some(first);
-        while let Some(message) = next {
-            connection.feed(Bytes::from(message.encode())).await?;
+        while let Some(queued) = next {
+            feed_frame(&mut connection, queued.message.encode_in_parts()).await?;
+            drop(queued);
             next = match messages.try_recv() {
                 Ok(message) => Some(message),
                 Err(_) => {
@@ -173,10 +206,14 @@ impl PeerConnections {
 }
 
 /// The Raft driver's sending side of [`PeerConnections`].
-pub(super) struct PeerTransport(pub(super) Arc<PeerConnections>);
+pub(super) struct PeerTransport {
+    pub(super) peers: Arc<PeerConnections>,
+    pub(super) limits: ReplicationLimits,
+}
 
 impl Transport for PeerTransport {
     fn send(&self, message: RaftMessage) {
-        _ = self.0.outbound_queue((message.to(), message.has_entries())).try_send(message);
+        let queue = self.peers.outbound_queue((message.to(), message.has_entries()));
+        queue.push(message, self.limits.queue_bytes);
     }
 }

@@ -183,6 +183,7 @@ impl Offer {
     ) -> Result<Snapshot, FetchError> {
         let Self { leader, cluster_config, mut leader_connection } = self;
         let mut file = tokio::fs::File::create(path).await.context("cannot create the download file")?;
+        let mut unsynced_bytes = 0;
         loop {
             let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));
             let chunk = peers.members.while_trusted(&leader, next_frame(&mut leader_connection)).await;
@@ -191,6 +192,12 @@ impl Offer {
                 break;
             }
             file.write_all(&chunk).await.context("cannot write the download file")?;
+            unsynced_bytes += chunk.len();
+            if unsynced_bytes >= store::env::UNSYNCED_BYTES_MAX {
+                unsynced_bytes = 0;
+                file.flush().await.context("cannot write the download file")?;
+                file.sync_data().await.context("cannot write the download file")?;
+            }
         }
         file.flush().await.context("cannot write the download file")?;
         let (config, path) = (Arc::clone(&context.config), path.to_owned());

@@ -16,8 +16,6 @@ use super::log::to_raft_entry;
 use super::replica::RecoveryError;
 use super::worker::{Spawner, Worker};
 
-/// How much of the journal one read covers. The last entry may exceed it.
-const BATCH_BYTES: usize = 2 << 20;
 /// The maximum number of batches in memory, and of reads in progress.
 const BATCHES_MAX: usize = 8;
 
@@ -29,6 +27,8 @@ struct FinishedRead {
 
 pub(super) struct Fetcher {
     worker: Worker<CatchUpReader, FinishedRead>,
+    /// How much of the journal one read covers. The last entry may exceed it.
+    read_bytes: usize,
     /// Changes with every [`Fetcher::clear`]. The results of earlier reads are ignored.
     generation: u64,
     /// The first index of each read in progress.
@@ -48,9 +48,15 @@ pub(super) fn read_error(error: OpenError) -> RaftError {
 }
 
 impl Fetcher {
-    pub(super) fn start(spawner: &Spawner, journal: JournalReader, purged: LogId) -> Result<Self, RaftError> {
+    pub(super) fn start(
+        spawner: &Spawner,
+        journal: JournalReader,
+        purged: LogId,
+        read_bytes: usize,
+    ) -> Result<Self, RaftError> {
         Ok(Self {
             worker: spawner.spawn("bbq-catch-up", CatchUpReader::new(journal)).map_err(RaftError::Disk)?,
+            read_bytes,
             generation: 0,
             reading: BTreeSet::new(),
             batches: VecDeque::new(),
@@ -76,9 +82,9 @@ impl Fetcher {
             && self.reading.len() < BATCHES_MAX
             && self.reading.insert(from)
         {
-            let generation = self.generation;
+            let Self { generation, read_bytes, .. } = *self;
             self.worker.submit(move |reader| {
-                let batch = reader.read(range, BATCH_BYTES);
+                let batch = reader.read(range, read_bytes);
                 FinishedRead { generation, from, batch }
             });
         }
@@ -121,6 +127,18 @@ impl Fetcher {
             (self.is_failing, has_succeeded) = (false, true);
         }
         Ok(has_succeeded)
+    }
+
+    /// Drops the batches that hold none of the `next_indexes` of the followers.
+    pub(super) fn retain_needed(&mut self, next_indexes: &[u64]) {
+        self.batches.retain(|batch| {
+            let first = batch.first().map_or(0, |entry| entry.index);
+            next_indexes.iter().any(|next| (first..first + batch.len() as u64).contains(next))
+        });
+    }
+
+    pub(super) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
     }
 
     /// Forgets all entries, including those that are being read.

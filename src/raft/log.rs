@@ -18,17 +18,17 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use super::RaftError;
 use super::fetch::{Fetcher, read_error};
 use super::worker::Spawner;
+use super::{RaftError, ReplicationLimits};
 
 /// First byte of a journal entry that holds commands.
 const COMMANDS_TAG: u8 = 1;
 /// First byte of a journal entry that changes the membership.
 pub(super) const MEMBERS_TAG: u8 = 2;
 
-/// The size limit of the entry cache. Only durable entries are evicted, so the cache may exceed it.
-const CACHE_BYTES_MAX: usize = 64 << 20;
+/// The memory around a cached payload: its record header or the rest of its message, and its allocation.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 pub(super) struct Log {
     /// The entry before the journal's first at startup, followed by the first entry of each later term.
@@ -38,6 +38,8 @@ pub(super) struct Log {
     cache: VecDeque<Entry>,
     /// The memory that `cache` uses.
     cache_bytes: usize,
+    /// The limit for `cache_bytes`. Only durable entries are evicted, so the cache may exceed it.
+    cache_bytes_max: usize,
     /// The configuration changes before the cache that are not applied yet.
     uncached_changes: BTreeMap<u64, Entry>,
     durable_index: u64,
@@ -78,7 +80,7 @@ fn is_config_change(entry: &Entry) -> bool {
 }
 
 fn memory_size(entry: &Entry) -> usize {
-    size_of::<Entry>() + entry.data.len()
+    size_of::<Entry>() + ENTRY_OVERHEAD_BYTES + entry.data.len()
 }
 
 /// Clones the leading `entries` that are before index `until` and fit in `max_bytes`, but at least one.
@@ -113,6 +115,7 @@ impl Log {
         vote: Vote,
         committed: u64,
         conf_state: ConfState,
+        limits: ReplicationLimits,
     ) -> std::result::Result<Self, RaftError> {
         let last = journal.last_id();
         // A node's term must be at least the term of its last entry. The stored term can be lower if the node
@@ -130,9 +133,10 @@ impl Log {
             last_uncached: last.index,
             cache: VecDeque::new(),
             cache_bytes: 0,
+            cache_bytes_max: limits.cache_bytes,
             uncached_changes: read_changes(journal, committed)?,
             durable_index: journal.durable_index(),
-            fetcher: RefCell::new(Fetcher::start(spawner, journal.reader(), purged)?),
+            fetcher: RefCell::new(Fetcher::start(spawner, journal.reader(), purged, limits.read_bytes)?),
             hard_state: HardState {
                 term: vote.term,
                 vote: vote.node,
@@ -159,7 +163,7 @@ impl Log {
 
     /// Whether the entries that are not durable yet fill the cache on their own.
     pub(super) fn is_full(&self) -> bool {
-        self.cache_bytes > CACHE_BYTES_MAX
+        self.cache_bytes > self.cache_bytes_max
     }
 
     pub(super) fn log_id(&self, index: u64) -> Result<LogId> {
@@ -196,11 +200,12 @@ impl Log {
         self.fetcher.get_mut().clear();
     }
 
-    /// Shrinks the cache towards [`CACHE_BYTES_MAX`] by dropping entries up to index `durable_index`.
-    pub(super) fn evict(&mut self, durable_index: u64, applied_index: u64) {
+    /// Shrinks the cache towards its limit by dropping durable entries up to index `evictable_index`.
+    pub(super) fn evict(&mut self, durable_index: u64, evictable_index: u64, applied_index: u64) {
         self.durable_index = durable_index;
         while self.is_full()
-            && let Some(entry) = self.cache.pop_front_if(|entry| entry.index <= durable_index)
+            && let Some(entry) =
+                self.cache.pop_front_if(|entry| entry.index <= durable_index.min(evictable_index))
         {
             self.last_uncached = entry.index;
             self.cache_bytes -= memory_size(&entry);
@@ -214,6 +219,15 @@ impl Log {
     /// Collects the entries that were read in the background. Returns whether a follower may now be served.
     pub(super) fn collect_reads(&self) -> std::result::Result<bool, RaftError> {
         self.fetcher.borrow_mut().collect(|id| self.log_id(id.index).is_ok_and(|known| known == id))
+    }
+
+    /// Drops the old entries that were read and are not needed any more. `next_indexes` returns the next entry
+    /// for each follower.
+    pub(super) fn release_reads(&self, next_indexes: impl FnOnce() -> Vec<u64>) {
+        let mut fetcher = self.fetcher.borrow_mut();
+        if fetcher.has_batches() {
+            fetcher.retain_needed(&next_indexes());
+        }
     }
 
     /// The entries `low..high`, in which commands are replaced by an empty payload.
@@ -337,8 +351,10 @@ mod tests {
                 opened.journal.handle(&opened.events.recv().await.unwrap());
             }
             let spawner = Spawner { threads: opened.store.threads(), wake: Arc::default() };
+            let limits = ReplicationLimits::new(options.budget);
             let log =
-                Log::open(&spawner, &opened.journal, Vote::default(), 300, ConfState::default()).unwrap();
+                Log::open(&spawner, &opened.journal, Vote::default(), 300, ConfState::default(), limits)
+                    .unwrap();
             Self { log, spawner, disk, _opened: opened, directory }
         }
 
@@ -412,6 +428,16 @@ mod tests {
         assert_eq!(fixture.entries(120).await.unwrap()[0].index, 120);
         let read = fixture.disk.bytes_read() - read_before;
         assert!((1..5 << 20).contains(&read), "read {read} bytes");
+    }
+
+    #[tokio::test]
+    async fn old_entries_stay_in_memory_only_while_a_follower_needs_them() {
+        let fixture = Fixture::new().await;
+        fixture.entries(10).await.unwrap();
+        fixture.log.release_reads(|| vec![11, ENTRIES + 1]);
+        assert!(fixture.try_entries(11).is_ok());
+        fixture.log.release_reads(|| vec![ENTRIES + 1]);
+        assert_eq!(fixture.try_entries(11), Err(Error::Store(StorageError::LogTemporarilyUnavailable)));
     }
 
     #[tokio::test]

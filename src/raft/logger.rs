@@ -67,9 +67,10 @@ mod tests {
     /// The log output, up to `level`, while the only node of a cluster elects itself.
     fn election_log(level: tracing::Level) -> String {
         let directory = tempfile::tempdir().unwrap();
-        let Opened { journal, store, snapshot, replay, .. } =
+        let Opened { journal, store, snapshot, replay, mut events } =
             bbq_store::open(directory.path(), &StoreOptions::default()).unwrap();
-        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None).unwrap();
+        let (mut replica, _) =
+            Replica::recover(journal, store, (snapshot, replay), &mut events, None).unwrap();
         let initial_config = ClusterConfig::new(7, vec![Node { id: 1, ..Node::default() }]);
         let options = RaftOptions { id: 1, initial_config, seed: 0, feature_version: FEATURE_VERSION };
 

@@ -7,6 +7,7 @@
 use bbq_types::{LogId, Timestamp};
 use bytes::Bytes;
 use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use raft::eraftpb::{ConfState, Message, MessageType};
 
 use super::{DiskHealth, log};
@@ -206,6 +207,12 @@ impl RaftMessage {
         !self.message.entries.is_empty()
     }
 
+    /// The total size of the message's log entries.
+    #[must_use]
+    pub fn entry_bytes(&self) -> usize {
+        self.message.entries.iter().map(|entry| entry.data.len()).sum()
+    }
+
     /// Whether the sender is campaigning.
     pub(super) fn is_vote_request(&self) -> bool {
         matches!(self.message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
@@ -214,6 +221,30 @@ impl RaftMessage {
     /// Encodes the message for the wire.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.to_wire().encode_to_vec()
+    }
+
+    /// Encodes the message as two parts that are sent one after the other. The second is the payload of the
+    /// last entry, which is not copied. An append that is large has only that one entry.
+    #[must_use]
+    pub fn encode_in_parts(&self) -> [Bytes; 2] {
+        let mut wire = self.to_wire();
+        let last = wire.entries.pop();
+        let mut head = wire.encode_to_vec();
+        let Some(mut last) = last.filter(|last| !last.payload.is_empty()) else {
+            return [self.encode().into(), Bytes::new()];
+        };
+        // Fields may come in any order, so the entry can follow the rest of the message.
+        encode_key(7, WireType::LengthDelimited, &mut head);
+        encode_varint(last.encoded_len() as u64, &mut head);
+        let payload = std::mem::take(&mut last.payload);
+        head.extend(last.encode_to_vec());
+        encode_key(3, WireType::LengthDelimited, &mut head);
+        encode_varint(payload.len() as u64, &mut head);
+        [head.into(), payload]
+    }
+
+    fn to_wire(&self) -> WireMessage {
         let Message {
             to,
             from,
@@ -237,7 +268,7 @@ impl RaftMessage {
             let (voters, learners) = (conf_state.voters.clone(), conf_state.learners.clone());
             WireSnapshot { term: metadata.term, index: metadata.index, voters, learners }
         });
-        let wire = WireMessage {
+        WireMessage {
             kind: self.message.get_msg_type() as i32,
             to,
             from,
@@ -259,8 +290,7 @@ impl RaftMessage {
             disk_free: self.report.disk_free,
             disk_health: self.report.disk_health as u32,
             version: self.report.version.to_wire(),
-        };
-        wire.encode_to_vec()
+        }
     }
 
     /// Decodes a message from a peer; `None` if it is malformed or has a type that peers never send.
@@ -412,5 +442,18 @@ mod tests {
             );
         }
         assert!(RaftMessage::decode(Bytes::from_static(b"\xff\xff")).is_none());
+    }
+
+    #[test]
+    fn the_parts_of_a_message_decode_to_it_and_share_its_last_entry() {
+        let payloads = [Bytes::from(vec![1; 5]), Bytes::from(vec![1; 300])];
+        let mut message = Message { term: 2, index: 6, ..Message::default() };
+        message.set_msg_type(MessageType::MsgAppend);
+        for (index, payload) in (7..).zip(&payloads) {
+            message.entries.push(log::to_raft_entry(LogId { term: 2, index }, payload));
+        }
+        let parts = RaftMessage::new(message.clone(), NodeReport::default()).encode_in_parts();
+        assert_eq!(parts[1].as_ptr(), payloads[1].as_ptr());
+        assert_eq!(RaftMessage::decode(parts.concat().into()).unwrap().message, message);
     }
 }

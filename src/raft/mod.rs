@@ -15,6 +15,7 @@ mod config_store;
 mod driver;
 mod election;
 mod fetch;
+mod flow;
 mod log;
 mod logger;
 mod message;
@@ -36,6 +37,7 @@ pub use config::{ClusterConfig, ConfChange, Invitation, InvitationChange, Node, 
 pub use config_store::force_new_cluster;
 pub(crate) use driver::{DriverEvent, RaftDriver, StatePublishers};
 pub use driver::{Mailbox, NodeCommand, Transport};
+pub(crate) use flow::ReplicationLimits;
 pub use message::{NodeReport, RaftMessage, Version};
 pub use node::RaftNode;
 pub use peers::SyncState;

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use super::abstention::{Abstention, PROBE_TICKS};
 use super::config_store::ConfigStore;
 use super::election::{self, ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows};
 use super::log::{self, Log};
 use super::logger;
 use super::message::{NodeReport, Probe, RaftMessage, Version};
@@ -33,8 +34,6 @@ use crate::raft::replica::Replica;
 const HEARTBEAT_TICKS: usize = 1;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// The maximum number of unacknowledged append messages per follower.
-const INFLIGHT_APPENDS_MAX: usize = 16;
 
 /// A member of a Raft cluster.
 ///
@@ -64,6 +63,7 @@ pub struct RaftNode {
     min_term: u64,
     apply_queue: ApplyQueue,
     outgoing: OutgoingMessages,
+    send_windows: SendWindows,
     /// The id of the latest ReadIndex request.
     last_read_id: u64,
     /// The id of the latest ReadIndex request that a quorum confirmed.
@@ -90,7 +90,9 @@ impl RaftNode {
         replica.journal.commit(commit_index);
         let spawner = Spawner { threads: replica.store.threads(), wake: Arc::default() };
         let conf_state = config_store.config.conf_state();
-        let log = Log::open(&spawner, &replica.journal, vote_file.latest(), commit_index, conf_state)?;
+        let limits = ReplicationLimits::new(replica.store.options().budget);
+        let log =
+            Log::open(&spawner, &replica.journal, vote_file.latest(), commit_index, conf_state, limits)?;
         let config = Config {
             id,
             applied: commit_index,
@@ -129,6 +131,7 @@ impl RaftNode {
             min_term: 0,
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
+            send_windows: SendWindows::new(limits),
             last_read_id: 0,
             confirmed_read_id: 0,
         };
@@ -601,18 +604,27 @@ impl RaftNode {
             replica.journal.record_commit_index();
         }
         self.end_abstention_if_caught_up(replica);
-        self.raft.mut_store().evict(replica.journal.durable_index(), applied_index);
+        // A leader is about to send its uncommitted entries, and has only a few.
+        let evictable_index = if self.term_if_leader().is_some() { self.commit_index() } else { u64::MAX };
+        self.raft.mut_store().evict(replica.journal.durable_index(), evictable_index, applied_index);
+        self.raft.store().release_reads(|| self.next_indexes().into_iter().map(|(_, next)| next).collect());
         Ok(())
     }
 
-    /// Sends followers the entries that have been read from the journal, and starts reading the next ones.
-    fn send_old_entries(&mut self) {
-        let raft = &mut self.raft.raft;
+    /// Each follower of this leader, with the index of the next entry to send to it.
+    fn next_indexes(&self) -> Vec<(u64, u64)> {
+        let raft = &self.raft.raft;
         let next_indexes = raft.prs().iter().map(|(node, progress)| (*node, progress.next_idx));
         let is_follower = |(node, _): &(u64, u64)| raft.state == StateRole::Leader && *node != raft.id;
         let mut followers: Vec<_> = next_indexes.filter(is_follower).collect();
         followers.sort_unstable();
-        for (node, mut next_index) in followers {
+        followers
+    }
+
+    /// Sends followers the entries that have been read from the journal, and starts reading the next ones.
+    fn send_old_entries(&mut self) {
+        for (node, mut next_index) in self.next_indexes() {
+            let raft = &mut self.raft.raft;
             while raft.store().is_uncached(next_index) {
                 raft.send_append(node);
                 match raft.prs().get(node) {
@@ -701,6 +713,8 @@ impl RaftNode {
             // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
             self.raft.report_unreachable(message.to());
         }
+        messages.iter().for_each(|message| self.send_windows.record_sent(message));
+        self.send_windows.adjust(&mut self.raft.raft);
         // Requests for a term that `raise_term` has skipped would only cost the voters a write.
         messages.retain(|it| !it.is_vote_request() || it.message.term >= self.raft.raft.term);
         if self.abstention.is_some() && !self.may_elect(self.last_id()) {

@@ -14,15 +14,19 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
 use bbq_store::{
-    EntryBuilder, Journal, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry, Snapshot, Store,
-    StoreEvent, drop_in_background,
+    EntryBuilder, Journal, MemoryUse, NotifyOn, OpenError, Pressure, Recovered, Replay, ReplayEntry,
+    Snapshot, Store, StoreEvent, drop_in_background,
 };
-use bbq_types::{Change, LogId, Timestamp, TokenRows};
+use bbq_types::{Change, LogId, MemoryBudget, Timestamp, TokenRows};
 use bytes::Bytes;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::tokens::CommittedTokens;
+
+/// The least growth of the state that makes a checkpoint due.
+const STATE_GROWTH_BYTES_MIN: u64 = 16 << 20;
 
 /// Why the state could not be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +37,12 @@ pub enum RecoveryError {
     /// The journal could not be replayed after a truncation.
     #[error("cannot replay the journal: {0}")]
     Journal(io::Error),
+    /// A checkpoint during the replay failed.
+    #[error("{0}")]
+    Checkpoint(String),
+    /// A checkpoint during the replay found damage.
+    #[error("{0}")]
+    Damaged(String),
     /// The state hash file could not be written.
     #[error("cannot write state hashes to {path} (broker.state_hashes): {error}")]
     Hashes { path: PathBuf, error: io::Error },
@@ -49,7 +59,8 @@ impl RecoveryError {
                     || bbq_store::is_media_error(error)
             }
             Self::Store(error) => matches!(error, OpenError::Corrupt { .. }),
-            Self::Hashes { .. } => false,
+            Self::Damaged(_) => true,
+            Self::Checkpoint(_) | Self::Hashes { .. } => false,
         }
     }
 }
@@ -69,16 +80,31 @@ pub struct Replica {
     /// journal has finished truncating.
     rebuild_from: Option<Arc<Recovered>>,
     committed_tokens: CommittedTokens,
+    /// Whether the state exceeds its share of memory, which was logged.
+    is_over_budget: bool,
+}
+
+/// Iterates over `items`, and frees their buffer on the way. The engine can then reuse that memory.
+fn drain_and_free<T>(mut items: Vec<T>) -> impl Iterator<Item = T> {
+    const FREED_AT_ONCE: usize = 16 << 10;
+    items.reverse();
+    std::iter::from_fn(move || {
+        if items.capacity() - items.len() >= FREED_AT_ONCE.max(items.len() / 16) {
+            items.shrink_to_fit();
+        }
+        items.pop()
+    })
 }
 
 fn restore_engine(snapshot: Snapshot) -> Engine {
-    let mut engine = Engine::restore(snapshot.engine, snapshot.queues, snapshot.tracked)
-        .with_pages(snapshot.pages)
-        .with_topics(snapshot.topics, snapshot.bindings)
-        .with_transactions(snapshot.transactions)
-        .with_producers(snapshot.producers)
-        .with_tokens(snapshot.tokens);
-    for (queue, sequence, id, at) in snapshot.deduplication_ids {
+    let mut engine =
+        Engine::restore(snapshot.engine, drain_and_free(snapshot.queues), drain_and_free(snapshot.tracked))
+            .with_pages(snapshot.pages)
+            .with_topics(snapshot.topics, snapshot.bindings)
+            .with_transactions(snapshot.transactions)
+            .with_producers(snapshot.producers)
+            .with_tokens(snapshot.tokens);
+    for (queue, sequence, id, at) in drain_and_free(snapshot.deduplication_ids) {
         engine.restore_deduplication_id(queue, sequence, at, id);
     }
     engine
@@ -87,12 +113,16 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
 impl Replica {
     /// Restores the checkpoint and replays the journal over it. Also returns the number of replayed entries.
     ///
+    /// A journal that was written with a larger memory budget is checkpointed on the way. Only then does the
+    /// call block on `events`, which rules out an async task.
+    ///
     /// # Errors
-    /// If the journal is damaged, or the state hash file cannot be written.
+    /// If the journal is damaged, the state is too large for the budget, or the state hash file cannot be written.
     pub fn recover(
         journal: Journal,
         store: Store,
         (snapshot, replay): (Snapshot, Replay),
+        events: &mut UnboundedReceiver<StoreEvent>,
         hash_log_path: Option<&Path>,
     ) -> Result<(Self, u64), RecoveryError> {
         let hash_log_error = |error| RecoveryError::Hashes {
@@ -111,13 +141,77 @@ impl Replica {
             last_entry_time,
             checkpointed_index: 0,
             rebuild_from: None,
+            is_over_budget: false,
         };
         let mut replayed = 0;
         for entry in replay {
-            replica.replay(entry?).map_err(hash_log_error)?;
+            let entry = entry?;
+            let id = entry.id;
+            replica.replay(entry).map_err(hash_log_error)?;
+            replica.keep_replay_within_budget(id, events)?;
             replayed += 1;
         }
+        replica.warn_if_over_budget();
         Ok((replica, replayed))
+    }
+
+    /// Checkpoints the replay up to the entry `id` if the memtable has outgrown its share.
+    fn keep_replay_within_budget(
+        &mut self,
+        id: LogId,
+        events: &mut UnboundedReceiver<StoreEvent>,
+    ) -> Result<(), RecoveryError> {
+        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        // This budget is not known to suffice before the replay has ended, so the previous one stays on record.
+        let memory_use = self.store.memory_use().map(|previous| MemoryUse { state_bytes, ..previous });
+        if let Some(memory_use) = memory_use.filter(|memory_use| !memory_use.fits(budget)) {
+            // The rest of the journal may add more, so only the previous budget is certain.
+            return Err(OpenError::Memory { state_bytes, budget, needed: memory_use.budget }.into());
+        }
+        if self.store.memtable_bytes() <= budget.memtable() || !self.journal.commit_replayed(id.index) {
+            return Ok(());
+        }
+        if let Some(memory_use) = memory_use {
+            self.store.record_memory_use(memory_use);
+        }
+        self.start_checkpoint(id);
+        while self.store.checkpoint_running() {
+            match events.blocking_recv() {
+                Some(StoreEvent::Failed { error }) => return Err(RecoveryError::Checkpoint(error)),
+                Some(StoreEvent::Damaged { error }) if self.store.has_failed() => {
+                    return Err(RecoveryError::Damaged(error));
+                }
+                // The scrub finds any other damage again.
+                Some(event) => self.handle(&event)?,
+                None => return Err(RecoveryError::Checkpoint("the store's threads have ended".to_owned())),
+            }
+        }
+        Ok(())
+    }
+
+    /// The last index that a checkpoint since the start covers, whether it has finished or not; otherwise 0.
+    #[must_use]
+    pub fn checkpointed_index(&self) -> u64 {
+        self.checkpointed_index
+    }
+
+    /// Warns once when the state outgrows its share, as it does on a follower with less memory than the leader.
+    fn warn_if_over_budget(&mut self) {
+        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        if state_bytes <= budget.state() {
+            self.is_over_budget = false;
+        } else if state_bytes - budget.state() > budget.state() / 4
+            && !std::mem::replace(&mut self.is_over_budget, true)
+        {
+            tracing::warn!(
+                "queues, leases and deduplication ids take {} MiB, more than their share of `memory` ({} MiB), \
+                 so this node may run out of memory. Give it at least memory={}MiB, and in a cluster as much \
+                 as the other nodes",
+                state_bytes >> 20,
+                budget.total() >> 20,
+                MemoryBudget::for_state(state_bytes).total() >> 20
+            );
+        }
     }
 
     /// Applies an entry that is already in the journal.
@@ -201,7 +295,9 @@ impl Replica {
     fn rebuild(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
         let applied_index = snapshot.applied.index;
-        drop_in_background(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
+        // Free the old state first: the budget has no room for two.
+        drop(std::mem::take(&mut self.engine));
+        self.engine = restore_engine(snapshot);
         self.last_entry_time = self.engine.record().now;
         self.checkpointed_index = applied_index;
         for entry in self.journal.replay(applied_index + 1).map_err(RecoveryError::Journal)? {
@@ -262,6 +358,15 @@ impl Replica {
         self.last_id().index.saturating_sub(stable_index)
     }
 
+    /// Whether a checkpoint should start now. Besides the store's reasons, that is so when the state has grown
+    /// by half, because a start judges by the last checkpoint how much memory it needs.
+    #[must_use]
+    pub fn checkpoint_due(&self) -> bool {
+        let recorded = self.store.memory_use().map_or(0, |memory_use| memory_use.state_bytes);
+        self.store.checkpoint_due()
+            || self.engine.memory_bytes() > recorded + (recorded / 2).max(STATE_GROWTH_BYTES_MIN)
+    }
+
     /// Starts a checkpoint of all appended entries. Returns false if one is already running, nothing has
     /// changed, or the state is being rebuilt.
     pub fn begin_checkpoint(&mut self) -> bool {
@@ -274,10 +379,18 @@ impl Replica {
             self.last_entry_time,
             "checkpoint in the middle of an entry"
         );
-        self.checkpointed_index = self.last_id().index;
-        let dirty = self.engine.take_dirty();
-        self.store.begin_checkpoint(self.last_id(), self.engine.record(), dirty);
+        self.warn_if_over_budget();
+        let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
+        self.store.record_memory_use(MemoryUse { state_bytes, budget });
+        self.start_checkpoint(self.last_id());
         true
+    }
+
+    /// Starts a checkpoint of the state, in which `applied` is the last entry.
+    fn start_checkpoint(&mut self, applied: LogId) {
+        self.checkpointed_index = applied.index;
+        let dirty = self.engine.take_dirty();
+        self.store.begin_checkpoint(applied, self.engine.record(), dirty);
     }
 
     /// Whether a checkpoint is running and waits for nothing but the disk.
@@ -289,7 +402,7 @@ impl Replica {
     /// Whether a follower should apply no entries until the running checkpoint has freed memory. Never true
     /// while that checkpoint waits for a commit, which may need further entries.
     pub(super) fn is_memtable_full(&self) -> bool {
-        self.store.pressure() == Pressure::Leases && self.is_checkpoint_writing()
+        self.store.pressure() != Pressure::None && self.is_checkpoint_writing()
     }
 
     /// Whether a finished checkpoint covers every entry.
@@ -321,16 +434,113 @@ impl HashLog {
 #[cfg(test)]
 mod tests {
     use bbq_store::{Opened, StoreOptions};
-    use bbq_types::Command;
+    use bbq_types::{Command, Content, Duration, Envelope, Fanout, Publication, QueueSettings};
 
     use super::*;
+
+    struct Running {
+        replica: Replica,
+        events: UnboundedReceiver<StoreEvent>,
+    }
+
+    impl Running {
+        fn start(directory: &Path, budget: MemoryBudget) -> Result<Self, RecoveryError> {
+            let mut options = StoreOptions::default();
+            options.fit(budget);
+            let Opened { journal, store, snapshot, replay, mut events } =
+                bbq_store::open(directory, &options)?;
+            let (replica, _) = Replica::recover(journal, store, (snapshot, replay), &mut events, None)?;
+            Ok(Self { replica, events })
+        }
+
+        /// A new directory with one queue and a checkpoint.
+        fn create(directory: &Path, budget: MemoryBudget) -> Self {
+            let mut running = Self::start(directory, budget).unwrap();
+            running.append(&Command::CreateQueue {
+                name: "q".parse().unwrap(),
+                settings: QueueSettings::default(),
+            });
+            running.checkpoint();
+            running
+        }
+
+        fn append(&mut self, command: &Command) {
+            let mut entry = EntryBuilder::new(Timestamp(1));
+            entry.push(command);
+            self.replica.apply_and_append(self.replica.last_id().next(), &entry.into_payload()).unwrap();
+        }
+
+        fn publish(&mut self, content: &Content, count: u32) {
+            let queue = self.replica.engine.queues_from("").next().unwrap().record().id;
+            self.append(&Command::Publish(Publication {
+                id: None,
+                acks: Default::default(),
+                messages: (0..count).map(|_| content.clone()).collect(),
+                fanouts: [Fanout { queue, from: 0, count }].into_iter().collect(),
+                publisher: Default::default(),
+            }));
+        }
+
+        fn checkpoint(&mut self) {
+            assert!(self.replica.begin_checkpoint());
+            while self.replica.store.checkpoint_running() {
+                self.replica.handle(&self.events.blocking_recv().unwrap()).unwrap();
+            }
+        }
+
+        fn digest(&self) -> u64 {
+            let mut hasher = Xxh3::new();
+            self.replica.engine.digest(&mut hasher);
+            hasher.finish()
+        }
+    }
+
+    #[test]
+    fn a_journal_from_a_larger_budget_is_checkpointed_while_it_is_replayed() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut large = Running::create(directory.path(), MemoryBudget::new(4 << 30));
+        (0..16).for_each(|_| large.publish(&Content(vec![7; 1 << 20].into()), 1));
+        assert!(large.replica.store.memtable_bytes() > MemoryBudget::MIN.memtable());
+        let digest = large.digest();
+        drop(large);
+        // The second start finds the checkpoint of the first.
+        for _ in 0..2 {
+            let small = Running::start(directory.path(), MemoryBudget::MIN).unwrap();
+            assert!(small.replica.store.memtable_bytes() <= MemoryBudget::MIN.memtable());
+            assert_eq!(small.digest(), digest);
+        }
+    }
+
+    #[test]
+    fn a_state_that_does_not_fit_is_refused_with_a_budget_that_suffices() {
+        let directory = tempfile::tempdir().unwrap();
+        let previous = MemoryBudget::new(4 << 30);
+        let mut large = Running::create(directory.path(), previous);
+        let delayed = Content::new(&Envelope { delay: Duration(1000), ..Envelope::default() }, b"");
+        while large.replica.engine.memory_bytes() < 2 * MemoryBudget::MIN.state() + (1 << 20) {
+            large.publish(&delayed, 5000);
+        }
+        assert!(large.replica.checkpoint_due(), "the state has grown");
+        let digest = large.digest();
+        drop(large);
+        let needed = || match Running::start(directory.path(), MemoryBudget::MIN).map(drop) {
+            Err(RecoveryError::Store(OpenError::Memory { needed, .. })) => needed,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(needed(), previous, "the checkpoint alone fits");
+        Running::start(directory.path(), previous).unwrap().checkpoint();
+        let needed = needed();
+        assert!(needed < MemoryBudget::new(256 << 20));
+        assert_eq!(Running::start(directory.path(), needed).unwrap().digest(), digest);
+    }
 
     #[test]
     fn an_entry_that_cannot_be_applied_is_refused_and_not_appended() {
         let directory = tempfile::tempdir().unwrap();
-        let Opened { journal, store, snapshot, replay, .. } =
+        let Opened { journal, store, snapshot, replay, mut events } =
             bbq_store::open(directory.path(), &StoreOptions::default()).unwrap();
-        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None).unwrap();
+        let (mut replica, _) =
+            Replica::recover(journal, store, (snapshot, replay), &mut events, None).unwrap();
         let entry_at = |now| {
             let mut entry = EntryBuilder::new(Timestamp(now));
             entry.push(&Command::Prune { limit: 1 });

@@ -497,13 +497,13 @@ impl Node {
     ) -> Result<Self, Failure> {
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
         let opened = store::open_with_env(&host(disk, scheduler), &options);
-        let Opened { mut journal, store, snapshot, replay, events } =
+        let Opened { mut journal, store, snapshot, replay, mut events } =
             opened.map_err(|error| Failure::new(error.is_damage(), &error))?;
         if world.bugs.repair == Some(RepairBug::TrustsTail) {
             journal.clear_doubt();
         }
         let checkpoint = snapshot.applied.index;
-        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
+        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), &mut events, None)
             .map_err(|error| Failure::new(error.is_damage(), &error))?;
         if world.repair(position(node_id)).is_some() && replica.last_id().index > 0 {
             // This stands in for the scrub, which reads the segments that the checkpoint covers.

@@ -69,8 +69,8 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
             Err(error) => return Err(format!("cannot open the store: {error}")),
             Ok(opened) => opened,
         };
-        let Opened { journal, store, snapshot, replay, events } = opened;
-        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
+        let Opened { journal, store, snapshot, replay, mut events } = opened;
+        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), &mut events, None)
             .map_err(|error| format!("cannot recover: {error}"))?;
         // Set the commit index first: a checkpoint must not include entries that can still be truncated.
         replica.journal.commit(model.lock().unwrap().committed);

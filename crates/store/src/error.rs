@@ -10,6 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
+use bbq_types::MemoryBudget;
+
 /// Why a data directory can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -65,6 +67,14 @@ pub enum OpenError {
         /// twice.
         error: io::Error,
     },
+    /// The state is too large for the memory budget. Nothing was lost.
+    #[error(
+        "the queues, leases and deduplication ids in the data directory take at least {} MiB of memory, which \
+         does not fit into `memory` ({} MiB); start the server with memory={}MiB or more, and raise its \
+         container's limit to match",
+        .state_bytes >> 20, .budget.total() >> 20, .needed.total().div_ceil(1 << 20)
+    )]
+    Memory { state_bytes: u64, budget: MemoryBudget, needed: MemoryBudget },
     #[error("store.{field} is {value}, it must be {bound}")]
     Options { field: &'static str, value: u64, bound: String },
 }
@@ -88,6 +98,7 @@ impl OpenError {
             | Self::ForeignDirectory { .. }
             | Self::NotADataDirectory { .. }
             | Self::UnsupportedFormat { .. }
+            | Self::Memory { .. }
             | Self::Options { .. } => false,
         }
     }

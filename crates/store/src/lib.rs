@@ -24,6 +24,7 @@ mod event;
 pub mod fuzzing;
 pub mod inspect;
 mod journal;
+mod memory_use;
 mod memtable;
 mod mirrored;
 mod options;
@@ -44,6 +45,7 @@ pub use journal::{
     CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,
     ReplayEntry, TornTail, Vote, VoteFile,
 };
+pub use memory_use::MemoryUse;
 pub use memtable::drop_in_background;
 pub use mirrored::{BadCopy, MirroredFile, MirroredValue};
 pub use options::StoreOptions;

@@ -15,7 +15,7 @@ use crate::env::Disk;
 #[serde(default, deny_unknown_fields)]
 pub struct StoreOptions {
     /// Size of a journal segment, which is preallocated. Larger segments roll over less often, but use more
-    /// disk space when idle, and one is held in memory during startup. 64 KiB to 1 GiB; default 64 MiB.
+    /// disk space when idle. 64 KiB to 1 GiB; default 64 MiB.
     pub segment_bytes: u64,
     /// Journal growth that triggers a checkpoint; up to eight times as much while messages are large. Larger
     /// values mean less checkpoint work but slower crash recovery. 64 KiB to 64 GiB; default 64 MiB.
@@ -32,7 +32,8 @@ pub struct StoreOptions {
     /// messages take up more space than is still free. 1 MiB to 1 TiB; default 512 MiB.
     #[serde(skip)]
     pub memtable_publish_bytes_max: u64,
-    /// Memtable size above which new leases wait too. At least the limit for publishes; default 640 MiB.
+    /// Memtable size above which new leases wait too. Publishes count only up to their own limit, so the
+    /// difference is reserved for consumers. At least the limit for publishes; default 640 MiB.
     #[serde(skip)]
     pub memtable_lease_bytes_max: u64,
     /// Size of sled's cache, which sled can exceed several times over. 1 MiB to 1 TiB; default 64 MiB.
@@ -58,6 +59,9 @@ pub struct StoreOptions {
     /// The rate at which the scrub rereads the data directory to find damage. After each pass it rests twenty
     /// times as long as the pass took, from 30 seconds to 6 hours. 0 turns it off. Default 8 MiB.
     pub scrub_bytes_per_second: u64,
+    /// The server's memory budget, which [`Self::fit`] sets. Unlimited by default.
+    #[serde(skip)]
+    pub budget: MemoryBudget,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]
     #[serde(skip)]
@@ -80,6 +84,7 @@ impl Default for StoreOptions {
             sled_segment_bytes: 8 << 20,
             journal_keep_bytes: 1 << 30,
             scrub_bytes_per_second: 8 << 20,
+            budget: MemoryBudget::new(u64::MAX),
             #[cfg(test)]
             disable_blob_files: false,
         }
@@ -88,11 +93,15 @@ impl Default for StoreOptions {
 
 impl StoreOptions {
     /// Lowers the limits on memory to fit `budget`.
+    ///
+    /// The share of the store pays for sled's cache, which takes about four times its nominal size, for two
+    /// of sled's segments, and for the blob file and the large message that a checkpoint is writing.
     pub fn fit(&mut self, budget: MemoryBudget) {
+        self.budget = budget;
         cap(&mut self.memtable_lease_bytes_max, budget.memtable());
-        cap(&mut self.memtable_publish_bytes_max, budget.memtable() / 5 * 4);
+        cap(&mut self.memtable_publish_bytes_max, budget.memtable() / 4 * 3);
         cap(&mut self.memtable_tracked_max, budget.memtable() / 1000);
-        cap(&mut self.sled_cache_bytes, budget.store() / 8);
+        cap(&mut self.sled_cache_bytes, budget.store() / 10);
         if budget.store() < 128 << 20 {
             cap(&mut self.sled_segment_bytes, 4 << 20);
         }
@@ -110,7 +119,14 @@ impl StoreOptions {
         if self.disable_blob_files {
             return usize::MAX;
         }
-        to_usize(self.segment_bytes.min(8 << 20))
+        to_usize(self.segment_bytes.min((self.budget.store() / 12).min(8 << 20)))
+    }
+
+    /// The most bytes of values that stay inline in sled, because a file for them is not worth its two
+    /// fsyncs. sled never evicts the last page in each of its 256 cache shards, so a small cache needs small
+    /// pages.
+    pub(crate) fn inline_bytes_max(&self) -> usize {
+        (self.blob_file_bytes() / 256).min(to_usize(self.budget.store() / 8192))
     }
 
     pub(crate) fn validate(&self) -> Result<(), OpenError> {

@@ -22,12 +22,12 @@ use crate::encoding::to_u64;
 use crate::env::{Disk, Env, OsEnv, Threads};
 use crate::error::{self, Context};
 use crate::event::DamageReporter;
-use crate::memtable::{Memtable, MemtableLookup, drop_in_background};
+use crate::memtable::{Memtable, MemtableLookup, Usage, drop_in_background};
 use crate::scrub::{ScrubThread, Scrubber};
 use crate::state::recovery::{self, Recovered};
 use crate::state::{SharedStateDb, StateDb, compaction};
 use crate::{
-    BackupRequest, Compacted, DiskSpace, Journal, OpenError, Reader, Replay, Snapshot, StoreEvent,
+    BackupRequest, Compacted, DiskSpace, Journal, MemoryUse, OpenError, Reader, Replay, Snapshot, StoreEvent,
     StoreOptions, directory, journal, space,
 };
 
@@ -57,6 +57,8 @@ pub struct Store {
     growth: JournalGrowth,
     /// The index of the last configuration entry that the active memtable covers, if there is one.
     config_index: Option<u64>,
+    /// See [`Store::memory_use`].
+    memory_use: Option<MemoryUse>,
 }
 
 /// The result of [`Store::lookup`].
@@ -90,6 +92,17 @@ impl Store {
     /// Records that the entry at `index` changes the cluster configuration; see [`Snapshot::config_index`].
     pub fn record_config_entry(&mut self, index: u64) {
         self.config_index = Some(index);
+    }
+
+    /// The use of memory that was last recorded, at first by the checkpoint that the store was opened with.
+    #[must_use]
+    pub fn memory_use(&self) -> Option<MemoryUse> {
+        self.memory_use
+    }
+
+    /// Has the following checkpoints record `memory_use`.
+    pub fn record_memory_use(&mut self, memory_use: MemoryUse) {
+        self.memory_use = Some(memory_use);
     }
 
     /// Records the changes that applying an entry made to messages.
@@ -151,13 +164,14 @@ impl Store {
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
+        let active = self.active.usage();
         let disk_limits = (self.space.free(), self.space.journal_bytes_limit());
         !self.checkpoint_running()
             && (self.backup_request.is_some()
-                || !self.active.is_empty() && self.space.needs_checkpoint(self.memtable_bytes())
+                || !self.active.is_empty() && self.space.needs_checkpoint(self.unsaved_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
-                || self.active.delta_count() >= memtable_tracked_max
-                || self.active.bytes() >= memtable_publish_bytes_max / 4)
+                || active.deltas >= memtable_tracked_max
+                || active.bytes() >= memtable_publish_bytes_max / 4)
     }
 
     /// Requests a backup of the next checkpoint, which becomes due immediately. Replaces an earlier request
@@ -243,7 +257,9 @@ impl Store {
         self.growth.freeze();
         let (truncations, backup) = (self.progress.truncations_requested(), self.backup_request.take());
         let config_index = self.config_index.take();
-        let job = CheckpointJob { applied, truncations, engine, config_index, memtable, dirty, backup };
+        let memory_use = self.memory_use;
+        let job =
+            CheckpointJob { applied, truncations, engine, config_index, memory_use, memtable, dirty, backup };
         self.checkpointer.begin(job);
     }
 
@@ -291,10 +307,12 @@ impl Store {
     /// The current backpressure, based on the size of the memtables.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
-        let bytes = self.memtable_bytes();
-        if bytes > self.options.memtable_lease_bytes_max || self.delta_count() > self.delta_count_limit() {
+        let usage = self.usage();
+        if self.bytes_against_leases(usage) > self.options.memtable_lease_bytes_max
+            || usage.deltas > self.delta_count_limit()
+        {
             Pressure::Leases
-        } else if bytes > self.options.memtable_publish_bytes_max {
+        } else if usage.bytes() > self.options.memtable_publish_bytes_max {
             Pressure::Publishers
         } else {
             Pressure::None
@@ -306,7 +324,7 @@ impl Store {
     /// changes exceed three times the remainder. This leaves part of the budget for other queues.
     #[must_use]
     pub fn may_lease(&self, queue: QueueId) -> bool {
-        let delta_count = self.delta_count();
+        let delta_count = self.usage().deltas;
         if delta_count <= self.options.memtable_tracked_max {
             return true;
         }
@@ -315,9 +333,15 @@ impl Store {
         queue_share / 3 <= self.delta_count_limit().saturating_sub(delta_count)
     }
 
-    /// The number of messages whose delivery state changed since the last completed checkpoint.
-    fn delta_count(&self) -> u64 {
-        self.active.delta_count() + self.frozen_memtable().map_or(0, Memtable::delta_count)
+    /// The cost of both memtables.
+    fn usage(&self) -> Usage {
+        self.active.usage() + self.frozen_memtable().map(Memtable::usage).unwrap_or_default()
+    }
+
+    /// The bytes that count towards the limit for leases. The last publish that was admitted can exceed the
+    /// limit for publishes by its own size, which must not stop consumers.
+    fn bytes_against_leases(&self, usage: Usage) -> u64 {
+        usage.publish_bytes.min(self.options.memtable_publish_bytes_max) + usage.delivery_bytes
     }
 
     fn delta_count_limit(&self) -> u64 {
@@ -328,15 +352,18 @@ impl Store {
     /// capacity is left for client requests.
     #[must_use]
     pub fn is_checkpoint_lagging(&self) -> bool {
-        let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
-        self.memtable_bytes() > memtable_publish_bytes_max
-            || self.delta_count() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
+        let StoreOptions {
+            memtable_tracked_max, memtable_publish_bytes_max, memtable_lease_bytes_max, ..
+        } = self.options;
+        let usage = self.usage();
+        self.bytes_against_leases(usage) > memtable_publish_bytes_max.midpoint(memtable_lease_bytes_max)
+            || usage.deltas > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
     }
 
     /// Whether the disk has enough space for more messages.
     #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
-        self.space.status(self.memtable_bytes())
+        self.space.status(self.unsaved_bytes())
     }
 
     /// Requests a free-space check if recent writes may have reached the reserve. Call it after each entry.
@@ -369,9 +396,14 @@ impl Store {
         self.growth.bytes()
     }
 
-    /// The approximate memory usage of both memtables.
+    /// The approximate memory usage of both memtables, with what their checkpoints will need.
     #[must_use]
     pub fn memtable_bytes(&self) -> u64 {
+        self.usage().bytes()
+    }
+
+    /// About how much the checkpoints of both memtables will write.
+    fn unsaved_bytes(&self) -> u64 {
         self.active.bytes() + self.frozen_memtable().map_or(0, Memtable::bytes)
     }
 
@@ -484,7 +516,11 @@ pub fn open_with_disk(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) 
     options.validate()?;
     let directory = directory::Directory::open(Arc::clone(&disk), path, options.sled_segment_bytes)?;
     let journal = directory.journal();
-    let (state, compacted) = compaction::compact_at_startup(StateDb::open(directory, options)?, options)?;
+    let state = StateDb::open(directory, options)?;
+    if let Some(memory_use) = read_memory_use(&state)? {
+        memory_use.ensure_fits(options.budget)?;
+    }
+    let (state, compacted) = compaction::compact_at_startup(state, options)?;
     let mut opened = open_state(state, (disk, journal), options)?;
     opened.store.compacted = compacted;
     Ok(opened)
@@ -515,11 +551,16 @@ pub fn open_with_env(env: &Env, options: &StoreOptions) -> Result<Opened, OpenEr
     open_state(StateDb::with_env(env)?, (Arc::clone(&env.disk), env.journal.clone()), options)
 }
 
+fn read_memory_use(state: &StateDb) -> Result<Option<MemoryUse>, OpenError> {
+    error::catch_panic(|| MemoryUse::read(state)).map_err(|error| state.open_error(&error))
+}
+
 fn open_state(
     state: StateDb,
     (disk, journal): (Arc<dyn Disk>, PathBuf),
     options: &StoreOptions,
 ) -> Result<Opened, OpenError> {
+    let memory_use = read_memory_use(&state)?;
     let state = Arc::new(state);
     let recovered =
         error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
@@ -567,6 +608,7 @@ fn open_state(
         backup_request: None,
         growth: JournalGrowth::new(bytes),
         config_index: None,
+        memory_use,
     };
     Ok(Opened { journal: journal_handle, store, snapshot, replay, events })
 }

@@ -23,9 +23,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::{SinkExt as _, StreamExt as _};
+use futures_util::{SinkExt, StreamExt as _};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 pub use key::NodeKey;
@@ -56,6 +56,8 @@ pub const QUERY_BYTES_MAX: usize = 1 << 10;
 const REPLY_BYTES_MAX: usize = 64 << 10;
 /// How many stalled streams fill the receive window of an HTTP/2 connection.
 const STREAMS_PER_WINDOW: u32 = 64;
+/// A frame above this size is sent without a copy, and its buffer is not kept after it was received.
+const LARGE_FRAME_BYTES: usize = 512 << 10;
 
 /// A connection that carries length-delimited frames.
 pub type FramedConnection = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
@@ -153,6 +155,38 @@ pub(super) async fn accept(
 
 fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> FramedConnection {
     LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_framed(stream)
+}
+
+/// Like `connection.feed`, for a frame that consists of `parts`. The write buffer stays small.
+///
+/// # Errors
+/// If the connection fails.
+pub async fn feed_frame(connection: &mut FramedConnection, parts: [Bytes; 2]) -> io::Result<()> {
+    let length: usize = parts.iter().map(Bytes::len).sum();
+    let prefix = u32::try_from(length).map_err(io::Error::other)?.to_be_bytes();
+    if length + connection.write_buffer().len() > LARGE_FRAME_BYTES {
+        SinkExt::<Bytes>::flush(connection).await?;
+    }
+    let [head, tail] = parts;
+    connection.write_buffer_mut().extend_from_slice(&prefix);
+    connection.write_buffer_mut().extend_from_slice(&head);
+    if length <= LARGE_FRAME_BYTES {
+        connection.write_buffer_mut().extend_from_slice(&tail);
+        return Ok(());
+    }
+    SinkExt::<Bytes>::flush(connection).await?;
+    connection.get_mut().write_all(&tail).await
+}
+
+/// Like `connection.next`, but a large frame takes its buffer with it. Otherwise the connection would keep
+/// that buffer, and small frames would be cut from it. `None` if the connection has ended or failed.
+pub async fn receive_frame(connection: &mut FramedConnection) -> Option<Bytes> {
+    let frame = connection.next().await?.ok()?;
+    if frame.len() > LARGE_FRAME_BYTES {
+        let unread = BytesMut::from(&connection.read_buffer()[..]);
+        *connection.read_buffer_mut() = unread;
+    }
+    Some(frame.freeze())
 }
 
 async fn next_frame(connection: &mut FramedConnection) -> io::Result<Bytes> {

@@ -55,7 +55,7 @@ pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     };
     let state = StateDb::with_env(&env).ok()?;
     // With this file size, all values stay inline and no blob file is written.
-    let mut writer = BlobWriter::new(&state, usize::MAX);
+    let mut writer = BlobWriter::inline(&state);
     while let Some(block) = decoder.next().ok()? {
         insert_block(&state, &mut writer, block).ok()?;
     }

@@ -305,7 +305,7 @@ fn load_backup(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
     let write_error = |error| RestoreError::Write { directory: path.to_owned(), error };
-    let mut writer = BlobWriter::new(state, options.blob_file_bytes());
+    let mut writer = BlobWriter::new(state, options);
     let mut unflushed_bytes = 0;
     let mut left_out = Checksums::default();
     let info = read_blocks(file, progress, |block| {

@@ -99,6 +99,7 @@ impl Report {
             | OpenError::NotADataDirectory { .. }
             | OpenError::UnsupportedFormat { .. }
             | OpenError::Io { .. }
+            | OpenError::Memory { .. }
             | OpenError::Options { .. } => return Err(error),
         }
         Ok(())
@@ -180,7 +181,8 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
     if report.damage.count > 0 {
         return Ok(report);
     }
-    let options = StoreOptions::default();
+    // A check reads every row once, so it gains nothing from a larger cache.
+    let options = StoreOptions { sled_cache_bytes: 4 << 20, ..StoreOptions::default() };
     let directory = match Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes) {
         Ok(directory) => directory,
         Err(error) => return report.record_error(error).map(|()| report),

@@ -77,7 +77,7 @@ impl BlobGc {
         damage: &DamageReporter,
     ) -> Result<(), ReadError> {
         self.update_candidates(state);
-        let mut writer = BlobWriter::new(state, options.blob_file_bytes());
+        let mut writer = BlobWriter::new(state, options);
         let (mut emptied_files, mut rows_examined, mut moved_bytes) = (Vec::new(), 0, 0);
         for _ in 0..FILES_PER_STEP {
             let Some(file) = self.candidates.pop_first() else { break };

@@ -78,7 +78,7 @@ impl ChunkCompactor {
         if self.candidates.is_empty() {
             self.examine_bitmaps(state)?;
         }
-        let mut writer = BlobWriter::new(state, options.blob_file_bytes());
+        let mut writer = BlobWriter::new(state, options);
         let mut bytes_read = 0;
         for _ in 0..CHUNKS_PER_STEP {
             let Some(key) = self.candidates.pop_first() else { break };
@@ -144,7 +144,8 @@ impl SparseChunk {
         if chunk.last >= SubQueueBounds::of(&queue, key.sub_queue.sub_queue).cursor {
             return Ok(None);
         }
-        let bytes = Pointer::decode(&key.encode(), &row).map_or(to_u64(row.len()), |pointer| pointer.bytes.into());
+        let bytes =
+            Pointer::decode(&key.encode(), &row).map_or(to_u64(row.len()), |pointer| pointer.bytes.into());
         let (states, _) = state.delivery_record(key)?;
         let paged = state.bitmaps(key.sub_queue, &chunk.sequences())?;
         let paged_count = paged.count(&chunk.sequences());

@@ -24,7 +24,7 @@ use crate::journal::Progress;
 use crate::memtable::Memtable;
 use crate::state::sweep::Sweep;
 use crate::state::{SharedStateDb, StateDb};
-use crate::{ReadError, StoreEvent, StoreOptions};
+use crate::{MemoryUse, ReadError, StoreEvent, StoreOptions};
 
 /// The input of one checkpoint.
 pub(crate) struct CheckpointJob {
@@ -35,6 +35,7 @@ pub(crate) struct CheckpointJob {
     pub(crate) engine: EngineRecord,
     /// The index of the last configuration entry since the previous checkpoint, if there is one.
     pub(crate) config_index: Option<u64>,
+    pub(crate) memory_use: Option<MemoryUse>,
     pub(crate) memtable: Arc<Memtable>,
     /// A backup to start once this checkpoint is durable.
     pub(crate) backup: Option<BackupRequest>,

@@ -14,7 +14,6 @@ use bbq_types::{
 use sled::transaction::TransactionError;
 
 use super::CheckpointError;
-use crate::ReadError;
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
@@ -26,6 +25,7 @@ use crate::state::checksums::Checksums;
 use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
+use crate::{MemoryUse, ReadError};
 
 /// Writes to one tree. A `None` value deletes the key.
 pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
@@ -54,6 +54,7 @@ pub(super) struct Plan {
     pub(super) checksums: Checksums,
     /// See `CheckpointJob::config_index`.
     pub(super) config_index: Option<u64>,
+    pub(super) memory_use: Option<MemoryUse>,
 }
 
 impl Plan {
@@ -165,6 +166,9 @@ pub(super) fn commit(
         meta_tree.insert(rows::STATE_KEY, meta.clone())?;
         if let Some(index) = plan.config_index {
             meta_tree.insert(rows::CONFIG_INDEX_KEY, index.to_be_bytes().to_vec())?;
+        }
+        if let Some(memory_use) = plan.memory_use {
+            meta_tree.insert(MemoryUse::KEY, memory_use.encode())?;
         }
         let mut checksums = plan.checksums.clone();
         for (tree, writes) in checksummed_trees.iter().zip(checksummed) {

@@ -314,11 +314,12 @@ impl CheckpointWorker {
         requests: &mut UnboundedReceiver<CheckpointRequest>,
     ) -> Result<(), CheckpointError> {
         let started = Instant::now();
-        let CheckpointJob { applied, truncations, engine, config_index, memtable, dirty, backup } = job;
+        let CheckpointJob { applied, truncations, engine, config_index, memory_use, memtable, dirty, backup } =
+            job;
         let mut plan = Plan::new(&self.state, &dirty)?;
-        plan.config_index = config_index;
+        (plan.config_index, plan.memory_use) = (config_index, memory_use);
         let dirty = dirty.queues;
-        let writer = BlobWriter::new(&self.state, self.options.blob_file_bytes());
+        let writer = BlobWriter::new(&self.state, &self.options);
         let mut packer = plan::ChunkPacker::new(writer.counting(&self.shared.checkpoint_steps));
         let changed_queues =
             memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());

@@ -295,14 +295,15 @@ fn read_slots(
 
 /// Concatenates the parts of a large message and verifies its length and checksum.
 pub(crate) fn join_parts(
-    parts: &[Bytes],
+    parts: impl IntoIterator<Item = impl AsRef<[u8]>>,
     expected_length: u64,
     checksum: u64,
     first: Sequence,
 ) -> Result<Bytes, Malformed> {
-    let mut content = Vec::new();
+    // The length is not verified yet, so cap the allocation.
+    let mut content = Vec::with_capacity(super::to_usize(expected_length.min(32 << 20)));
     for part in parts {
-        content.extend_from_slice(verify_checksum(part, first)?);
+        content.extend_from_slice(verify_checksum(part.as_ref(), first)?);
     }
     if to_u64(content.len()) != expected_length || xxh3_64_with_seed(&content, first.0) != checksum {
         return Err(Malformed("the parts do not match the message's length or checksum"));
@@ -361,7 +362,7 @@ mod tests {
         let parts: Vec<Bytes> = parts.into_iter().map(Bytes::from).collect();
         assert_eq!(join_parts(&parts, length, checksum, Sequence(5)).unwrap(), content);
         assert!(join_parts(&parts[1..], length, checksum, Sequence(5)).is_err());
-        assert!(join_parts(&[parts[1].clone(), parts[0].clone()], length, checksum, Sequence(5)).is_err());
+        assert!(join_parts([&parts[1], &parts[0]], length, checksum, Sequence(5)).is_err());
     }
 
     /// With a valid checksum, such a chunk would overflow the next sequence at startup.

@@ -19,6 +19,24 @@ pub(crate) enum Tree {
     Custom(&'static str, Arc<dyn KvStore>),
 }
 
+/// How many bytes of rows one access to sled may bring into its cache.
+const BYTES_PER_ACCESS: usize = 512;
+/// The memory that sled needs for a cached row, besides its key and value.
+const CACHED_ROW_BYTES: usize = 128;
+/// The number of accesses after which a shard of sled's cache evicts pages.
+const ACCESSES_PER_EVICTION: usize = 64;
+
+/// Accesses the page of `key` once for each `BYTES_PER_ACCESS` of `bytes`.
+///
+/// Each of the 256 shards of sled's cache enforces its capacity only after 64 accesses, and a scan accesses
+/// each page once. It would therefore keep 16,384 pages in memory, whatever their size.
+fn charge_cache(tree: &sled::Tree, key: &[u8], bytes: usize) {
+    for _ in 0..(bytes / BYTES_PER_ACCESS).min(ACCESSES_PER_EVICTION) {
+        // The caller has just accessed this page, and has seen any error.
+        _ = tree.contains_key(key);
+    }
+}
+
 type RowResult = sled::Result<(IVec, IVec)>;
 
 /// The part of a range that has not been visited yet.
@@ -27,7 +45,11 @@ type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 impl Tree {
     pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
         match self {
-            Self::Sled(tree) => tree.get(key),
+            Self::Sled(tree) => {
+                let value = tree.get(&key)?;
+                charge_cache(tree, key.as_ref(), value.as_ref().map_or(0, |value| value.len()));
+                Ok(value)
+            }
             Self::Custom(name, kv_store) => Ok(kv_store.get(name, key.as_ref()).map(IVec::from)),
         }
     }
@@ -41,7 +63,13 @@ impl Tree {
 
     pub(crate) fn insert(&self, key: impl AsRef<[u8]>, value: impl Into<IVec>) -> sled::Result<()> {
         match self {
-            Self::Sled(tree) => tree.insert(key, value).map(drop),
+            Self::Sled(tree) => {
+                let value: IVec = value.into();
+                let bytes = value.len();
+                tree.insert(&key, value)?;
+                charge_cache(tree, key.as_ref(), bytes);
+                Ok(())
+            }
             Self::Custom(name, kv_store) => {
                 let (tree, value): (_, IVec) = (*name, value.into());
                 let (key, value) = (key.as_ref().to_vec(), Some(value.to_vec()));
@@ -71,7 +99,11 @@ impl Tree {
 
     pub(crate) fn range<K: AsRef<[u8]>, R: RangeBounds<K>>(&self, range: R) -> Range {
         match self {
-            Self::Sled(tree) => Range::Sled(Box::new(tree.range(range))),
+            Self::Sled(tree) => Range::Sled(Box::new(SledRange {
+                rows: tree.range(range),
+                tree: tree.clone(),
+                uncharged_bytes: 0,
+            })),
             Self::Custom(name, kv_store) => {
                 let owned = |bound: Bound<&K>| bound.map(|key| key.as_ref().to_vec());
                 let remaining = (owned(range.start_bound()), owned(range.end_bound()));
@@ -86,10 +118,7 @@ impl Tree {
 
     /// The number of rows. Scans the whole tree.
     pub(crate) fn len(&self) -> usize {
-        match self {
-            Self::Sled(tree) => tree.len(),
-            Self::Custom(..) => self.iter().count(),
-        }
+        self.iter().take_while(Result::is_ok).count()
     }
 }
 
@@ -104,8 +133,25 @@ impl IntoIterator for &Tree {
 
 /// A double-ended iterator over a key range.
 pub(crate) enum Range {
-    Sled(Box<sled::Iter>),
+    Sled(Box<SledRange>),
     Custom { name: &'static str, kv_store: Arc<dyn KvStore>, remaining: KeyRange },
+}
+
+pub(crate) struct SledRange {
+    rows: sled::Iter,
+    tree: sled::Tree,
+    /// The size of the rows that were returned since the last `charge_cache`.
+    uncharged_bytes: usize,
+}
+
+impl SledRange {
+    fn charge(&mut self, row: RowResult) -> RowResult {
+        let (key, value) = row?;
+        self.uncharged_bytes += key.len() + value.len() + CACHED_ROW_BYTES;
+        charge_cache(&self.tree, &key, self.uncharged_bytes);
+        self.uncharged_bytes %= BYTES_PER_ACCESS;
+        Ok((key, value))
+    }
 }
 
 impl Range {
@@ -123,7 +169,7 @@ impl Iterator for Range {
 
     fn next(&mut self) -> Option<RowResult> {
         match self {
-            Self::Sled(range) => range.next(),
+            Self::Sled(range) => range.rows.next().map(|row| range.charge(row)),
             Self::Custom { name, kv_store, remaining } => {
                 let (key, value) = kv_store.first(name, as_slice_bounds(remaining))?;
                 remaining.0 = Bound::Excluded(key.clone());
@@ -136,7 +182,7 @@ impl Iterator for Range {
 impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<RowResult> {
         match self {
-            Self::Sled(range) => range.next_back(),
+            Self::Sled(range) => range.rows.next_back().map(|row| range.charge(row)),
             Self::Custom { name, kv_store, remaining } => {
                 let (key, value) = kv_store.last(name, as_slice_bounds(remaining))?;
                 remaining.1 = Bound::Excluded(key.clone());

@@ -69,6 +69,8 @@ pub struct Journal {
     pending_truncations: u32,
     torn: Option<TornTail>,
     doubtful_tail: Option<LogId>,
+    /// Whether the directory had a cluster configuration when it was opened.
+    was_replicated: bool,
     /// See `recorded_commit_index`.
     recorded_commit: u64,
     /// The commit index at the last `record_commit_index`.
@@ -212,6 +214,21 @@ impl Journal {
     #[must_use]
     pub fn recorded_commit_index(&self) -> u64 {
         self.recorded_commit
+    }
+
+    /// Whether a checkpoint may cover the entry at `index` while the journal is replayed at startup. If so,
+    /// the entry now counts as committed.
+    pub fn commit_replayed(&mut self, index: u64) -> bool {
+        if !self.was_replicated {
+            return true;
+        }
+        // After a loss, entries from before a truncation may have reappeared.
+        let has_lost_entries = self.doubtful_tail.is_some_and(|known| known > self.last);
+        let is_committed = index <= self.recorded_commit && !has_lost_entries;
+        if is_committed {
+            self.commit(index);
+        }
+        is_committed
     }
 
     /// `Some` if this Raft log may have lost entries that it had reported as durable: a torn tail was cut

@@ -129,6 +129,7 @@ pub(crate) fn open(
         pending_truncations: 0,
         torn,
         doubtful_tail,
+        was_replicated: is_replicated,
         recorded_commit,
         commit_sent_to_mark: 0,
     };

@@ -8,6 +8,8 @@
 
 mod pages;
 
+mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::sync::mpsc::{self, Sender};
@@ -19,6 +21,8 @@ use bbq_types::{
 };
 
 pub(crate) use self::pages::PageChanges;
+pub(crate) use usage::Usage;
+
 use crate::encoding::to_u64;
 
 /// A conservative estimate of the memory that a message uses in addition to its content.
@@ -96,10 +100,11 @@ pub(crate) struct Memtable {
     pub(crate) pages: PageChanges,
     bytes: u64,
     delta_count: u64,
+    overhead: usage::Overhead,
 }
 
 impl Memtable {
-    /// The approximate memory usage.
+    /// The approximate size of the live contents. See `usage` for the whole cost.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
             .saturating_add(self.delta_count * DELTA_COST)
@@ -108,11 +113,12 @@ impl Memtable {
     }
 
     /// The number of messages that have a `Delta`.
+    #[cfg(test)]
     pub(crate) fn delta_count(&self) -> u64 {
         self.delta_count
     }
 
-    /// Like `delta_count`, but for one queue.
+    /// The number of messages of one queue that have a `Delta`.
     pub(crate) fn delta_count_of(&self, queue: QueueId) -> u64 {
         let sub_queues =
             SubQueue::all().filter_map(|sub_queue| self.sub_queues.get(&SubQueueId::new(queue, sub_queue)));
@@ -124,6 +130,7 @@ impl Memtable {
     }
 
     pub(crate) fn apply(&mut self, change: Change) {
+        self.record_overhead(&change);
         match change {
             Change::Stored { queue, first, published_at, messages, sub_queues } => {
                 self.insert_messages(queue, first, published_at, messages, &sub_queues);

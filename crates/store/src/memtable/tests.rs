@@ -132,3 +132,19 @@ fn interleaved_sub_queues_are_kept_apart() {
         (vec![13, 15], vec![14])
     );
 }
+
+#[test]
+fn settled_messages_count_while_a_neighbour_keeps_their_buffer() {
+    let mut memtable = memtable([stored(1, 100)]);
+    let full = memtable.usage();
+    (1..100).for_each(|sequence| memtable.apply(settled(sequence)));
+    assert_eq!(memtable.usage(), full);
+    memtable.apply(settled(100));
+    assert_eq!(full.bytes() - memtable.usage().bytes(), 100 * (4 + MESSAGE_COST));
+}
+
+#[test]
+fn scattered_changes_of_stored_messages_cost_more_than_consecutive_ones() {
+    let cost = |step: u64| memtable((0..1000).map(|number| tracked(number * step))).usage().delivery_bytes;
+    assert!(cost(1000) > 5 * cost(1));
+}

@@ -6,18 +6,15 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{BYTES_PER_FLUSH, StateDb, invalid_key};
-use crate::ReadError;
 use crate::blobs::{self, Pointer};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::rows::Seed;
 use crate::encoding::to_u64;
+use crate::{ReadError, StoreOptions};
 
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
 /// would save little.
 const BLOB_VALUE_BYTES_MIN: usize = 192;
-/// The minimum size of a blob file is the target size divided by this number. If the buffered values total
-/// less than that minimum, they stay inline, because such a small file is not worth its two fsyncs.
-const MIN_FILE_DIVISOR: usize = 256;
 /// Approximate overhead of a row in sled.
 const ROW_OVERHEAD_BYTES: usize = 100;
 
@@ -25,6 +22,7 @@ const ROW_OVERHEAD_BYTES: usize = 100;
 pub(crate) struct BlobWriter<'a> {
     state: &'a StateDb,
     file_bytes: usize,
+    inline_bytes_max: usize,
     rows: Vec<(Vec<u8>, RowValue)>,
     values: Vec<u8>,
     buffered_bytes: usize,
@@ -40,16 +38,23 @@ enum RowValue {
 }
 
 impl<'a> BlobWriter<'a> {
-    pub(crate) fn new(state: &'a StateDb, file_bytes: usize) -> Self {
+    pub(crate) fn new(state: &'a StateDb, options: &StoreOptions) -> Self {
         Self {
             state,
-            file_bytes,
+            file_bytes: options.blob_file_bytes(),
+            inline_bytes_max: options.inline_bytes_max(),
             rows: Vec::new(),
             values: Vec::new(),
             buffered_bytes: 0,
             unflushed_bytes: 0,
             flushes: None,
         }
+    }
+
+    /// A writer that keeps all values inline.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) fn inline(state: &'a StateDb) -> Self {
+        Self { inline_bytes_max: usize::MAX, ..Self::new(state, &StoreOptions::default()) }
     }
 
     /// Increments `flushes` after each flush.
@@ -71,7 +76,7 @@ impl<'a> BlobWriter<'a> {
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), ReadError> {
-        let is_worth_a_file = self.values.len() > self.file_bytes / MIN_FILE_DIVISOR;
+        let is_worth_a_file = self.values.len() > self.inline_bytes_max;
         let file = is_worth_a_file.then(|| self.write_file()).transpose()?;
         for (key, value) in self.rows.drain(..) {
             let row = match (value, file) {

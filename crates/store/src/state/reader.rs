@@ -288,19 +288,24 @@ impl ReadTransaction {
         checksum: u64,
         count: u16,
     ) -> Result<Option<Bytes>, ReadError> {
-        let mut parts = Vec::with_capacity(usize::from(count));
-        for part in 0..count {
-            match self.state.part(key, part)? {
-                Some(value) => parts.push(Bytes::from_owner(value)),
-                // Parts are never removed before their chunk, so this is corruption.
-                None if self.state.chunks.contains_key(key.encode())? => {
-                    return Err(corrupt("parts", key, Malformed("a part is missing")));
-                }
-                None => return Ok(None),
+        // Only one part at a time is in memory beside the message.
+        let mut unread = None;
+        let parts = (0..count).map_while(|part| match self.state.part(key, part) {
+            Ok(Some(value)) => Some(value),
+            missing_or_failed => {
+                unread = Some(missing_or_failed);
+                None
             }
+        });
+        let joined = chunk::join_parts(parts, length, checksum, key.first);
+        match unread.transpose()? {
+            None => joined.map(Some).map_err(|malformed| corrupt("parts", key, malformed)),
+            // Parts are never removed before their chunk, so this is corruption.
+            Some(_) if self.state.chunks.contains_key(key.encode())? => {
+                Err(corrupt("parts", key, Malformed("a part is missing")))
+            }
+            Some(_) => Ok(None),
         }
-        let joined = chunk::join_parts(&parts, length, checksum, key.first);
-        joined.map(Some).map_err(|malformed| corrupt("parts", key, malformed))
     }
 }
 

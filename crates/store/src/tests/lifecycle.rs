@@ -311,7 +311,8 @@ fn backpressure_stops_publishes_before_leases() {
     assert_eq!(stored(1), (Pressure::None, true));
     assert_eq!(stored(2), (Pressure::None, true));
     assert_eq!(stored(3), (Pressure::Publishers, true));
-    assert_eq!((4..7).map(stored).last(), Some((Pressure::Leases, true)));
+    assert_eq!((4..7).map(stored).last(), Some((Pressure::Publishers, true)), "publishes stop no lease");
+    assert!(!opened.store.is_checkpoint_lagging());
     for sequence in (1..7).map(Sequence) {
         opened.store.apply([Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence }]);
     }
@@ -325,6 +326,24 @@ fn backpressure_stops_publishes_before_leases() {
     assert_eq!(opened.store.pressure(), Pressure::None);
     opened.store.apply((105..107).map(settle));
     assert_eq!(opened.store.pressure(), Pressure::Leases);
+}
+
+#[test]
+fn leases_wait_once_their_own_changes_fill_the_memtable() {
+    let directory = tempfile::tempdir().unwrap();
+    let small =
+        StoreOptions { memtable_publish_bytes_max: 1 << 20, memtable_lease_bytes_max: 2 << 20, ..options() };
+    let store =
+        &mut open(directory.path(), &StoreOptions { memtable_tracked_max: 10_000, ..small }).unwrap().store;
+    let settled = |n: u64| Change::Settled {
+        queue: QUEUE,
+        sub_queue: SubQueue::default(),
+        sequence: Sequence(n << 10),
+    };
+    store.apply((0..1000).map(settled));
+    assert_eq!(store.pressure(), Pressure::Publishers);
+    store.apply((1000..2000).map(settled));
+    assert_eq!(store.pressure(), Pressure::Leases);
 }
 
 /// One queue has used more than half of the tracked-message budget.

@@ -1,0 +1,141 @@
+//! The memory that a memtable really costs until its checkpoint has finished.
+//!
+//! That is more than its live messages and deltas. Settled messages stay allocated while a neighbour in the
+//! same buffer is live, and sled holds a copy of a page for each row of the checkpoint's transaction.
+//!
+//! Invariant: the estimates err on the high side. Most only grow, because a memtable is short-lived.
+
+use std::collections::BTreeSet;
+use std::ops::Add;
+
+use bbq_types::{Change, Content, DeliveryState, DeliveryStatus, QueueId, Sequence, SubQueueId};
+
+use super::{DELTA_COST, Memtable, memory_cost};
+use crate::encoding::chunk::VALUE_BYTES_MAX;
+use crate::encoding::to_u64;
+
+/// The memory of one row of the checkpoint's transaction.
+const ROW_COST: u64 = 1280;
+/// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
+const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
+/// The most messages that are assumed to share a chunk.
+const CHUNK_MESSAGES_ASSUMED: u64 = 128;
+
+/// The cost of one memtable or of both, by who has caused it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    /// The bytes that publishes have added.
+    pub(crate) publish_bytes: u64,
+    /// The bytes that leases, acks and other changes of delivery states have added.
+    pub(crate) delivery_bytes: u64,
+    /// The number of deltas, without those that came with a delayed publish.
+    pub(crate) deltas: u64,
+}
+
+impl Usage {
+    pub(crate) fn bytes(self) -> u64 {
+        self.publish_bytes + self.delivery_bytes
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            publish_bytes: self.publish_bytes + other.publish_bytes,
+            delivery_bytes: self.delivery_bytes + other.delivery_bytes,
+            deltas: self.deltas + other.deltas,
+        }
+    }
+}
+
+/// What [`Usage`] needs to know beyond the memtable's contents.
+#[derive(Debug, Default)]
+pub(super) struct Overhead {
+    /// The cost of all messages that were published, including settled ones.
+    published_bytes: u64,
+    /// The part of `published_bytes` that may share buffers.
+    shared_bytes: u64,
+    /// The number of messages that were published and not settled.
+    unsettled: u64,
+    /// The number of messages that were published with a delay.
+    delayed: u64,
+    text_bytes: u64,
+    /// The presumed chunks of older layers whose delivery records change, each by its first sequence.
+    chunks: BTreeSet<(QueueId, u64)>,
+    /// The latest addition to `chunks`. Most changes repeat it.
+    last_chunk: Option<(QueueId, u64)>,
+}
+
+impl Overhead {
+    fn record_chunk(&mut self, queue: QueueId, sequence: Sequence, size: u32) {
+        let messages = (to_u64(VALUE_BYTES_MAX) / u64::from(size).max(1)).clamp(1, CHUNK_MESSAGES_ASSUMED);
+        let chunk = (queue, sequence.0 >> messages.ilog2() << messages.ilog2());
+        if self.last_chunk.replace(chunk) != Some(chunk) {
+            self.chunks.insert(chunk);
+        }
+    }
+}
+
+/// The length of the texts that a delivery state has just received.
+fn new_text_bytes(state: &DeliveryState) -> usize {
+    let error = state.last_failure().map_or(0, |failure| failure.error.len());
+    match &state.status {
+        DeliveryStatus::Leased(_) => 0,
+        DeliveryStatus::Dead { reason } => error + reason.len(),
+        _ => error,
+    }
+}
+
+impl Memtable {
+    /// Accounts for a change that is about to be applied.
+    pub(super) fn record_overhead(&mut self, change: &Change) {
+        let Self { sub_queues: changed, overhead, .. } = self;
+        let was_published_here = |sub_queue: SubQueueId, sequence: Sequence| {
+            changed.get(&sub_queue).and_then(|it| it.first_published).is_some_and(|first| first <= sequence)
+        };
+        match change {
+            Change::Stored { messages, sub_queues, .. } => {
+                for content in messages {
+                    let cost = memory_cost(content);
+                    overhead.published_bytes += cost;
+                    if content.0.len() < Content::SHARED_BUFFER_BYTES_MAX {
+                        overhead.shared_bytes += cost;
+                    }
+                }
+                overhead.unsettled += to_u64(messages.len());
+                overhead.delayed += to_u64(sub_queues.iter().filter(|(_, it)| it.is_delayed()).count());
+            }
+            Change::Tracked { queue, sequence, delivery_state } => {
+                overhead.text_bytes += to_u64(new_text_bytes(delivery_state));
+                if !was_published_here(SubQueueId::new(*queue, delivery_state.sub_queue), *sequence) {
+                    overhead.record_chunk(*queue, *sequence, delivery_state.size);
+                }
+            }
+            Change::Settled { queue, sub_queue, sequence } => {
+                if was_published_here(SubQueueId::new(*queue, *sub_queue), *sequence) {
+                    overhead.unsettled = overhead.unsettled.saturating_sub(1);
+                } else {
+                    overhead.record_chunk(*queue, *sequence, 0);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let Overhead { published_bytes, shared_bytes, unsettled, delayed, text_bytes, chunks, .. } =
+            &self.overhead;
+        let pinned_bytes = (published_bytes.saturating_sub(self.bytes))
+            .min(*shared_bytes)
+            .min(unsettled * to_u64(Content::SHARED_BUFFER_BYTES_MAX));
+        let deltas = self.delta_count.saturating_sub(*delayed);
+        let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST;
+        Usage {
+            publish_bytes: self.bytes() - deltas * DELTA_COST + pinned_bytes + sub_queue_bytes,
+            delivery_bytes: deltas * DELTA_COST + text_bytes + to_u64(chunks.len()) * ROW_COST,
+            deltas,
+        }
+    }
+}
