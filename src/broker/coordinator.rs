@@ -5,12 +5,15 @@
 //! Invariant: nothing here or in the components waits, reads a clock or touches the disk. Reads are listed in
 //! the batch, started by the task, and come back as [`BrokerEvent`]s.
 
+use std::sync::Arc;
+
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::explain;
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::dispatch::streams::{self, Streams};
+use super::dispatch::unsent::UnsentShares;
 use super::dispatch::{Dispatcher, transit};
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
@@ -46,9 +49,9 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings, unsent_shares: Arc<UnsentShares>) -> Self {
         Self {
-            streams: Streams::new(settings.unsent_bytes_max),
+            streams: Streams::new(unsent_shares),
             state: State::new(replica, settings),
             publisher: Publisher::default(),
             trimmer: Trimmer::default(),
@@ -111,6 +114,7 @@ impl Coordinator {
             leases::next_deadline(state),
             expiry.next_expiry(state),
             streams::next_deadline(state),
+            self.streams.next_admission(),
             pager.next_deadline(state),
         ];
         deadlines.into_iter().flatten().min()
@@ -124,6 +128,7 @@ impl Coordinator {
         if self.streams.withdraw_unsent(state, batch) && transit::renew_leases(state, batch) {
             leases::fire_timers(state, batch, has_waiters);
         }
+        self.streams.admit_waiters(state, batch.now);
         streams::release_old_sessions(state, batch);
         self.pager.fire_timers(state, batch);
         self.expiry.expire_due(state, batch);

@@ -223,8 +223,8 @@ pub enum BrokerError {
     )]
     TooManyComparisons(TopicName),
     #[error(
-        "the call would store {bytes} bytes across its queues, and the limit is {limit} \
-         (broker.routed_bytes); publish less data per call"
+        "the call would store {bytes} bytes across its queues, and the limit is {limit}; publish less data \
+         per call, or raise `memory`, which sets the limit up to 256 MiB"
     )]
     TooManyRoutedBytes { bytes: u64, limit: u64 },
     /// A transaction's receipt is no longer valid. `ack` and `receipt` are its indexes in the request.

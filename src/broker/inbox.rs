@@ -21,7 +21,10 @@ use super::admin::explain::{BlockedReason, ExplainTarget};
 use super::admin::peek::first_ready_at;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
-use super::dispatch::delivery::{Delivery, DeliveryBatch, LeaseGuard, OpenedStream, Subscription};
+use super::dispatch::delivery::{
+    Delivery, DeliveryBatch, LeaseGuard, OpenedStream, SendPermit, Subscription,
+};
+use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
 use super::stats::{QueueMetrics, Watch};
@@ -49,6 +52,9 @@ pub struct Handle {
 
 /// The state that all handles to one broker share.
 pub(super) struct HandleState {
+    pub(super) unsent_shares: Arc<UnsentShares>,
+    /// One permit per request that reads messages from disk.
+    pub(super) read_permits: FairSemaphore<CallerName>,
     pub(super) queue_metrics: QueueMetrics,
     pub(super) watch: Watch,
     pub(super) inbox: Arc<SharedInbox>,
@@ -106,7 +112,9 @@ macro_rules! requests {
         impl Handle {
             $($(#[$doc])* $vis async fn $method(&self, $($arg: $ty),*) -> Result<$out, BrokerError> {
                 let (reply, response) = oneshot::channel();
-                self.send(Request::$variant { $($arg,)* reply }).await?;
+                let request = Request::$variant { $($arg,)* reply };
+                let _permit = if request.reads_messages() { Some(self.read_permit().await?) } else { None };
+                self.send(request).await?;
                 self.wait(response).await
             })*
         }
@@ -182,6 +190,16 @@ requests! {
     StartWatch => fn start_watch() -> Timestamp;
     StartBackup => fn start_backup() -> oneshot::Receiver<Result<Backup, ReadError>>;
 }
+
+impl Request {
+    fn reads_messages(&self) -> bool {
+        matches!(self, Self::Peek { .. } | Self::Find { .. } | Self::Oldest { .. })
+    }
+}
+
+/// How long a large response may wait for memory, and how often it asks.
+const RESERVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+const RESERVE_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
 
 impl Handle {
     pub(super) fn new(shared: HandleState) -> Self {
@@ -271,8 +289,9 @@ impl Handle {
         options: ConsumerOptions,
     ) -> Result<(Subscription, Vec<FailedReceipt>), BrokerError> {
         let guard = self.lease_guard();
-        let OpenedStream { receiver, failures } = self.open_stream(queue, guard.lease_owner, options).await?;
-        Ok((Subscription::new(receiver, guard), failures))
+        let OpenedStream { receiver, failures, unsent } =
+            self.open_stream(queue, guard.lease_owner, options).await?;
+        Ok((Subscription::new(receiver, unsent, guard), failures))
     }
 
     /// Waits until messages are available or `timeout` completes, and leases the available messages, if any.
@@ -355,6 +374,25 @@ impl Handle {
     /// Asks the broker to take a last checkpoint and exit. Does nothing if it has already stopped.
     pub fn stop(&self) {
         let _ = self.shared.events.send(BrokerEvent::Stop);
+    }
+
+    /// Waits until a response of `size` bytes fits into the memory for unsent responses. `None` if it still
+    /// does not after ten seconds.
+    pub async fn reserve_response(&self, size: u32) -> Option<SendPermit> {
+        let (shares, started) = (&self.shared.unsent_shares, tokio::time::Instant::now());
+        let (counters, since) = (shares.new_counters(&self.caller, LeaseOwnerId(0)), self.clock().now());
+        while !counters.try_reserve(size, self.clock().now().since(since)) {
+            if started.elapsed() >= RESERVE_TIMEOUT {
+                return None;
+            }
+            shares.evict_stalled(self.clock().now());
+            tokio::time::sleep(RESERVE_INTERVAL).await;
+        }
+        Some(SendPermit::new(counters, size))
+    }
+
+    async fn read_permit(&self) -> Result<Permit<CallerName>, BrokerError> {
+        self.shared.read_permits.acquire(&self.caller, 1).await.map_err(|_| self.stop_error())
     }
 
     async fn send(&self, request: Request) -> Result<(), BrokerError> {

@@ -54,10 +54,10 @@ pub use bbq_types::Credit;
 pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
-    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent,
-    UnsentCounters,
+    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, SendPermit, Subscription, SubscriptionEvent,
 };
 pub use dispatch::ring::{ConsumerRing, NewConsumer};
+pub use dispatch::unsent::UnsentCounters;
 pub use dispatch::{MessageSource, PassInput, PassPlan, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;

@@ -38,8 +38,8 @@ pub struct BrokerSettings {
     /// The number of bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
     #[serde(skip)]
     pub read_ahead_bytes: usize,
-    /// The maximum total size of the read-ahead buffers of all queues. Above this size, messages are read one
-    /// at a time. Default: 64 MiB.
+    /// The maximum total size of the read-ahead buffers of all queues. The queues that read from disk get
+    /// equal parts. Default: 64 MiB.
     #[serde(skip)]
     pub read_ahead_total_bytes: usize,
     /// The memory for queues, topics, deduplication ids, tracked messages and all other state, in bytes, by
@@ -55,10 +55,14 @@ pub struct BrokerSettings {
     /// out that is not needed within seconds. Default: 32 MiB, or 100,000 messages.
     #[serde(skip)]
     pub paging_threshold_bytes: u64,
-    /// The maximum total size of the deliveries that no transport has taken yet, by fair share. Above its
-    /// share, each of a caller's consumers gets one message at a time. Default: 1 GiB.
+    /// The maximum total size of the deliveries and large responses that no transport has taken yet, by fair
+    /// share. Default: 1 GiB.
     #[serde(skip)]
     pub unsent_bytes_max: u64,
+    /// The number of peeks and other requests that may read messages from disk at once, by fair share. Each
+    /// loads up to a page. Default: 32.
+    #[serde(skip)]
+    pub concurrent_peeks: u64,
     /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
     /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.
     pub session_grace_ms: u64,
@@ -91,6 +95,7 @@ impl Default for BrokerSettings {
             tracked_bytes_max: u64::MAX,
             paging_threshold_bytes: 32 << 20,
             unsent_bytes_max: 1 << 30,
+            concurrent_peeks: 32,
             session_grace_ms: 15_000,
             session_reconnect_ms: 3000,
             queues_in_metrics: 1000,
@@ -108,6 +113,7 @@ impl BrokerSettings {
         cap(&mut self.routed_bytes, budget.memtable());
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
         cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
+        cap(&mut self.concurrent_peeks, (budget.deliveries() / (16 << 20)).max(2));
         self.state_bytes = budget.state();
         cap(&mut self.paging_threshold_bytes, budget.state() / 6);
     }

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bbq_store::{NotifyOn, Opened, StoreEvent};
+use bbq_types::FairShare;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use super::batch::{Batch, BatchParts, CommitBarrier, Outbox, Stage};
 use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
+use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::{BackgroundReader, BrokerEvent};
 use super::gauges::DiskSpaceReporter;
@@ -25,6 +27,7 @@ use super::settings::BrokerSettings;
 use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::types::Waiting;
 use super::{gauges, stats};
+use crate::limits::FairSemaphore;
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{DriverEvent, RaftDriver};
 
@@ -93,7 +96,10 @@ impl Broker {
         let (stats, watch) = StatsPublisher::new(Arc::clone(&stop_reason));
         // A leader starts a broker only once its whole log is committed.
         replica.committed_tokens().send_replace(replica.engine.tokens().clone());
+        let unsent_shares = UnsentShares::new(settings.unsent_bytes_max);
         let handle = Handle::new(HandleState {
+            unsent_shares: Arc::clone(&unsent_shares),
+            read_permits: FairSemaphore::new(FairShare::new(settings.concurrent_peeks)),
             tokens: replica.committed_tokens().subscribe(),
             queue_metrics,
             watch,
@@ -104,7 +110,7 @@ impl Broker {
             clock: clock.view().clone(),
         });
         let broker = Self {
-            coordinator: Coordinator::new(replica, settings),
+            coordinator: Coordinator::new(replica, settings, unsent_shares),
             disk_space_reporter: DiskSpaceReporter::default(),
             queue_metrics: metrics_sender,
             stats,

@@ -15,7 +15,7 @@ use super::selection::{Filter, Selection};
 use super::status::InvalidField;
 use super::tokens::grant_to_proto;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, audit, proto, queue_settings, validate, wire};
+use super::{LIST_PAGE_BYTES, Services, audit, proto, queue_settings, validate, wire};
 use crate::broker::{BrokerError, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 
 /// The default page size of `PeekMessages`.
@@ -145,7 +145,9 @@ impl AdminService for Services {
         request: Request<proto::ListQueuesRequest>,
     ) -> Result<Response<proto::ListQueuesResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.list_visible_queues(&caller, request.into_inner()).await.map(Response::new)
+        services
+            .page(&caller, LIST_PAGE_BYTES, services.list_visible_queues(&caller, request.into_inner()))
+            .await
     }
 
     async fn delete_queue(
@@ -181,7 +183,7 @@ impl AdminService for Services {
         let queue = validate::queue_name("queue", &request.queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
         caller.audit.set_request(&[audit::state(request.state), audit::attribute_keys(&request.attributes)]);
-        let response = services.with_read_permit(&caller, services.peek(queue, request)).await?;
+        let response = services.large_page(&caller, services.peek(queue, request)).await?;
         let read: Vec<_> = response.get_ref().messages.iter().map(|message| message.sequence).collect();
         let described = if read.is_empty() { "nothing".to_owned() } else { audit::sequences(&read) };
         caller.audit.set_result(&format!("read {described}"));
@@ -196,15 +198,15 @@ impl AdminService for Services {
         let request = request.into_inner();
         let queue = validate::queue_name("queue", &request.queue)?;
         services.authorize(&caller, &[Permission::Manage], &queue)?;
-        let page = services
-            .broker
-            .leases(queue, validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?)
-            .await?;
-        let clock = self.broker.clock();
-        Ok(Response::new(proto::ListLeasesResponse {
-            leases: page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect(),
-            next_page_token: wire::page_token(page.next),
-        }))
+        let page_request = validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?;
+        let list = async {
+            let (page, clock) = (services.broker.leases(queue, page_request).await?, self.broker.clock());
+            Ok(proto::ListLeasesResponse {
+                leases: page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect(),
+                next_page_token: wire::page_token(page.next),
+            })
+        };
+        services.page(&caller, LIST_PAGE_BYTES, list).await
     }
 
     async fn explain_delivery(
@@ -314,7 +316,7 @@ impl AdminService for Services {
         request: Request<proto::CreateTopicRequest>,
     ) -> Result<Response<proto::CreateTopicResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.with_read_permit(&caller, services.add_topic(&caller, &request.into_inner())).await
+        services.large_page(&caller, services.add_topic(&caller, &request.into_inner())).await
     }
 
     async fn list_topics(
@@ -322,7 +324,7 @@ impl AdminService for Services {
         request: Request<proto::ListTopicsRequest>,
     ) -> Result<Response<proto::ListTopicsResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.with_read_permit(&caller, services.list_visible_topics(&caller, request.into_inner())).await
+        services.large_page(&caller, services.list_visible_topics(&caller, request.into_inner())).await
     }
 
     async fn delete_topic(

@@ -19,6 +19,7 @@ mod queue_settings;
 mod redrive;
 mod response;
 mod selection;
+mod sending;
 mod settings;
 pub mod status;
 mod tokens;
@@ -51,12 +52,16 @@ pub use settings::RequestLimits;
 pub use tokens::{NewToken, TokenError, TokenRecord, TokenReply, TokenStore};
 use tonic::{Request, Response, Status};
 
-use self::response::ReadPermit;
+use self::response::with_body;
+use crate::body;
 use crate::broker::Handle;
-use crate::limits::FairSemaphore;
+use crate::limits::{FairSemaphore, Permit};
 
-/// The maximum number of large responses in progress, across all callers. Each needs up to about 16 MiB.
+/// The maximum number of calls in progress that read topics or messages, across all callers.
 const READS_MAX: u64 = 32;
+/// The memory to reserve for a page of messages or topics, and for a page of queues or leases.
+const LARGE_PAGE_BYTES: u32 = 4 << 20;
+const LIST_PAGE_BYTES: u32 = 256 << 10;
 
 /// Implements `QueueService`, `AdminService` and the KEDA scaler on top of one broker.
 #[derive(Clone)]
@@ -85,17 +90,46 @@ impl Services {
         Ok((Self { broker, ..self.clone() }, caller))
     }
 
-    /// Builds a potentially large response under a permit, which is held until the response has been sent.
+    fn read_permit(&self, caller: &Caller) -> Result<Permit<Arc<str>>, Status> {
+        let name: Arc<str> = caller.principal.name().into();
+        self.read_permits.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))
+    }
+
+    /// Runs a call that reads messages, but has a small response.
     async fn with_read_permit<T>(
         &self,
         caller: &Caller,
         build: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
-        let name: Arc<str> = caller.principal.name().into();
-        let permit = self.read_permits.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
-        let mut response = Response::new(build.await?);
-        response.extensions_mut().insert::<ReadPermit>(Arc::new(permit));
-        Ok(response)
+        let _permit = self.read_permit(caller)?;
+        build.await.map(Response::new)
+    }
+
+    /// Builds a page of messages or topics.
+    async fn large_page<T: prost::Message>(
+        &self,
+        caller: &Caller,
+        build: impl Future<Output = Result<T, Status>>,
+    ) -> Result<Response<T>, Status> {
+        let _permit = self.read_permit(caller)?;
+        self.page(caller, LARGE_PAGE_BYTES, build).await
+    }
+
+    /// Builds a response once `reserved_bytes` of memory are free. Its real size counts until it is sent.
+    async fn page<T: prost::Message>(
+        &self,
+        caller: &Caller,
+        reserved_bytes: u32,
+        build: impl Future<Output = Result<T, Status>>,
+    ) -> Result<Response<T>, Status> {
+        let permit = self.broker.reserve_response(reserved_bytes).await;
+        let permit = permit.ok_or_else(|| status::too_many_reads(caller.principal.name()))?;
+        let page = build.await?;
+        let permit = permit.resized(u32::try_from(page.encoded_len()).unwrap_or(u32::MAX));
+        Ok(with_body(page, |encoded| {
+            let unsent = Arc::clone(permit.counters());
+            sending::evictable(body::guard_until_end(sending::in_chunks(encoded), permit), unsent)
+        }))
     }
 
     /// The data plane.

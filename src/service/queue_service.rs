@@ -15,7 +15,7 @@ use bbq_types::{
     Consumer, Duration, IdempotencyKey, LEASE_MAX, LEASE_MIN, ProducerName, ProducerRequest, RETRY_DELAY_MAX,
     Receipt, ReceiptFailure as Failure, Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
 };
-use futures_util::Stream;
+use futures_util::{Stream, stream};
 use tokio::time::{Sleep, sleep_until};
 use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
@@ -28,9 +28,9 @@ use super::proto::{
     PublishResponse, PublishResult, ReceiptFailure, ReceiveRequest, ReceiveResponse, SubscribeRequest,
     SubscribeResponse, TransactRequest, TransactResponse,
 };
-use super::response::{Heartbeats, SharedLeaseGuard};
+use super::response::{Heartbeats, keep_leases_at_end, with_body};
 use super::status::InvalidField;
-use super::{RequestLimits, Services, proto, status, validate, wire};
+use super::{RequestLimits, Services, proto, sending, status, validate, wire};
 use crate::broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, FailedReceipt, Part,
     PartResult, RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target,
@@ -40,7 +40,8 @@ use crate::disconnect::DisconnectCause;
 
 #[tonic::async_trait]
 impl QueueService for Services {
-    type SubscribeStream = Heartbeats<Deliveries>;
+    /// A stand-in: [`sending::deliveries`] encodes the stream.
+    type SubscribeStream = stream::Empty<Result<SubscribeResponse, Status>>;
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
@@ -52,7 +53,10 @@ impl QueueService for Services {
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        services.open_stream(&caller, request.into_inner()).await.map(Response::new)
+        let deliveries = services.open_stream(&caller, request.into_inner()).await?;
+        let unsent = Arc::clone(deliveries.subscription.counters());
+        let body = sending::deliveries(Heartbeats::new(deliveries, self.limits.stream_heartbeat_ms));
+        Ok(with_body(stream::empty(), |_| sending::evictable(body, unsent)))
     }
 
     async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
@@ -278,7 +282,7 @@ const RECEIVE_WAIT_MAX: Duration = Duration::seconds(60);
 const SESSION_ID_BYTES_MAX: usize = 64;
 
 /// A Subscribe stream. Dropping it tells the broker that the stream has ended, and how.
-pub struct Deliveries {
+struct Deliveries {
     subscription: Subscription,
     clock: ClockView,
     /// Fires when the connection reaches its maximum age.
@@ -304,7 +308,7 @@ impl Services {
         &mut self,
         caller: &Caller,
         request: SubscribeRequest,
-    ) -> Result<Heartbeats<Deliveries>, Status> {
+    ) -> Result<Deliveries, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let limits = &self.limits;
@@ -347,15 +351,14 @@ impl Services {
         let (subscription, failed) = self.broker.resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
         let max_age_timer = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
-        let deliveries = Deliveries {
+        Ok(Deliveries {
             subscription,
             clock: self.broker.clock().clone(),
             max_age_timer,
             lost,
             disconnect: caller.disconnect.clone(),
             principal: Arc::clone(&caller.principal),
-        };
-        Ok(Heartbeats::new(deliveries, limits.stream_heartbeat_ms))
+        })
     }
 
     async fn long_poll(
@@ -383,9 +386,11 @@ impl Services {
         let (deliveries, lease_guard) = self.broker.receive(queue, options, timeout).await?;
         let clock = self.broker.clock();
         let deliveries = deliveries.into_iter().map(|delivery| delivery_to_proto(delivery, clock)).collect();
-        let mut response = Response::new(ReceiveResponse { deliveries });
-        response.extensions_mut().insert(SharedLeaseGuard::new(lease_guard));
-        Ok(response)
+        let unsent = lease_guard.counters().cloned().unwrap_or_default();
+        let body =
+            sending::deliveries(stream::iter([Ok(SubscribeResponse { deliveries, lost: Vec::new() })]));
+        let body = keep_leases_at_end(body, lease_guard);
+        Ok(with_body(ReceiveResponse::default(), |_| sending::evictable(body, unsent)))
     }
 
     async fn ack_all(&mut self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {

@@ -20,42 +20,41 @@ use tonic::body::Body;
 
 use crate::body;
 use crate::broker::LeaseGuard;
-use crate::limits::Permit;
 
 /// The response type of a server-streaming RPC.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A permit for one large response, held until the response has been sent.
-pub(super) type ReadPermit = Arc<Permit<Arc<str>>>;
-
-/// Carries the lease guard of a Receive in the response extensions, which require `Clone`.
+/// Replaces or wraps the body of a response. It travels in the extensions, which require `Clone`.
 #[derive(Clone)]
-pub(super) struct SharedLeaseGuard(Arc<Mutex<Option<LeaseGuard>>>);
+struct BodyHook(Arc<Mutex<Option<MapBody>>>);
 
-impl SharedLeaseGuard {
-    pub(super) fn new(lease_guard: LeaseGuard) -> Self {
-        Self(Arc::new(Mutex::new(Some(lease_guard))))
-    }
+type MapBody = Box<dyn FnOnce(Body) -> Body + Send>;
 
-    fn take(&self) -> Option<LeaseGuard> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+/// A response with `message`, whose body [`attach_guards`] will pass through `map`.
+pub(super) fn with_body<T>(
+    message: T,
+    map: impl FnOnce(Body) -> Body + Send + 'static,
+) -> tonic::Response<T> {
+    let mut response = tonic::Response::new(message);
+    response.extensions_mut().insert(BodyHook(Arc::new(Mutex::new(Some(Box::new(map))))));
+    response
+}
+
+/// Gives a response the body that its handler has chosen, with the leases and permits that it holds. Without
+/// this step, Subscribe and Receive deliver nothing.
+#[must_use]
+pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
+    let hook = response.extensions_mut().remove::<BodyHook>();
+    match hook.and_then(|hook| hook.0.lock().unwrap_or_else(PoisonError::into_inner).take()) {
+        Some(map) => response.map(map),
+        None => response,
     }
 }
 
-/// Moves the lease guard and read permit, if any, from the response extensions into the body.
-///
-/// The leases become final once the body has been read to its end. The permit is released when the body is
-/// dropped.
-#[must_use]
-pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
-    let extensions = response.extensions_mut();
-    let mut lease_guard = extensions.remove::<SharedLeaseGuard>().and_then(|shared| shared.take());
-    let permit = extensions.remove::<ReadPermit>();
-    if lease_guard.is_none() && permit.is_none() {
-        return response;
-    }
-    let keep_leases_at_end = move |inner: &mut Body, context: &mut Context<'_>| {
-        let _permit = &permit;
+/// Makes the leases of a Receive final once `body` has been read to its end.
+pub(super) fn keep_leases_at_end(body: Body, lease_guard: LeaseGuard) -> Body {
+    let mut lease_guard = Some(lease_guard);
+    body::wrap(body, move |inner, context| {
         let polled = body::poll(inner, context);
         let has_ended = match &polled {
             Poll::Ready(Some(Ok(frame))) => frame.is_trailers(),
@@ -66,8 +65,7 @@ pub fn attach_guards(mut response: Response<Body>) -> Response<Body> {
             lease_guard.take().into_iter().for_each(LeaseGuard::keep);
         }
         polled
-    };
-    response.map(|inner| body::wrap(inner, keep_leases_at_end))
+    })
 }
 
 pin_project! {

@@ -242,6 +242,14 @@ pub(super) fn too_many_reads(caller: &str) -> Status {
     Reason::TooManyReads.error(message).with("caller", caller).into()
 }
 
+/// Ends a response whose client had stopped reading. It usually reaches the client only as a reset.
+pub(super) fn evicted() -> Status {
+    Reason::TooManyReads.status(
+        "the response was dropped, because it was not being read and others were waiting for its memory; \
+         read responses promptly, or raise the server's `memory`",
+    )
+}
+
 /// The error for a call that was not forwarded, because this node cannot reach a leader.
 #[must_use]
 pub fn no_leader(message: &str) -> Status {

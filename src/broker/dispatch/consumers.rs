@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bbq_engine::{EndedLease, LeaseEnd, RestoredLease};
 use bbq_types::{
@@ -19,12 +18,11 @@ use bbq_types::{
 };
 use tokio::sync::mpsc;
 
-use super::delivery::{
-    Delivery, DeliveryBatch, SendState, StreamEvent, UnsentCounters, split_into_responses,
-};
-use super::read_ahead::{ReadAhead, TotalReadAheadBytes};
+use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
+use super::read_ahead::{ReadAhead, Readers};
 use super::ring::{ConsumerRing, NewConsumer};
 use super::transit::{self, TransitTimers};
+use super::unsent::UnsentCounters;
 use crate::broker::batch::{Batch, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::types::Reply;
@@ -66,8 +64,7 @@ pub(crate) struct Consumers {
     by_queue: HashMap<QueueId, QueueConsumers>,
     /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
-    /// The bytes held or reserved by the read-ahead buffers of all queues.
-    read_ahead_bytes: TotalReadAheadBytes,
+    pub(super) readers: Readers,
     pub(super) unsent_batches: UnsentBatches,
     pub(super) transit_timers: TransitTimers,
 }
@@ -87,7 +84,7 @@ impl Consumers {
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
             ring: ConsumerRing::default(),
-            read_ahead: ReadAhead::new(Arc::clone(&self.read_ahead_bytes)),
+            read_ahead: self.readers.new_buffer(),
             stream_count: 0,
             timed_out_receives: Vec::new(),
         });
@@ -111,6 +108,7 @@ impl Consumers {
             queue_consumers.stream_count -= consumer.channel.stream_count();
             if queue_consumers.ring.is_empty() {
                 self.by_queue.remove(&consumer.queue);
+                self.readers.remove(consumer.queue);
             }
         }
         Some(consumer)
@@ -302,9 +300,9 @@ impl Consumers {
         self.by_id.len()
     }
 
-    /// The bytes held or reserved by the read-ahead buffers of all queues.
-    pub(super) fn read_ahead_bytes(&self) -> usize {
-        self.read_ahead_bytes.load(Ordering::Relaxed)
+    /// Borrows the read-ahead state of all queues together with the queues' own.
+    pub(super) fn readers_and_queues(&mut self) -> (&mut Readers, &mut HashMap<QueueId, QueueConsumers>) {
+        (&mut self.readers, &mut self.by_queue)
     }
 }
 

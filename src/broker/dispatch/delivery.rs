@@ -7,24 +7,21 @@
 //!   stream skips it because it was withdrawn.
 //! - Dropping a [`Subscription`] or a [`LeaseGuard`] tells the broker that the consumer is gone.
 
-use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bbq_types::{
     Credit, Duration, LeaseOwnerId, LeaseRef, Receipt, ReceiptFailure, StoredMessage, Timestamp,
-    remaining_share,
 };
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
+use super::unsent::UnsentCounters;
 use crate::broker::error::BrokerError;
 use crate::broker::events::BrokerEvent;
 use crate::broker::types::{Disconnect, FailedReceipt};
-use crate::limits::CallerName;
 
 /// The maximum total size of the deliveries in one response, in bytes. It is below gRPC's default receive
 /// limit of 4 MiB.
@@ -66,9 +63,9 @@ pub(crate) struct SendState {
     pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
-/// The amount that one batch contributes to its consumer's [`UnsentCounters`]. Released on drop.
+/// The amount that one response contributes to its call's [`UnsentCounters`]. Released on drop.
 #[derive(Debug)]
-pub(crate) struct SendPermit {
+pub struct SendPermit {
     unsent: Arc<UnsentCounters>,
     credit: Credit,
 }
@@ -97,7 +94,7 @@ impl DeliveryBatch {
     /// Unpacks the batch for a Receive call, which must report when it has been sent.
     pub(crate) fn into_response(self) -> (Vec<Delivery>, UnsentResponse) {
         let Self { deliveries, send_state, permit } = self;
-        (deliveries, UnsentResponse { send_state, _permit: permit })
+        (deliveries, UnsentResponse { send_state, permit })
     }
 
     /// Marks the batch as sent and unpacks it. The deliveries are `None` if the broker withdrew it first.
@@ -112,7 +109,7 @@ impl DeliveryBatch {
 #[derive(Debug)]
 pub(crate) struct UnsentResponse {
     send_state: Option<Arc<SendState>>,
-    _permit: SendPermit,
+    permit: SendPermit,
 }
 
 impl UnsentResponse {
@@ -142,6 +139,23 @@ impl SendState {
 }
 
 impl SendPermit {
+    /// The permit for a response of `size` bytes that has been added to `unsent`.
+    pub(crate) fn new(unsent: Arc<UnsentCounters>, size: u32) -> Self {
+        Self { unsent, credit: Credit { messages: 1, bytes: size.into() } }
+    }
+
+    /// Replaces the size that was reserved by the actual one.
+    #[must_use]
+    pub fn resized(self, size: u32) -> Self {
+        self.unsent.add(size);
+        Self::new(Arc::clone(&self.unsent), size)
+    }
+
+    #[must_use]
+    pub fn counters(&self) -> &Arc<UnsentCounters> {
+        &self.unsent
+    }
+
     /// Releases the permit. Returns whether the broker must be notified.
     pub(crate) fn release(mut self) -> bool {
         self.unsent.subtract_sent(std::mem::take(&mut self.credit))
@@ -186,6 +200,7 @@ pub(crate) struct OpenedStream {
     pub(crate) receiver: mpsc::UnboundedReceiver<StreamEvent>,
     /// The receipts from the session's previous stream that could not be resumed.
     pub(crate) failures: Vec<FailedReceipt>,
+    pub(crate) unsent: Arc<UnsentCounters>,
 }
 
 /// An event from the broker task for a [`Subscription`].
@@ -209,6 +224,12 @@ pub struct LeaseGuard {
 impl LeaseGuard {
     pub(crate) fn new(lease_owner: LeaseOwnerId, events: mpsc::UnboundedSender<BrokerEvent>) -> Self {
         Self { lease_owner, events, unsent: None, is_done: false }
+    }
+
+    /// The counters of a Receive call whose response has not been sent.
+    #[must_use]
+    pub fn counters(&self) -> Option<&Arc<UnsentCounters>> {
+        self.unsent.as_ref().map(|unsent| unsent.permit.counters())
     }
 
     /// Confirms that the consumer has the messages. Their leases now last until they are settled or time out.
@@ -237,12 +258,22 @@ pub struct Subscription {
     /// The permit of the most recently returned batch. It is released at the next poll, because the transport
     /// polls again only after it has taken that batch.
     last_permit: Option<SendPermit>,
+    unsent: Arc<UnsentCounters>,
     guard: LeaseGuard,
 }
 
 impl Subscription {
-    pub(crate) fn new(receiver: mpsc::UnboundedReceiver<StreamEvent>, guard: LeaseGuard) -> Self {
-        Self { receiver, last_permit: None, guard }
+    pub(crate) fn new(
+        receiver: mpsc::UnboundedReceiver<StreamEvent>,
+        unsent: Arc<UnsentCounters>,
+        guard: LeaseGuard,
+    ) -> Self {
+        Self { receiver, last_permit: None, unsent, guard }
+    }
+
+    #[must_use]
+    pub fn counters(&self) -> &Arc<UnsentCounters> {
+        &self.unsent
     }
 
     fn release(&self, permit: SendPermit) {
@@ -254,7 +285,7 @@ impl Subscription {
 
     /// Ends the stream, and tells the broker how. Only the first call has an effect.
     pub fn disconnect(&mut self, disconnect: Disconnect) {
-        self.guard.disconnect(disconnect);
+        self.guard.disconnect(if self.unsent.is_evicted() { Disconnect::Server } else { disconnect });
     }
 
     /// Polls for the next event. Each event fits into one response.
@@ -301,166 +332,5 @@ impl Stream for Subscription {
                 None => return Poll::Ready(None),
             }
         }
-    }
-}
-
-/// Counts the deliveries assigned to a consumer that its transport has not taken yet.
-///
-/// The broker increments the counters and the consumer's task decrements them, so in the common case the two
-/// exchange no messages.
-#[derive(Debug, Default)]
-pub struct UnsentCounters {
-    messages: AtomicU64,
-    bytes: AtomicU64,
-    /// Set when the broker has hit a limit and wants an event once the counters drop.
-    wants_event: AtomicBool,
-    caller_share: Arc<CallerUnsent>,
-}
-
-/// The unsent bytes of all consumers of one caller, limited to a fair share of `broker.unsent_bytes_max`.
-#[derive(Debug)]
-pub struct CallerUnsent {
-    bytes: AtomicU64,
-    total_bytes: Arc<AtomicU64>,
-    limit: u64,
-}
-
-/// The default has no limit, and shares its total with no other caller.
-impl Default for CallerUnsent {
-    fn default() -> Self {
-        Self::new(Arc::default(), u64::MAX)
-    }
-}
-
-impl CallerUnsent {
-    /// `total_bytes` counts the unsent bytes of all callers, and `limit` bounds that total.
-    #[must_use]
-    pub fn new(total_bytes: Arc<AtomicU64>, limit: u64) -> Self {
-        Self { bytes: AtomicU64::new(0), total_bytes, limit }
-    }
-
-    fn has_capacity(&self, size: u32) -> bool {
-        u64::from(size) <= remaining_share(self.limit, self.total_bytes.load(SeqCst), self.bytes.load(SeqCst))
-    }
-}
-
-impl UnsentCounters {
-    #[must_use]
-    pub fn new(caller_share: Arc<CallerUnsent>) -> Self {
-        Self { caller_share, ..Self::default() }
-    }
-
-    /// Whether another message of `size` bytes fits. If it does not, the next call to `subtract_sent` returns
-    /// `true`, so that the broker is notified.
-    pub(crate) fn fits(&self, limit: Credit, size: u32) -> bool {
-        if self.has_capacity(limit, size) {
-            return true;
-        }
-        self.wants_event.store(true, SeqCst);
-        // Check again: the consumer may have called `subtract_sent` before it could see the flag.
-        self.has_capacity(limit, size)
-    }
-
-    /// Whether a message of `size` bytes fits in `limit` and in the caller's share. The first message always
-    /// fits. A consumer that is refused a message therefore has unsent deliveries, and sending those wakes
-    /// the broker. It never has to wait for other consumers to make progress.
-    fn has_capacity(&self, limit: Credit, size: u32) -> bool {
-        let messages = self.messages.load(SeqCst);
-        messages == 0
-            || messages < u64::from(limit.messages)
-                && self.bytes.load(SeqCst).saturating_add(u64::from(size)) <= limit.bytes
-                && self.caller_share.has_capacity(size)
-    }
-
-    pub(crate) fn add(&self, size: u32) {
-        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.total_bytes] {
-            bytes.fetch_add(u64::from(size), SeqCst);
-        }
-        self.messages.fetch_add(1, SeqCst);
-    }
-
-    /// Subtracts deliveries that were sent or skipped. Returns whether the broker must be notified.
-    #[must_use]
-    pub fn subtract_sent(&self, credit: Credit) -> bool {
-        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.total_bytes] {
-            bytes.fetch_sub(credit.bytes, SeqCst);
-        }
-        self.messages.fetch_sub(u64::from(credit.messages), SeqCst);
-        self.wants_event.load(SeqCst) && self.wants_event.swap(false, SeqCst)
-    }
-}
-
-/// The minimum number of entries at which `UnsentShares` sweeps out inactive callers.
-const CALLERS_SWEEP_MIN: usize = 64;
-
-/// Creates the [`UnsentCounters`] of consumers, grouped by caller.
-#[derive(Debug)]
-pub(crate) struct UnsentShares {
-    limit: u64,
-    total_bytes: Arc<AtomicU64>,
-    /// Callers with consumers. Entries of inactive callers are removed lazily.
-    callers: HashMap<CallerName, Weak<CallerUnsent>>,
-    /// The length of `callers` at which inactive callers are swept out.
-    sweep_at: usize,
-}
-
-impl UnsentShares {
-    /// `limit` is the maximum number of unsent bytes of all callers together.
-    pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, total_bytes: Arc::default(), callers: HashMap::new(), sweep_at: CALLERS_SWEEP_MIN }
-    }
-
-    /// Creates the counters for a new consumer of `caller`.
-    pub(crate) fn new_counters(&mut self, caller: &CallerName) -> Arc<UnsentCounters> {
-        let existing = self.callers.get(caller).and_then(Weak::upgrade);
-        let caller_share = existing.unwrap_or_else(|| {
-            if self.callers.len() >= self.sweep_at {
-                self.callers.retain(|_, caller_share| caller_share.strong_count() > 0);
-                self.sweep_at = CALLERS_SWEEP_MIN.max(2 * self.callers.len());
-            }
-            let caller_share = Arc::new(CallerUnsent::new(Arc::clone(&self.total_bytes), self.limit));
-            self.callers.insert(Arc::clone(caller), Arc::downgrade(&caller_share));
-            caller_share
-        });
-        Arc::new(UnsentCounters::new(caller_share))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CREDIT: Credit = Credit { messages: 100, bytes: 1000 };
-
-    #[test]
-    fn a_caller_gets_its_fair_share_and_every_consumer_at_least_one_message() {
-        let total_bytes = Arc::new(AtomicU64::new(0));
-        let caller_share = || Arc::new(CallerUnsent::new(Arc::clone(&total_bytes), 100));
-        let (greedy, other) = (caller_share(), caller_share());
-        let greedy_consumers = [(); 2].map(|()| UnsentCounters::new(Arc::clone(&greedy)));
-        let fill = |unsent: &UnsentCounters| {
-            std::iter::repeat_with(|| unsent.fits(CREDIT, 10))
-                .take_while(|&fits| fits)
-                .map(|_| unsent.add(10))
-                .count()
-        };
-        assert_eq!([fill(&greedy_consumers[0]), fill(&greedy_consumers[1])], [5, 1]);
-        let other = UnsentCounters::new(other);
-        assert_eq!(fill(&other), 2, "half of what is left");
-        assert!(
-            greedy_consumers[0].subtract_sent(Credit { messages: 5, bytes: 50 }),
-            "the broker must be notified"
-        );
-        assert!(fill(&greedy_consumers[0]) > 0);
-    }
-
-    #[test]
-    fn inactive_callers_are_swept_out() {
-        let mut shares = UnsentShares::new(1);
-        let _active_consumer = shares.new_counters(&"stays".into());
-        for name in 0..10_000 {
-            drop(shares.new_counters(&name.to_string().into()));
-        }
-        assert!(shares.callers.len() <= CALLERS_SWEEP_MIN && shares.callers.contains_key("stays"));
     }
 }

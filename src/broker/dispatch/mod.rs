@@ -15,6 +15,7 @@ pub(super) mod read_ahead;
 pub(super) mod ring;
 pub(super) mod streams;
 pub(super) mod transit;
+pub(super) mod unsent;
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -28,7 +29,7 @@ use bbq_types::{
 
 use self::consumers::QueueConsumers;
 use self::delivery::Delivery;
-use self::read_ahead::ReadAhead;
+use self::read_ahead::{MESSAGE_BYTES, ReadAhead, ReadNeed};
 use self::ring::ConsumerSelector;
 use super::batch::Batch;
 use super::error::Stopped;
@@ -85,6 +86,10 @@ impl Dispatcher {
             return;
         }
         state.schedule_parked_with_capacity();
+        let (readers, queues) = state.consumers_mut().readers_and_queues();
+        for id in readers.take_queues_to_wake(queues) {
+            state.schedule_mut().schedule_dispatch(id);
+        }
         for _ in 0..state.schedule().pending_dispatch_count() {
             if !batch.has_budget() {
                 break;
@@ -131,10 +136,10 @@ impl Dispatcher {
     /// messages.
     fn complete_timed_out_receives(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         let Some(queue_consumers) = state.consumers_mut().of_queue_mut(id) else { return };
-        let (is_read_in_flight, reads) =
-            (queue_consumers.read_ahead.is_read_in_flight(), queue_consumers.read_ahead.reads_started());
+        let (is_read_pending, reads) =
+            (queue_consumers.read_ahead.is_read_pending(), queue_consumers.read_ahead.reads_started());
         let can_complete = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
-            !is_read_in_flight || reads > reads_at_timeout + TIMEOUT_READS_MAX
+            !is_read_pending || reads > reads_at_timeout + TIMEOUT_READS_MAX
         };
         let completed: Vec<_> = queue_consumers.timed_out_receives.extract_if(.., can_complete).collect();
         if queue_consumers.timed_out_receives.is_empty() {
@@ -164,7 +169,8 @@ impl Dispatcher {
 
 /// Whether any queue is scheduled and the store accepts new leases.
 pub(crate) fn has_work(state: &State) -> bool {
-    state.schedule().has_dispatch_work() && !matches!(state.store().pressure(), Pressure::Leases)
+    (state.schedule().has_dispatch_work() || state.consumers().readers.has_queue_to_wake())
+        && !matches!(state.store().pressure(), Pressure::Leases)
 }
 
 /// Plans and applies one pass. Returns `None` if the queue does not exist or has no consumers.
@@ -277,6 +283,7 @@ fn refill_read_ahead(
     let (replica, consumers) = state.replica_and_consumers();
     let Some(queue) = replica.engine.queue(id) else { return };
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
+    queue_consumers.read_ahead.on_pass_finished();
     if queue_consumers.read_ahead.bytes() > 0 {
         let is_within_limit = queue_consumers.read_ahead.bytes() <= queue_bytes_max;
         let keep_from = |sub_queue: SubQueue| match sub_queue.is_delayed() {
@@ -289,23 +296,28 @@ fn refill_read_ahead(
                 || queue.is_blocked(sequence) && (is_within_limit || !queue.waits_for_key(sequence))
         });
     }
-    if queue_consumers.read_ahead.is_read_in_flight()
-        || (!needs_read && queue_consumers.read_ahead.bytes() == 0)
-    {
+    if queue_consumers.read_ahead.is_read_in_flight() {
         return;
     }
-    if !needs_read && queue_consumers.read_ahead.bytes() > queue_bytes_max / 2 {
+    let buffered = queue_consumers.read_ahead.bytes();
+    let (readers, queues) = consumers.readers_and_queues();
+    if !needs_read && buffered == 0 {
+        return readers.remove(id);
+    }
+    let share = readers.join(id, total_bytes_max);
+    let (bytes, messages_max) = ((share / 2).min(queue_bytes_max).max(1), (share / 2 / MESSAGE_BYTES).max(1));
+    let need = if needs_read { ReadNeed::Demand } else { ReadNeed::Prefetch };
+    if !needs_read && buffered > bytes / 2 || !readers.admit(queues, id, need, total_bytes_max) {
         return;
     }
-    let bytes = if consumers.read_ahead_bytes() < total_bytes_max { queue_bytes_max } else { 1 };
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
     // The buffer is discarded when the last consumer leaves. If there are only Receive calls, read no more
     // than they can take.
     let messages = || {
         if queue_consumers.stream_count > 0 || has_blocked {
-            usize::MAX
+            messages_max
         } else {
-            queue_consumers.ring.unused_message_credit()
+            queue_consumers.ring.unused_message_credit().min(messages_max)
         }
     };
     let request = queue_consumers.read_ahead.plan_next_read(
@@ -317,11 +329,13 @@ fn refill_read_ahead(
     );
     let Some(request) = request else { return };
     queue_consumers.read_ahead.on_read_started(bytes);
+    consumers.readers.on_read_started();
     batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ReadAhead });
 }
 
 /// Adds the result of a read to the queue's read-ahead buffer and schedules the queue.
 pub(crate) fn on_read_ahead_finished(state: &mut State, read: ReadResult) -> Result<(), Stopped> {
+    state.consumers_mut().readers.on_read_finished();
     state.verify_read(&read)?;
     let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
     let messages = messages?;

@@ -5,20 +5,125 @@
 //! - The untracked (never yet dispatched) messages of one priority are buffered as a *run*: a range of
 //!   sequence numbers without gaps.
 //! - The [`TotalReadAheadBytes`] counter equals the bytes that all queues have buffered or reserved.
+//! - That total exceeds its limit only by the few reads in flight, each of which fetches at least one
+//!   message whatever its size. See [`Readers`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bbq_engine::{Queue, ReadyClass};
 use bbq_store::{Lookup, Store};
-use bbq_types::{Priority, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 
+use super::consumers::QueueConsumers;
 use crate::broker::events::{ReadKind, ReadRequest};
 
 /// The bytes that all queues together have buffered or reserved.
-pub(crate) type TotalReadAheadBytes = Arc<AtomicUsize>;
+type TotalReadAheadBytes = Arc<AtomicUsize>;
+
+/// What a buffered message takes in addition to its content.
+pub(super) const MESSAGE_BYTES: usize = 96;
+/// The part of the limit that allows one more read in flight: the default size of the largest message.
+const BYTES_PER_READ: usize = 4 << 20;
+
+/// Divides the memory for read-ahead between the queues that read from disk.
+#[derive(Default)]
+pub(super) struct Readers {
+    total_bytes: TotalReadAheadBytes,
+    /// The queues that have a buffer or want one.
+    active: BTreeSet<QueueId>,
+    reads_in_flight: usize,
+    /// The queues whose consumers wait until a read may start.
+    waiting: VecDeque<QueueId>,
+    /// How many of `waiting` to schedule, because reads have finished.
+    wakeups: usize,
+}
+
+/// Why a queue wants to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadNeed {
+    /// A consumer could take a message that is on disk.
+    Demand,
+    /// The buffer is running low.
+    Prefetch,
+}
+
+impl Readers {
+    pub(super) fn new_buffer(&self) -> ReadAhead {
+        ReadAhead::new(Arc::clone(&self.total_bytes))
+    }
+
+    /// Counts `queue` among those that read, and returns its part of `limit`. A buffer is refilled when half
+    /// of it is left, so it can grow to one and a half times that.
+    pub(super) fn join(&mut self, queue: QueueId, limit: usize) -> usize {
+        self.active.insert(queue);
+        limit / 2 / self.active.len()
+    }
+
+    pub(super) fn remove(&mut self, queue: QueueId) {
+        self.active.remove(&queue);
+    }
+
+    /// Whether `queue` may start a read now. If not, and a consumer needs the read, the queue is scheduled
+    /// later. To make room for such a read, oversized buffers of other queues are discarded.
+    pub(super) fn admit(
+        &mut self,
+        queues: &mut HashMap<QueueId, QueueConsumers>,
+        queue: QueueId,
+        need: ReadNeed,
+        limit: usize,
+    ) -> bool {
+        let is_full = |readers: &Self| readers.total_bytes.load(Ordering::Relaxed) > limit;
+        let has_slot = self.reads_in_flight < (limit / BYTES_PER_READ).clamp(2, 16);
+        if need == ReadNeed::Prefetch {
+            return has_slot && !is_full(self) && self.waiting.is_empty();
+        }
+        if has_slot && is_full(self) {
+            let share = self.join(queue, limit);
+            for other in self.active.iter().filter(|&&other| other != queue) {
+                queues.entry(*other).and_modify(|other| other.read_ahead.discard_if_above(share));
+            }
+        }
+        if has_slot && (!is_full(self) || self.reads_in_flight == 0) {
+            return true;
+        }
+        if let Some(QueueConsumers { read_ahead, .. }) = queues.get_mut(&queue)
+            && !std::mem::replace(&mut read_ahead.is_waiting, true)
+        {
+            self.waiting.push_back(queue);
+        }
+        false
+    }
+
+    pub(super) fn on_read_started(&mut self) {
+        self.reads_in_flight += 1;
+    }
+
+    pub(super) fn on_read_finished(&mut self) {
+        self.reads_in_flight -= 1;
+        // A queue that is woken may not read after all, so wake one more.
+        self.wakeups = self.waiting.len().min(self.wakeups + 2);
+    }
+
+    pub(super) fn has_queue_to_wake(&self) -> bool {
+        !self.waiting.is_empty() && (self.wakeups > 0 || self.reads_in_flight == 0)
+    }
+
+    /// Takes the waiting queues that may be able to read now.
+    pub(super) fn take_queues_to_wake(
+        &mut self,
+        queues: &mut HashMap<QueueId, QueueConsumers>,
+    ) -> Vec<QueueId> {
+        let count = std::mem::take(&mut self.wakeups).max(usize::from(self.reads_in_flight == 0));
+        let woken: Vec<_> = self.waiting.drain(..count.min(self.waiting.len())).collect();
+        for &queue in &woken {
+            queues.entry(queue).and_modify(|queue| queue.read_ahead.is_waiting = false);
+        }
+        woken
+    }
+}
 
 /// The read-ahead buffer of one queue.
 #[derive(Default)]
@@ -32,10 +137,16 @@ pub(crate) struct ReadAhead {
     /// The bytes reserved for the read in flight, if there is one.
     reserved_bytes: Option<usize>,
     total_bytes: TotalReadAheadBytes,
+    /// The buffer's part of `total_bytes`.
+    memory: usize,
+    /// Whether the queue is in `Readers::waiting`.
+    is_waiting: bool,
+    /// Whether no pass has seen the result of the last read yet.
+    is_fresh: bool,
 }
 
 impl ReadAhead {
-    pub(crate) fn new(total_bytes: TotalReadAheadBytes) -> Self {
+    fn new(total_bytes: TotalReadAheadBytes) -> Self {
         Self {
             buffer: BTreeMap::new(),
             runs: BTreeMap::new(),
@@ -43,12 +154,15 @@ impl ReadAhead {
             reads_started: 0,
             reserved_bytes: None,
             total_bytes,
+            memory: 0,
+            is_waiting: false,
+            is_fresh: false,
         }
     }
 
     /// Removes a message from the buffer.
     pub(crate) fn take(&mut self, sub_queue: SubQueue, sequence: Sequence) -> Option<StoredMessage> {
-        if self.bytes == 0 {
+        if self.buffer.is_empty() {
             return None;
         }
         let message = self.buffer.remove(&(sub_queue, sequence))?;
@@ -78,6 +192,23 @@ impl ReadAhead {
         self.reserved_bytes.is_some()
     }
 
+    /// Whether a read is in flight, or waits to start.
+    pub(super) fn is_read_pending(&self) -> bool {
+        self.is_read_in_flight() || self.is_waiting
+    }
+
+    pub(super) fn on_pass_finished(&mut self) {
+        self.is_fresh = false;
+    }
+
+    /// Empties a buffer that takes more than `memory` bytes, unless its consumers have had no chance at it.
+    fn discard_if_above(&mut self, memory: usize) {
+        if self.memory > memory && !self.is_fresh {
+            (self.buffer, self.runs) = Default::default();
+            self.set_bytes(0);
+        }
+    }
+
     /// The end of the buffered run that contains `from`, or `from` itself if there is none.
     pub(crate) fn end_of_run(&self, sub_queue: SubQueue, from: Sequence) -> Sequence {
         self.runs.get(&sub_queue).filter(|run| run.contains(&from)).map_or(from, |run| run.end)
@@ -104,6 +235,7 @@ impl ReadAhead {
         messages: Vec<StoredMessage>,
     ) {
         self.release_reservation();
+        self.is_fresh = true;
         if let (ReadKind::Untracked, Some(last)) = (kind, messages.last()) {
             let end = last.sequence.next();
             match self.runs.get_mut(&sub_queue) {
@@ -135,9 +267,10 @@ impl ReadAhead {
     }
 
     fn set_bytes(&mut self, bytes: usize) {
-        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.bytes = bytes;
+        let memory = bytes + self.buffer.len() * MESSAGE_BYTES;
+        self.total_bytes.fetch_add(memory, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.memory, Ordering::Relaxed);
+        (self.bytes, self.memory) = (bytes, memory);
     }
 
     fn release_reservation(&mut self) {
@@ -148,7 +281,7 @@ impl ReadAhead {
 impl Drop for ReadAhead {
     fn drop(&mut self) {
         self.release_reservation();
-        self.set_bytes(0);
+        self.total_bytes.fetch_sub(self.memory, Ordering::Relaxed);
     }
 }
 

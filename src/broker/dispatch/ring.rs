@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bbq_engine::{Eligibility, EndedLease, LeaseEnd, Queue, RestoredLease};
 use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
-use super::delivery::UnsentCounters;
+use super::unsent::UnsentCounters;
 
 /// How many consumers without a suspect are examined when searching for one that can take a suspect.
 const SUSPECT_SCAN_MAX: usize = 64;

@@ -16,8 +16,9 @@ use bbq_types::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::consumers::{ConnectedConsumer, DeliveryChannel, WithdrawnDeliveries};
-use super::delivery::{DeliveryBatch, OpenedStream, UnsentShares};
+use super::delivery::{DeliveryBatch, OpenedStream};
 use super::ring::NewConsumer;
+use super::unsent::{UnsentCounters, UnsentShares};
 use crate::broker::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
 use crate::broker::leases::ParsedReceipts;
@@ -28,10 +29,14 @@ use crate::limits::CallerName;
 /// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most
 /// checks find nothing to withdraw.
 const WITHDRAW_CHECKS_MAX: usize = 8192;
+/// How often the consumers that wait for memory are looked at. No event reports that memory is free.
+const ADMISSION_INTERVAL: Duration = Duration(5);
 
 /// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
-    unsent_shares: UnsentShares,
+    unsent_shares: Arc<UnsentShares>,
+    /// When the consumers that wait for memory are next looked at.
+    next_admission_at: Timestamp,
     /// How each stream ended whose unsent deliveries are still being withdrawn.
     withdrawing: HashMap<LeaseOwnerId, Disconnect>,
     /// Disconnected consumers whose leases are not all released or detached yet.
@@ -43,9 +48,10 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    pub(crate) fn new(unsent_bytes_max: u64) -> Self {
+    pub(crate) fn new(unsent_shares: Arc<UnsentShares>) -> Self {
         Self {
-            unsent_shares: UnsentShares::new(unsent_bytes_max),
+            unsent_shares,
+            next_admission_at: Timestamp::default(),
             withdrawing: HashMap::new(),
             releases: VecDeque::new(),
             draining: false,
@@ -76,12 +82,14 @@ impl Streams {
         let mut slot = NewConsumer::new(options.credit, options.concurrency);
         let failures = resume_session(state, batch, queue, lease_owner, options, &mut slot);
         let (channel, receiver) = mpsc::unbounded_channel();
+        let unsent = self.unsent_shares.new_counters(caller, lease_owner);
         // A consumer that neither wants nor holds messages is leaving. Dropping the channel ends its stream.
         if options.credit.messages > 0 || !options.receipts.is_empty() {
-            let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Stream(channel));
+            let consumer =
+                new_consumer(queue, caller, options, Arc::clone(&unsent), DeliveryChannel::Stream(channel));
             register(state, lease_owner, slot, consumer);
         }
-        Ok(OpenedStream { receiver, failures })
+        Ok(OpenedStream { receiver, failures, unsent })
     }
 
     /// Registers a Receive call. Returns an error response if it cannot be registered.
@@ -98,7 +106,8 @@ impl Streams {
             Ok(queue) => queue,
             Err(error) => return Some(prepare_response(reply, Err(error))),
         };
-        let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Receive { reply });
+        let unsent = self.unsent_shares.new_counters(caller, lease_owner);
+        let consumer = new_consumer(queue, caller, options, unsent, DeliveryChannel::Receive { reply });
         register(state, lease_owner, NewConsumer::new(options.credit, 0), consumer);
         None
     }
@@ -108,20 +117,25 @@ impl Streams {
         if self.draining { Err(BrokerError::Draining) } else { state.queue_id(name) }
     }
 
-    fn new_consumer(
-        &mut self,
-        queue: QueueId,
-        caller: &CallerName,
-        options: &ConsumerOptions,
-        channel: DeliveryChannel,
-    ) -> ConnectedConsumer {
-        ConnectedConsumer {
-            queue,
-            caller: Arc::clone(caller),
-            lease_duration: options.lease_duration,
-            identity: Arc::clone(&options.consumer),
-            unsent: self.unsent_shares.new_counters(caller),
-            channel,
+    /// When [`admit_waiters`](Self::admit_waiters) next has work to do.
+    pub(crate) fn next_admission(&self) -> Option<Timestamp> {
+        self.unsent_shares.has_waiters().then_some(self.next_admission_at)
+    }
+
+    /// Schedules the consumers that were refused a message for lack of memory and can have it now, and makes
+    /// room for the others.
+    pub(crate) fn admit_waiters(&mut self, state: &mut State, now: Timestamp) {
+        if self.next_admission().is_none_or(|at| now < at) {
+            return;
+        }
+        self.next_admission_at = now.after(ADMISSION_INTERVAL);
+        for lease_owner in self.unsent_shares.admit_waiters(now) {
+            if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
+                state.schedule_mut().schedule_dispatch(queue);
+            }
+        }
+        if self.unsent_shares.has_waiters() {
+            self.unsent_shares.evict_stalled(now);
         }
     }
 
@@ -259,6 +273,17 @@ pub(crate) fn release_old_sessions(state: &mut State, batch: &mut Batch) {
     if is_grace_over && batch.has_budget() && state.engine().has_old_sessions() {
         state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: true });
     }
+}
+
+fn new_consumer(
+    queue: QueueId,
+    caller: &CallerName,
+    options: &ConsumerOptions,
+    unsent: Arc<UnsentCounters>,
+    channel: DeliveryChannel,
+) -> ConnectedConsumer {
+    let (lease_duration, identity) = (options.lease_duration, Arc::clone(&options.consumer));
+    ConnectedConsumer { queue, caller: Arc::clone(caller), lease_duration, identity, unsent, channel }
 }
 
 /// Registers a consumer and schedules its queue.

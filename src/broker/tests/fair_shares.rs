@@ -1,6 +1,6 @@
 //! Fair shares: however many queues one caller uses, capacity remains for the others.
 
-use bbq_types::{Attributes, IdempotencyKey, TopicName, TransactionId, TransactionName};
+use bbq_types::{Attributes, IdempotencyKey, Ordering, TopicName, TransactionId, TransactionName};
 
 use super::*;
 
@@ -76,7 +76,11 @@ async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
     assert_eq!(rig.take("worker", &queue).await.len(), 0);
     let request = PageRequest { from: Sequence(0), count: 12 };
     let page = rig.handle.peek(queue, request, None, usize::MAX).await.unwrap();
-    let errors: Vec<_> = page.items.iter().map(|item| &item.last_failure.as_ref().unwrap().error).collect();
+    let errors: Vec<_> = page
+        .items
+        .iter()
+        .map(|item| &item.delivery_state.as_ref().unwrap().last_failure().unwrap().error)
+        .collect();
     assert_eq!(errors[0].len(), 1000);
     assert!(errors[11].len() <= 64 && errors[11].ends_with("e [cut: low memory]"), "{}", errors[11]);
     rig.stop().await;
@@ -88,11 +92,13 @@ async fn consumers_go_on_when_queues_and_ids_have_filled_the_memory() {
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queue = rig.create(window).await;
-    for number in 0..20 {
+    for number in 0..20_u128 {
         let caller = rig.handle.for_caller(&number.to_string());
         let _ = caller.create(format!("q{number}").parse().unwrap(), QueueSettings::default()).await;
-        let id =
-            |count| Envelope { deduplication: Some((number << 32 | count).into()), ..Envelope::default() };
+        let id = |count: u128| Envelope {
+            deduplication: Some((number << 32 | count).into()),
+            ..Envelope::default()
+        };
         fill(&caller, &queue, id).await;
     }
     let refused =

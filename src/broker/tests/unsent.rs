@@ -136,7 +136,7 @@ async fn a_large_batch_is_split_into_responses_below_four_mebibytes() {
 #[tokio::test]
 async fn a_caller_that_stops_reading_leaves_unsent_capacity_for_others() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = BrokerSettings { unsent_bytes_max: 1000, ..BrokerSettings::default() };
+    let settings = BrokerSettings { unsent_bytes_max: 5000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
     let greedy = rig.handle.for_caller("greedy");
