@@ -51,7 +51,7 @@ impl FlowControl {
             settings.window_bounds(settings.connection_window_bytes),
             settings.stream_window_bytes.into(),
             Box::new(move |bytes| {
-                receiver.set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX))
+                receiver.set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX));
             }),
         );
         let send = SendWindow::new(
