@@ -24,7 +24,7 @@ use super::connection::{cancel_on_signal, with_client};
 use super::output::{Output, byte_progress_bar, print_stderr};
 use super::record::{count_with_noun, format_time};
 use crate::config::{AvailableMemory, Memory};
-use crate::files::{PRIVATE_MODE, PartialFile};
+use crate::files::{self, Content, Origin, PRIVATE_MODE, PartialFile};
 use crate::server::{self, DirectoryOwner};
 
 const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
@@ -131,6 +131,7 @@ impl Restore {
     }
 
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        files::verify(&self.data_dir, Origin::Explicit, Content::Secret)?;
         let is_from_cluster = self.check_for_cluster()?;
         let Self { file, data_dir, keep_tokens, .. } = self;
         let (from, to) = (file.clone(), data_dir.clone());

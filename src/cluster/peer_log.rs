@@ -164,10 +164,14 @@ mod tests {
     use crate::telemetry::audit::AuditSettings;
 
     #[tokio::test(start_paused = true)]
+    #[expect(clippy::disallowed_methods, reason = "the audit log's thread does not use the paused clock")]
     async fn a_flood_of_strangers_writes_few_lines_and_suppresses_no_other_warning() {
         let directory = tempfile::tempdir().unwrap();
         let (file, started) = (directory.path().join("audit.log"), std::time::Instant::now());
-        let (audit, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
+        let (audit, guard) =
+            AuditLog::open(&AuditSettings { file: Some(file.clone()) }, || SystemTime::UNIX_EPOCH)
+                .unwrap()
+                .unwrap();
         let log = PeerLog::new(Some(Arc::new(audit)));
         let address = "192.0.2.1:1".parse().unwrap();
         for key in 0..1000_u32 {

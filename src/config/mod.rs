@@ -112,7 +112,8 @@ pub struct Tls {
     pub client_crl: Option<PathBuf>,
     /// Whether a client certificate is optional or required.
     pub client_auth: ClientAuth,
-    /// Host names and IP addresses to include in the generated certificate, besides the local ones.
+    /// Host names and IP addresses to include in the generated certificate, besides the local ones. The
+    /// web and operations listeners accept them as `Host`.
     pub names: Vec<String>,
 }
 

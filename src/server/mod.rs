@@ -41,6 +41,7 @@ use crate::cluster::{
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, PlaintextAddress};
+use crate::files;
 use crate::middleware::auth::Authenticator;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::tokens::TokenTable;
@@ -94,10 +95,11 @@ pub async fn run(
     let readiness = Readiness::new();
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
-    let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
+    let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit, tokens::now)?.unzip();
     let audit = audit.map(Arc::new);
     let observers = stack::call_observers(spans, audit.clone());
     jwks::check_local_files(&config.jwt)?;
+    files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.

@@ -113,6 +113,7 @@ struct Counts {
 struct AuditFile {
     file: File,
     is_failing: bool,
+    clock: fn() -> SystemTime,
     counts: Arc<Counts>,
 }
 
@@ -139,7 +140,7 @@ impl Sink for AuditFile {
             ("lines that were lost because the disk was too slow", beyond(lost, 0)),
         ];
         for (detail, count) in left_out.into_iter().filter(|(_, count)| *count > 0) {
-            let entry = AuditEntry::new(SystemTime::now(), "LeftOut", "SUPPRESSED");
+            let entry = AuditEntry::new((self.clock)(), "LeftOut", "SUPPRESSED");
             let entry = AuditEntry { detail: Some(detail), ..entry };
             self.write(&AuditLine { entry, left_out: Some(count) }.encode());
         }
@@ -148,6 +149,7 @@ impl Sink for AuditFile {
 
 pub struct AuditLog {
     queue: LineQueue,
+    clock: fn() -> SystemTime,
     counts: Arc<Counts>,
 }
 
@@ -156,7 +158,10 @@ impl AuditLog {
     ///
     /// # Errors
     /// If the file cannot be opened for appending, or another user could write it.
-    pub fn open(settings: &AuditSettings) -> io::Result<Option<(Self, FlushGuard)>> {
+    pub fn open(
+        settings: &AuditSettings,
+        clock: fn() -> SystemTime,
+    ) -> io::Result<Option<(Self, FlushGuard)>> {
         let Some(path) = &settings.file else { return Ok(None) };
         let verified = files::verify(path, Origin::Explicit, Content::Settings).map_err(io::Error::other);
         let file =
@@ -165,12 +170,18 @@ impl AuditLog {
             io::Error::new(error.kind(), format!("cannot write {} (audit.file): {error}", path.display()))
         })?;
         let counts = Arc::<Counts>::default();
-        let file = AuditFile { file, is_failing: false, counts: Arc::clone(&counts) };
+        let file = AuditFile { file, is_failing: false, clock, counts: Arc::clone(&counts) };
         let (queue, guard) = LineQueue::start("bbq-audit", file)?;
         metrics::counter!(LINES_LOST_METRIC, "reason" => "write").increment(0);
         metrics::counter!(LINES_LOST_METRIC, "reason" => "slow").increment(0);
         metrics::counter!(LINES_SUPPRESSED_METRIC).increment(0);
-        Ok(Some((Self { queue, counts }, guard)))
+        Ok(Some((Self { queue, clock, counts }, guard)))
+    }
+
+    /// The time for an entry.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        (self.clock)()
     }
 
     /// Queues a line, subject to the rate limit of its class.
@@ -202,8 +213,11 @@ mod tests {
     #[test]
     fn refused_calls_are_rate_limited_by_class_and_counted() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, started) = (directory.path().join("audit.log"), std::time::Instant::now());
-        let (log, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
+        let (file, started) = (directory.path().join("audit.log"), tokio::time::Instant::now());
+        let (log, guard) =
+            AuditLog::open(&AuditSettings { file: Some(file.clone()) }, || SystemTime::UNIX_EPOCH)
+                .unwrap()
+                .unwrap();
         let entry = |call| AuditEntry::new(SystemTime::UNIX_EPOCH, call, "any");
         for _ in 0..1000 {
             log.write(Class::Unauthenticated, entry("stranger"));

@@ -6,8 +6,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
+
+use tokio::time::Instant;
 
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// The interval of [`Sink::tick`].

@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -221,10 +221,7 @@ impl Logins {
             Class::Denied | Class::RefusedNode => "PERMISSION_DENIED",
         };
         let peer = peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string());
-        audit.write(
-            class,
-            AuditEntry { token, peer: &peer, ..AuditEntry::new(SystemTime::now(), call, outcome) },
-        );
+        audit.write(class, AuditEntry { token, peer: &peer, ..AuditEntry::new(audit.now(), call, outcome) });
     }
 }
 

@@ -186,7 +186,7 @@ async fn a_backup_through_a_follower_is_recorded_when_it_starts_and_when_it_is_c
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_rest_is_counted() {
     const CALLS: u64 = 300;
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let mut audited = Audited::start().await;
     for number in 0..CALLS / 10 {
         let channel = channel(&audited.server).await;

@@ -9,6 +9,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -144,6 +145,9 @@ fn restore_for(
         // Left over from an interrupted restore.
         fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
+    // The name is predictable. Fail if somebody else has put a directory or a link there meanwhile.
+    directory::create(&OsEnv, parent(&temporary))?;
+    fs::DirBuilder::new().mode(0o700).create(&temporary).context("create directory", &temporary)?;
     let build_result = build_directory(purpose, file, &temporary, options, progress);
     let result = build_result.and_then(|info| {
         if is_in_place {
