@@ -1,7 +1,7 @@
 //! The fixture of a scenario: a server, the probe client, and a connection for the load.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::Path;
 
 use bbq_client::proto;
 
@@ -34,10 +34,19 @@ pub struct Fixture {
 }
 
 impl Fixture {
+    /// Starts a server with enough memory for a million leases of one token.
     pub async fn start() -> Self {
-        let setup = Setup::new().args(&["--log-level", "warn", "--set", "store.checkpoint_interval_ms=1000"]);
-        let binary = std::env::var_os("BBQ_STALLS_SERVER").map(PathBuf::from);
-        Self::with(setup.binary(binary).start().await).await
+        Self::with_memory("8GiB").await
+    }
+
+    pub async fn with_memory(memory: &str) -> Self {
+        // The system's temporary directory is often a tmpfs, which would take the disk out of the results.
+        let parent = std::env::var_os("BBQ_STALLS_DIRECTORY").unwrap_or(env!("CARGO_TARGET_TMPDIR").into());
+        std::fs::create_dir_all(&parent).unwrap();
+        let setup = Setup::below(Path::new(&parent))
+            .args(&["--log-level", "warn", "--set", "store.checkpoint_interval_ms=1000"])
+            .args(&["--set", &format!("memory={memory}")]);
+        Self::with(setup.start().await).await
     }
 
     pub async fn with(server: Server) -> Self {

@@ -7,9 +7,9 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `BBQ_STALLS_SERVER` | the binary to measure instead of this build's |
+//! | `BBQ_BINARY` | the binary to measure instead of this build's |
 //! | `BBQ_STALLS_SCALE` | a divisor for all sizes |
-//! | `TMPDIR` | the servers' data directory; a tmpfs takes the disk out of the results |
+//! | `BBQ_STALLS_DIRECTORY` | where the servers keep their data; by default in `target/tmp` |
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 

@@ -198,9 +198,8 @@ async fn delays(size: Size) -> Measurements {
 
 async fn start(size: Size) -> Measurements {
     const QUEUES: usize = 8;
-    // One caller may hold half of `broker.tracked_messages_max`, which comes to 4,000,000, and the probe
-    // client uses the same token.
-    let (fixture, each) = (Fixture::start().await, size.of(3_900_000 / QUEUES));
+    // A limit, of which the server uses a few GiB: one token's leases may take a tenth of it.
+    let (fixture, each) = (Fixture::with_memory("24GiB").await, size.of(3_900_000 / QUEUES));
     let mut holders = Vec::new();
     for number in 0..QUEUES {
         holders.push(fixture.create_held(&numbered(number), each).await);

@@ -110,7 +110,8 @@ impl BrokerSettings {
     pub fn fit(&mut self, budget: MemoryBudget) {
         cap(&mut self.inbox_bytes, budget.requests() / 2);
 
-        cap(&mut self.routed_bytes, budget.memtable());
+        // The copies share their memory, but other publishers wait until a checkpoint has written them all.
+        cap(&mut self.routed_bytes, budget.memtable().saturating_mul(4));
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
         cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
         cap(&mut self.concurrent_peeks, (budget.deliveries() / (16 << 20)).max(2));

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::{attack, scale, tenant};
-use crate::support::bulk::{fill, message};
+use crate::support::bulk::{fill, message, stats};
 use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, within};
 
@@ -21,7 +21,7 @@ const QUEUES: usize = 25;
 
 /// Calls `take` repeatedly, halving the batch size after each failure, until even one item fails.
 async fn exhaust(take: impl AsyncFn(usize) -> bool) {
-    let mut count = 256;
+    let mut count = 2048;
     while count > 0 {
         if !take(count).await {
             count /= 2;
@@ -58,7 +58,7 @@ async fn publish(raw_client: &Raw, queue: &str, messages: Vec<proto::Message>) -
         Err(status) => {
             let (code, reason, _, message) = expect_status::<()>(Err(status));
             assert_eq!(code, Code::ResourceExhausted, "{message}");
-            assert!(reason.starts_with("TOO_MANY_") && message.contains("(broker."), "{reason}: {message}");
+            assert!(reason.starts_with("TOO_MANY_") && message.contains("`memory`"), "{reason}: {message}");
             false
         }
     }
@@ -88,24 +88,20 @@ async fn lease(raw_client: &Raw, queue: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_token_with_many_queues_gets_only_one_share() {
-    let low_limits = [
-        "--set",
-        "broker.tracked_messages_max=600",
-        "--set",
-        "broker.delayed_messages_max=300",
-        "--set",
-        "broker.deduplication_ids_max=300",
-    ];
+    let low_limits = ["--set", "memory=128MiB"];
     attack("one token with 25 queues", &low_limits, async |server: &Server| {
         let (greedy, _) = tenant(server, "greedy").await;
-        for queue in (0..QUEUES).map(|number| format!("greedy-{number}")) {
-            create_queue(&greedy, &queue).await;
-            exhaust(async |count| publish(&greedy, &queue, (0..count).map(delayed).collect()).await).await;
+        let queues: Vec<_> = (0..QUEUES).map(|number| format!("greedy-{number}")).collect();
+        for queue in &queues {
+            create_queue(&greedy, queue).await;
+        }
+        for queue in queues {
             exhaust(async |count| publish(&greedy, &queue, (0..count).map(deduplicated).collect()).await)
                 .await;
             fill(&greedy, &queue, 600, || message("x")).await;
             while lease(&greedy, &queue).await {}
         }
+        assert!(stats(&greedy, "greedy-24").await.leased > 0, "its own consumers go on");
         let (other, _) = tenant(server, "other").await;
         create_queue(&other, "other-1").await;
         assert!(
@@ -224,7 +220,8 @@ async fn wildcard_heavy_patterns_do_not_block_other_clients() {
     attack("patterns full of wildcards", &[], async |server: &Server| {
         let (greedy, _) = tenant(server, "greedy").await;
         create_topic(&greedy).await;
-        for number in 1..=300 * scale() {
+        // Each word of a pattern takes memory, so a token's share holds only about 500 of these.
+        for number in 1..=280 + 20 * scale() {
             // Avoid long common prefixes between patterns.
             let bits = (0..40).map(|bit| if number >> (bit % 16) & 1 == 1 { "#.a." } else { "#.*." });
             let pattern = format!("{}{number}", bits.collect::<String>());

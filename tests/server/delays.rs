@@ -137,34 +137,3 @@ async fn a_fifo_queue_with_a_delay_delivers_late_and_in_order() {
     server.run(&["publish", "q", "d"]).await.ok();
     assert_eq!(server.run(&["subscribe", "q", "--count", "3"]).await.ok(), "b\nc\nd\n");
 }
-
-/// Delayed messages cost memory, so their number is limited. Removing one frees its slot.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_number_of_delayed_messages_is_limited() {
-    let mut server = Server::start_with(&["--set", "broker.delayed_messages_max=5"]).await;
-    server.run(&["queue", "create", "q"]).await.ok();
-    server.run(&["queue", "create", "p"]).await.ok();
-    server.run(&["topic", "create", "t"]).await.ok();
-    server.run(&["topic", "bind", "t", "p"]).await.ok();
-    let mut raw = Raw::connect(&server).await;
-    raw.queues.publish(request(queue("q"), vec![message("a", 1), message("b", 3600)])).await.unwrap();
-    let two = || vec![message("c", 60), message("d", 60), message("e", 0)];
-    let topic = Target::Topic("t".to_owned());
-    for outcome in [
-        raw.queues.publish(request(queue("p"), two())).await,
-        raw.queues.publish(request(topic, two())).await,
-    ] {
-        let (code, reason, _, text) = expect_status(outcome);
-        assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"));
-        assert!(text.contains("2 are yours") && text.contains("broker.delayed_messages_max"), "{text}");
-    }
-    assert_eq!(counts(&server, "p").await, (0.into(), 0.into()));
-    assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "a\n");
-    raw.queues.publish(request(queue("p"), two())).await.unwrap();
-    server.run(&["publish", "p", "f", "--delay", "1m"]).await.error_line();
-    server.kill().await;
-    let server = server.restart().await;
-    server.run(&["publish", "p", "f", "--delay", "1m"]).await.error_line();
-    server.run(&["queue", "purge", "p"]).await.ok();
-    server.run(&["publish", "p", "f", "--delay", "1m"]).await.ok();
-}

@@ -189,20 +189,25 @@ async fn a_bad_field_is_refused_by_name() {
 /// The fan-out of one call is limited.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_would_store_too_much_stores_nothing() {
-    let bounds = ["--set", "broker.routed_messages=5", "--set", "broker.routed_bytes=1024"];
+    let bounds = ["--set", "broker.routed_messages=50", "--set", "memory=128MiB"];
     let server = Server::start_with(&bounds).await;
     let client = server.client().await;
     queues(&client, &["q", "r"]).await;
     client.create_topic("t").await.unwrap();
     client.create_binding("t", by_pattern("q", "")).await.unwrap();
     client.create_binding("t", by_pattern("r", "")).await.unwrap();
+    client.create_topic("wide").await.unwrap();
+    for name in (0..20).map(|number| format!("wide-{number}")).chain(["q".to_owned()]) {
+        queues(&client, &[&name]).await;
+        client.create_binding("wide", by_pattern(&name, "")).await.unwrap();
+    }
     let mut raw = Raw::connect(&server).await;
-    for (messages, name) in [
-        (vec![proto::Message::default(); 3], "broker.routed_messages"),
-        (vec![proto::Message { body: vec![0; 600].into(), ..Default::default() }], "broker.routed_bytes"),
+    for (topic, messages, name) in [
+        ("t", vec![proto::Message::default(); 26], "broker.routed_messages"),
+        ("wide", vec![proto::Message { body: vec![0; 3 << 20].into(), ..Default::default() }], "`memory`"),
     ] {
         let request = proto::PublishRequest {
-            target: Some(proto::publish_request::Target::Topic("t".to_owned())),
+            target: Some(proto::publish_request::Target::Topic(topic.to_owned())),
             routing_key: String::new(),
             messages,
             ..Default::default()

@@ -59,8 +59,13 @@ impl Default for Setup {
 impl Setup {
     /// An empty data directory and free ports.
     pub fn new() -> Self {
+        Self::below(&std::env::temp_dir())
+    }
+
+    /// Like [`Self::new`], with the data directory somewhere below `parent`.
+    pub fn below(parent: &Path) -> Self {
         let directory =
-            tempfile::Builder::new().prefix("bbq-test-").tempdir().expect("a temporary directory");
+            tempfile::Builder::new().prefix("bbq-test-").tempdir_in(parent).expect("a temporary directory");
         Self {
             directory: Directory::Temporary(Arc::new(directory)),
             listen: non_ephemeral_address().to_string(),

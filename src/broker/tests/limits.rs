@@ -213,6 +213,42 @@ async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
 }
 
 #[tokio::test]
+async fn many_backlogs_are_delivered_through_a_small_memory_for_read_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let mut queues = Vec::new();
+    for number in 0..40 {
+        queues.push(rig.queue_of_ten(&format!("q{number}")).await);
+    }
+    rig.stop().await;
+
+    let settings = BrokerSettings { read_ahead_total_bytes: 300, ..BrokerSettings::default() };
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let consume = async |queue: &QueueName| {
+        assert_eq!(rig.receive(queue, 1).await.len(), 1, "a Receive waits for its turn to read");
+        assert_eq!(next(&mut rig.subscribe(queue, 9).await, 9).await.len(), 9);
+    };
+    futures_util::future::join_all(queues.iter().map(consume)).await;
+    rig.stop().await;
+}
+
+/// Both wait in the inbox when the broker takes its next step.
+#[tokio::test]
+async fn a_large_publish_lets_a_later_small_one_go_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let other = rig.handle.for_caller("other");
+    let (large, small) = tokio::join!(
+        biased;
+        rig.handle.publish(queue.clone(), vec![Content(Bytes::new()); 5000]),
+        other.publish(queue.clone(), vec![Content(Bytes::new())]),
+    );
+    assert_eq!((small.unwrap().first, large.unwrap().first), (Sequence(1), Sequence(2)));
+    rig.stop().await;
+}
+
+#[tokio::test]
 async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(5));
