@@ -25,6 +25,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::tokens::CommittedTokens;
 
+/// A checkpoint is due at one changed record for each this many bytes of the store's share. Its transaction
+/// then takes about a third of that share.
+const STORE_BYTES_PER_RECORD: u64 = 4096;
 /// The least growth of the state that makes a checkpoint due.
 const STATE_GROWTH_BYTES_MIN: u64 = 16 << 20;
 
@@ -358,12 +361,14 @@ impl Replica {
         self.last_id().index.saturating_sub(stable_index)
     }
 
-    /// Whether a checkpoint should start now. Besides the store's reasons, that is so when the state has grown
-    /// by half, because a start judges by the last checkpoint how much memory it needs.
+    /// Whether a checkpoint should start now. Besides the store's reasons, that is so before the changed
+    /// records outgrow the memory for one transaction. It is also so when the state has grown by half, because
+    /// a start judges by the last checkpoint how much memory it needs.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let recorded = self.store.memory_use().map_or(0, |memory_use| memory_use.state_bytes);
         self.store.checkpoint_due()
+            || self.engine.dirty_count() as u64 > self.store.options().budget.store() / STORE_BYTES_PER_RECORD
             || self.engine.memory_bytes() > recorded + (recorded / 2).max(STATE_GROWTH_BYTES_MIN)
     }
 

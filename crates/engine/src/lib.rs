@@ -208,6 +208,15 @@ impl Engine {
         self.timers.next_deadline()
     }
 
+    /// About how many records [`Self::take_dirty`] would return.
+    #[must_use]
+    pub fn dirty_count(&self) -> usize {
+        self.dirty_queues.len()
+            + self.topics.dirty_count()
+            + self.transactions.dirty_count()
+            + self.producers.dirty_count()
+    }
+
     /// Takes the records that changed since the last call.
     pub fn take_dirty(&mut self) -> DirtyRecords {
         let dirty_ids = std::mem::take(&mut self.dirty_queues);

@@ -227,6 +227,10 @@ impl Producers {
         }
     }
 
+    pub(super) fn dirty_count(&self) -> usize {
+        self.dirty.len()
+    }
+
     /// Moves the producers that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {

@@ -294,6 +294,10 @@ impl Topics {
         TopicOutcome::Done
     }
 
+    pub(super) fn dirty_count(&self) -> usize {
+        self.dirty_topics.len() + self.dirty_bindings.len()
+    }
+
     /// Moves the topics and bindings that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty_topics) {

@@ -158,6 +158,10 @@ impl Transactions {
         transactions.into_iter().for_each(|(number, transaction)| self.insert(number, transaction));
     }
 
+    pub(super) fn dirty_count(&self) -> usize {
+        self.dirty.len()
+    }
+
     /// Moves the transactions that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for number in std::mem::take(&mut self.dirty) {
