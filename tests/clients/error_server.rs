@@ -19,7 +19,7 @@ use bbq::transport::h2::{self, H2Settings};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-use bbq::transport::{Drain, NoopObserver, bind_pair};
+use bbq::transport::{ConnectionSlot, Drain, ListenerEnv, NoopObserver, bind_pair};
 use bbq_client::Profile;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -58,26 +58,24 @@ impl ErrorServer {
             quic::endpoint(pair.udp, &identity, &QuicSettings::default(), &quic::ResetKey::random())
                 .expect("an endpoint");
         let routes = Routes::new(QueueServiceServer::new(Rows(by_queue()))).prepare();
-        let drain = Drain::new();
+        let routes = tower::util::MapRequest::new(routes, |request: http::Request<tonic::body::Body>| {
+            if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>() {
+                slot.authenticate(&bbq_types::Owner::UnixSocket);
+            }
+            request
+        });
+        let env = ListenerEnv::new(Drain::new(), Arc::new(NoopObserver));
         let over_h2 = h2::serve_tls(
             pair.tcp,
             (&identity, None),
             routes.clone(),
             H2Settings::default(),
             Some(address.port()),
-            drain.clone(),
-            Arc::new(NoopObserver),
+            env.clone(),
         )
         .expect("the HTTP/2 listener starts");
         let mut serving = JoinSet::new();
-        serving.spawn(h3::serve(
-            endpoint,
-            identity.clone(),
-            routes,
-            H3Settings::default(),
-            drain,
-            Arc::new(NoopObserver),
-        ));
+        serving.spawn(h3::serve(endpoint, identity.clone(), routes, H3Settings::default(), env));
         serving.spawn(over_h2);
         let mut profile = Profile::new(format!("https://{address}"));
         profile.ca = Some(directory.path().join("ca.pem").into());
