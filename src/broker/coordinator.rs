@@ -22,18 +22,20 @@ use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
 use super::maintenance::{Backups, Purges};
 use super::overflow::Trimmer;
-use super::paging::Pager;
+use super::paging::{Call, Operation, OperationRead, PageFaults, Pager};
 use super::publish::Publisher;
 use super::settings::BrokerSettings;
 use super::state::State;
 use super::types::PublishCall;
 use super::{admin, dispatch, leases};
-use crate::limits::CallerName;
+use crate::limits::{CallerName, Permit};
 use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
 
 /// The maximum number of expired deduplication records that one entry prunes.
 const PRUNE_MAX: u32 = 10_000;
+/// The maximum number of calls that one step resumes after a page fault.
+const RESUMED_CALLS_MAX: usize = 32;
 
 pub(crate) struct Coordinator {
     state: State,
@@ -42,6 +44,7 @@ pub(crate) struct Coordinator {
     streams: Streams,
     dispatcher: Dispatcher,
     pager: Pager,
+    faults: PageFaults,
     expiry: Expiry,
     dead_letters: DeadLetters,
     purges: Purges,
@@ -57,6 +60,7 @@ impl Coordinator {
             trimmer: Trimmer::default(),
             dispatcher: Dispatcher::default(),
             pager: Pager::default(),
+            faults: PageFaults::default(),
             expiry: Expiry::default(),
             dead_letters: DeadLetters::default(),
             purges: Purges::default(),
@@ -149,15 +153,52 @@ impl Coordinator {
     }
 
     pub(crate) fn on_publish(&mut self, batch: &mut Batch, caller: &CallerName, call: PublishCall) {
-        self.publisher.submit(&mut self.state, batch, caller, call);
+        if let Some(call) = self.faults.admit(&self.state, caller, Call::Publish(call)) {
+            self.run_call(batch, call);
+        }
     }
 
     /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
-    pub(crate) fn on_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
+    pub(crate) fn on_request(&mut self, batch: &mut Batch, permit: Permit<CallerName>, request: Request) {
+        let caller = permit.owner().clone();
+        if let Some(call) = self.faults.admit(&self.state, &caller, Call::Request(permit, request)) {
+            self.run_call(batch, call);
+        }
+    }
+
+    /// Whether [`resume_faulted_calls`](Self::resume_faulted_calls) has work.
+    pub(crate) fn has_faulted_calls(&self) -> bool {
+        self.faults.has_work()
+    }
+
+    /// Runs the calls whose messages have been paged in, and starts the next read for the others. It runs one
+    /// call even if the entry is full, so that a busy inbox cannot starve them.
+    pub(crate) fn resume_faulted_calls(&mut self, batch: &mut Batch) {
+        for _ in 0..RESUMED_CALLS_MAX {
+            let Some(call) = self.faults.next_call(&mut self.state, batch) else { return };
+            self.run_call(batch, call);
+            if !batch.has_budget() || batch.bytes() >= self.state.settings().entry_bytes {
+                return;
+            }
+        }
+    }
+
+    /// Runs a call that names no paged message.
+    fn run_call(&mut self, batch: &mut Batch, call: Call) {
+        match call {
+            Call::Request(permit, request) => self.run_request(batch, permit.owner(), request),
+            Call::Publish(call) => {
+                let caller = call.permit.owner().clone();
+                self.publisher.submit(&mut self.state, batch, &caller, call);
+            }
+        }
+    }
+
+    fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
         let state = &mut self.state;
         let response = match request {
             Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {
-                Ok(()) => return self.on_request(batch, caller, *request),
+                Ok(()) => return self.run_request(batch, caller, *request),
                 Err(error) => return request.reject(batch, error),
             },
             // The consumer has gone, and its `Disconnected` event may already have been handled.
@@ -276,10 +317,23 @@ impl Coordinator {
             BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
             BrokerEvent::SizesRead(read) => self.trimmer.on_sizes_read(state, read)?,
             BrokerEvent::PagesRead(read) => self.pager.on_read(state, batch, read)?,
+            BrokerEvent::OperationPagesRead(read) => self.on_operation_read(batch, read)?,
             BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
             BrokerEvent::Stop => return Ok(true),
         }
         Ok(false)
+    }
+
+    fn on_operation_read(&mut self, batch: &mut Batch, read: OperationRead) -> Result<(), Stopped> {
+        let (state, operation, queue) = (&mut self.state, read.operation, read.queue);
+        let pages = read.into_pages(state)?;
+        match operation {
+            Operation::Fault => self.faults.on_read(state, batch, &pages),
+            Operation::Purge => self.purges.on_pages_read(pages),
+            Operation::Expiry => self.expiry.on_pages_read(state, batch, queue, &pages),
+            Operation::Trim => self.trimmer.on_page_read(state, batch, queue, &pages),
+        }
+        Ok(())
     }
 
     /// Runs one chunk of the pending purges and lease releases. Runs further chunks only if the entry was
@@ -306,7 +360,7 @@ impl Coordinator {
     pub(crate) fn has_chunked_work(&self) -> bool {
         let Self { state, streams, purges, .. } = self;
         !state.store().is_checkpoint_lagging()
-            && (!streams.is_idle() || !purges.is_empty() || state.engine().has_old_streams())
+            && (!streams.is_idle() || purges.has_work() || state.engine().has_old_streams())
     }
 
     /// Whether the next step is likely to take milliseconds.
@@ -382,11 +436,12 @@ impl Coordinator {
         self.streams.is_draining()
     }
 
-    /// Whether no publish, trim, release or purge is waiting for a later entry.
+    /// Whether no call, trim, release or purge is waiting for a later entry.
     pub(crate) fn is_idle(&self) -> bool {
         self.publisher.is_idle()
             && self.state.pending_drops().is_empty()
             && self.streams.is_idle()
             && self.purges.is_empty()
+            && self.faults.is_empty()
     }
 }

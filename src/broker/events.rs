@@ -3,14 +3,16 @@
 //! Invariant: every read posts exactly one event, even if the read fails. The component that requested it
 //! starts no other read until that event arrives, so a lost event would stall the component.
 
+use std::sync::Arc;
+
 use bbq_store::{ReadError, Reader, Store};
-use bbq_types::{LeaseOwnerId, PageId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{LeaseOwnerId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::error::Stopped;
 use super::maintenance::expiry::Window;
-use super::paging::{PagesRead, Purpose};
+use super::paging::{Operation, OperationRead, PagesRead, Purpose};
 use super::types::Disconnect;
 
 /// An event for the broker task.
@@ -32,6 +34,8 @@ pub(crate) enum BrokerEvent {
     SizesRead(SizesRead),
     /// A read of the pager completed.
     PagesRead(PagesRead),
+    /// A read of pages for another operation completed.
+    OperationPagesRead(OperationRead),
     /// Close all consumers and refuse new ones.
     Drain(oneshot::Sender<()>),
     /// Finish pending work, take a last checkpoint, and exit.
@@ -48,6 +52,8 @@ pub(crate) enum DiskRead {
     Expiry(Window),
     /// Reads pages for the pager.
     Pages { purpose: Purpose, pages: Vec<(QueueId, PageId)> },
+    /// Reads pages of one queue for an operation that changes their messages.
+    OperationPages { operation: Operation, queue: QueueId, pages: Vec<PageId> },
 }
 
 /// The messages to read from disk.
@@ -120,17 +126,13 @@ impl BackgroundReader {
                     self.spawn(store, move |reader| window.read(reader), BrokerEvent::ExpiryRead);
                 }
                 DiskRead::Pages { purpose, pages } => {
-                    let hot: Vec<_> =
-                        pages.iter().map(|&(queue, page)| store.hot_page(queue, page)).collect();
-                    let read = move |reader: &Reader| {
-                        let entries = pages.into_iter().zip(hot).map(|((queue, page), hot)| match hot {
-                            Some(entries) => Ok(Some(entries)),
-                            None => reader.read_page(queue, page),
-                        });
-                        entries.collect::<Result<Vec<_>, _>>()
-                    };
-                    self.spawn(store, read, move |pages| {
+                    self.read_pages(store, pages, move |pages| {
                         BrokerEvent::PagesRead(PagesRead { purpose, pages })
+                    });
+                }
+                DiskRead::OperationPages { operation, queue, pages: ids } => {
+                    self.read_pages(store, ids.iter().map(|&id| (queue, id)).collect(), move |pages| {
+                        BrokerEvent::OperationPagesRead(OperationRead { operation, queue, ids, pages })
                     });
                 }
                 DiskRead::Sizes { sub_queue, from, count } => {
@@ -142,6 +144,23 @@ impl BackgroundReader {
                 }
             }
         }
+    }
+
+    fn read_pages(
+        &self,
+        store: &Store,
+        pages: Vec<(QueueId, PageId)>,
+        to_event: impl FnOnce(Result<Vec<Option<Arc<[PageEntry]>>>, Stopped>) -> BrokerEvent + Send + 'static,
+    ) {
+        let hot: Vec<_> = pages.iter().map(|&(queue, page)| store.hot_page(queue, page)).collect();
+        let read = move |reader: &Reader| {
+            let entries = pages.into_iter().zip(hot).map(|((queue, page), hot)| match hot {
+                Some(entries) => Ok(Some(entries)),
+                None => reader.read_page(queue, page),
+            });
+            entries.collect::<Result<Vec<_>, _>>()
+        };
+        self.spawn(store, read, to_event);
     }
 
     fn spawn<T: Send + 'static>(

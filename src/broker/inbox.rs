@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A *caller* is the name of an access token. Callers are served round-robin, and no caller may occupy more
 //!   of the inbox than is still free (the *fair share* rule), so that one caller cannot delay the others.
-//! - A caller's requests are handled in order, and so are its publishes to one queue or topic.
+//! - A caller's requests are handled in order, and so are its publishes to one queue or topic. Only a call
+//!   that names paged messages can be overtaken, while it waits for them.
 //! - A method returns only once its changes are committed. Dropping its future never undoes them.
 
 use std::collections::{HashMap, VecDeque};
@@ -483,8 +484,9 @@ impl SharedInbox {
         let _ = self.publishes.insert(caller, call.destination(), |queue| queue.push_front(call));
     }
 
-    pub(crate) fn next_request(&self) -> Option<(CallerName, Request)> {
-        self.requests.next(|_| true).map(|(caller, (_, request))| (caller, request))
+    /// Dequeues the next request. It counts towards its caller's share until the permit is dropped.
+    pub(crate) fn next_request(&self) -> Option<(Permit<CallerName>, Request)> {
+        self.requests.next(|_| true).map(|(_, request)| request)
     }
 
     /// Whether there is a request, or a publish from a caller that `admit` accepts.

@@ -4,23 +4,25 @@
 //! and is then *trimmed*: its ready messages are dropped, lowest priority first and oldest first. That
 //! usually happens in the same log entry. It takes longer if there are many, or if their sizes must be read
 //! from disk: `Command::Drop` lists the sizes, because the engine does not know those of untracked messages.
+//! Paged messages are read and dropped a page at a time, in the order in which they would be delivered.
 //!
 //! Invariants:
 //! - A queue loses no more than came in, so lowering a limit deletes nothing.
 //! - The only ready message is never dropped, so a queue that is full of leased messages keeps the newest
 //!   one.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use bbq_engine::{Engine, Outcome, Queue, Removals};
 use bbq_types::{
-    Command, Content, Excess, LimitExceeded, LimitUnit, MessageRef, Overflow, Priority, QueueId, Sequence,
-    SubQueue, SubQueueId,
+    Command, Content, Excess, Lane, LimitExceeded, LimitUnit, MessageRef, Overflow, PageId, PageRecord,
+    Position, Priority, QueueId, ReadyClass, Sequence, SubQueue, SubQueueId,
 };
 
 use super::batch::Batch;
 use super::error::Stopped;
 use super::events::{DiskRead, SizesRead};
+use super::paging::{Operation, PageContents};
 use super::removals::RemovalReason;
 use super::schedule::RoundRobinSet;
 use super::state::State;
@@ -131,8 +133,10 @@ fn current_excess(queue: &Queue) -> Excess {
 #[derive(Default)]
 pub(crate) struct Trimmer {
     sizes: SizeCache,
-    /// The queues for which a read of sizes is in flight.
+    /// The queues that wait for a read of sizes or of a page.
     reading: HashSet<QueueId>,
+    /// The pages that queues wait for. The first is being read.
+    awaited_pages: VecDeque<(QueueId, PageId)>,
 }
 
 /// The messages chosen for dropping so far.
@@ -143,7 +147,12 @@ struct DropSelection {
     /// The maximum number of candidates.
     limit: usize,
     /// The read that is needed before more messages can be chosen.
-    read: Option<DiskRead>,
+    read: Option<Needed>,
+}
+
+enum Needed {
+    Sizes(DiskRead),
+    Page(PageId),
 }
 
 impl DropSelection {
@@ -184,7 +193,15 @@ impl Trimmer {
         if let Some(read) = read {
             self.reading.insert(id);
             state.pending_drops_mut().amounts.insert(id, excess);
-            batch.start_read(read);
+            match read {
+                Needed::Sizes(read) => batch.start_read(read),
+                Needed::Page(page) => {
+                    self.awaited_pages.push_back((id, page));
+                    if self.awaited_pages.len() == 1 {
+                        self.read_next_page(batch);
+                    }
+                }
+            }
         } else if dropped > 0 {
             state.pending_drops_mut().insert(id, excess);
         }
@@ -197,12 +214,18 @@ impl Trimmer {
         let mut selection = DropSelection { candidates: Vec::new(), excess, limit, read: None };
         for priority in queue.ready_priorities().rev() {
             let size = |sequence| queue.delivery_state(sequence).map_or(0, |state| state.size);
-            let requeued = queue.requeued_of(priority).map(|sequence| (sequence, size(sequence)));
+            let page = first_ready_page(queue, priority);
+            let requeued =
+                queue.requeued_of(priority).take_while(|&sequence| precedes(queue, sequence, page));
+            let requeued = requeued.map(|sequence| (sequence, size(sequence)));
             for (sequence, size) in requeued.chain(queue.blocked_heads()) {
                 if selection.is_complete() {
                     return selection;
                 }
                 selection.push(sequence, size, priority);
+            }
+            if let Some(page) = page.filter(|_| !selection.is_complete()) {
+                selection.read = Some(Needed::Page(page.id));
             }
             self.choose_untracked(state, queue, priority, &mut selection);
         }
@@ -227,7 +250,7 @@ impl Trimmer {
             let Some((sequence, size)) = self.sizes.first_from(sub_queue, from) else {
                 let count = usize::try_from(selection.excess.messages).unwrap_or(SIZES_READ_MAX);
                 let count = count.clamp(SIZES_READ_MIN, SIZES_READ_MAX);
-                selection.read = Some(DiskRead::Sizes { sub_queue, from, count });
+                selection.read = Some(Needed::Sizes(DiskRead::Sizes { sub_queue, from, count }));
                 return;
             };
             if !queue.is_deleted(priority, sequence) {
@@ -248,6 +271,34 @@ impl Trimmer {
         }
     }
 
+    fn read_next_page(&self, batch: &mut Batch) {
+        if let Some(&(queue, page)) = self.awaited_pages.front() {
+            batch.start_read(DiskRead::OperationPages {
+                operation: Operation::Trim,
+                queue,
+                pages: vec![page],
+            });
+        }
+    }
+
+    /// Pages in the messages of a page that are due, and continues the trim before they can be paged out again.
+    pub(crate) fn on_page_read(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        id: QueueId,
+        pages: &[PageContents],
+    ) {
+        let now = batch.now;
+        for page in pages {
+            page.page_in(state, batch, |entry| entry.due() <= now);
+        }
+        self.awaited_pages.pop_front();
+        self.read_next_page(batch);
+        self.reading.remove(&id);
+        self.trim_queue(state, batch, id);
+    }
+
     /// Caches message sizes that were read from disk, so that the trim that needed them can continue.
     pub(crate) fn on_sizes_read(&mut self, state: &mut State, read: SizesRead) -> Result<(), Stopped> {
         let SizesRead { sub_queue, from, sizes } = read;
@@ -263,6 +314,20 @@ impl Trimmer {
         state.pending_drops_mut().due.insert(id);
         Ok(())
     }
+}
+
+/// The page whose ready messages are dropped first among those of `priority`.
+fn first_ready_page(queue: &Queue, priority: Priority) -> Option<&PageRecord> {
+    let classes = [ReadyClass::Requeued, ReadyClass::Suspect, ReadyClass::Retry];
+    classes.into_iter().find_map(|class| queue.ready_pages(Lane { priority, class }).next())
+}
+
+/// Whether a resident message that is ready may be dropped without reading `page`.
+fn precedes(queue: &Queue, sequence: Sequence, page: Option<&PageRecord>) -> bool {
+    page.is_none_or(|page| {
+        let place = queue.delivery_state(sequence).map(|it| (ReadyClass::of(it), Position::of(sequence, it)));
+        place <= Some((page.class, page.summary.last_ready))
+    })
 }
 
 /// A cache of the sizes of on-disk messages, by sub-queue.

@@ -7,7 +7,8 @@
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{DiskSpace, Lookup, Store};
 use bbq_types::{
-    Change, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, SubQueueId, Timestamp, TopicName,
+    Change, Command, DeliveryStatus, QueueId, QueueName, RETAINED_BYTES_MAX, Sequence, SubQueueId, Timestamp,
+    TopicName,
 };
 
 use super::batch::Batch;
@@ -16,6 +17,7 @@ use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
 use super::maintenance::stalled::StalledQueues;
 use super::overflow::PendingDrops;
+use super::paging::Pins;
 use super::removals::{RemovalLog, RemovalReason};
 use super::schedule::Schedule;
 use super::settings::BrokerSettings;
@@ -35,6 +37,7 @@ pub(crate) struct State {
     usage: Usage,
     removals: RemovalLog,
     pending_drops: PendingDrops,
+    pins: Pins,
     stalled: StalledQueues,
     peer_disk_space: PeerDiskSpace,
 }
@@ -49,6 +52,7 @@ impl State {
             schedule: Schedule::default(),
             removals: RemovalLog::new(),
             pending_drops: PendingDrops::default(),
+            pins: Pins::default(),
             stalled: StalledQueues::default(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
         }
@@ -102,6 +106,14 @@ impl State {
         }
         self.replica.store_changes(effects.changes);
         outcome
+    }
+
+    /// Pages out those of `sequences` that no waiting call has pinned.
+    pub(crate) fn page_out(&mut self, batch: &mut Batch, queue: QueueId, mut sequences: Vec<Sequence>) {
+        sequences.retain(|&sequence| !self.pins.contains(queue, sequence));
+        if !sequences.is_empty() {
+            self.apply(batch, Command::PageOut { queue, sequences });
+        }
     }
 
     /// Counts and logs that `messages` were removed from a queue without an ack.
@@ -388,6 +400,10 @@ impl State {
 
     pub(crate) fn pending_drops_mut(&mut self) -> &mut PendingDrops {
         &mut self.pending_drops
+    }
+
+    pub(crate) fn pins_mut(&mut self) -> &mut Pins {
+        &mut self.pins
     }
 
     pub(crate) fn stalled(&self) -> &StalledQueues {

@@ -223,6 +223,7 @@ impl Broker {
     /// Whether work is pending that no event or timer would wake the task for.
     fn has_pending_work(&self) -> bool {
         self.coordinator.has_chunked_work()
+            || self.coordinator.has_faulted_calls()
             || self.coordinator.state().pending_drops().has_due()
             || !self.is_stopping && self.coordinator.has_background_work()
     }
@@ -329,13 +330,14 @@ impl Broker {
             if let Ok(event) = event {
                 self.is_stopping |= self.coordinator.on_event(batch, event)?;
             }
-            if let Some((caller, request)) = request {
-                self.coordinator.on_request(batch, &caller, request);
+            if let Some((permit, request)) = request {
+                self.coordinator.on_request(batch, permit, request);
             }
             if let Some((caller, publish)) = publish {
                 self.coordinator.on_publish(batch, &caller, publish);
             }
         }
+        self.coordinator.resume_faulted_calls(batch);
         // Chunked work comes after the inbox, so that requests do not wait for it to finish.
         self.coordinator.run_chunked_work(batch, &|| has_waiters(&self.inbox, &self.outbox, &self.driver));
         // Dead-lettering and delivery could keep a shutdown from completing. The next start resumes them.

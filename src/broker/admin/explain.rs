@@ -1,14 +1,15 @@
 //! `ExplainDelivery`: finds the reason why a message, or a whole queue, is not being delivered.
 //!
-//! The checks mirror the conditions under which the dispatcher stops. Nothing here changes any state.
+//! The checks mirror the conditions under which the dispatcher stops. Nothing here changes any state. The
+//! message to explain is resident, because the call has waited for a page fault.
 
 use std::sync::Arc;
 
 use bbq_engine::{Depth, Queue};
 use bbq_store::Pressure;
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Failure, Lease, LeaseOwner, OrderingKey, Priority, QueueName,
-    Sequence, Timestamp,
+    DeliveryState, DeliveryStatus, Duration, Failure, Lane, Lease, LeaseOwner, OrderingKey, PageRecord,
+    Priority, QueueName, ReadyClass, Sequence, Timestamp,
 };
 
 use crate::broker::dispatch::ring::ConsumerSelector;
@@ -213,6 +214,11 @@ fn find_reason(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedRe
     BlockedReason::NotBlocked { messages_ahead }
 }
 
+/// The message that shows what a queue without ready messages is waiting for.
+pub(crate) fn example_of(queue: &Queue) -> Option<Sequence> {
+    queue.oldest_waiting().map(|oldest| oldest.sequence).min().filter(|_| queue.depth().ready == 0)
+}
+
 fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
     let depth = queue.depth();
     if depth.messages() == 0 {
@@ -228,7 +234,7 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
         return explain_sequence(state, queue, sequence);
     }
     if depth.ready == 0 {
-        let oldest = queue.oldest_waiting().map(|oldest| oldest.sequence).min();
+        let oldest = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
         let example = match (oldest, queue.delay_barrier()) {
             (Some(sequence), _) => Some((sequence, Box::new(explain_sequence(state, queue, sequence)))),
             (None, Some(barrier)) if depth.delayed > 0 && depth.blocked == 0 => {
@@ -253,7 +259,9 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
     // Other messages do not wait for a suspect, unless the queue is FIFO.
     let mut requeued = queue.requeued().map(|(_, sequence)| sequence).take(SUSPECTS_SCAN_MAX).peekable();
     let first = requeued.peek().copied().filter(|&first| queue.is_suspect(first));
-    let suspects = requeued.filter(|&sequence| queue.is_suspect(sequence)).count() as u64;
+    let lanes = Priority::descending().map(|priority| Lane { priority, class: ReadyClass::Suspect });
+    let paged = lanes.flat_map(|lane| queue.ready_pages(lane)).map(PageRecord::ready_count).sum::<u64>();
+    let suspects = requeued.filter(|&sequence| queue.is_suspect(sequence)).count() as u64 + paged;
     match first.filter(|_| queue.is_fifo() || suspects == depth.ready) {
         Some(suspect) => explain_sequence(state, queue, suspect),
         None => BlockedReason::NotBlocked { messages_ahead: 0 },

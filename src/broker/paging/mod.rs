@@ -3,24 +3,28 @@
 //! [`page_out`] bounds the memory of the *pageable* messages, which are the resident ready and delayed ones
 //! of unordered queues. [`page_in`] brings messages back shortly before they are due, or when consumers are
 //! about to reach them, and merges small pages. All of this is local to the leader; only the commands are
-//! replicated.
+//! replicated. Other operations reach paged messages through [`faults`] and [`read`].
 //!
 //! Invariants:
 //! - Each step pages a bounded number of messages.
 //! - Above [`Limits::ceiling`], only consumers can cause a page-in, and publishers of delayed messages wait.
 //! - A message that consumers are about to reach is not paged out, so paging always makes progress.
 
+mod faults;
 mod page_in;
 mod page_out;
+mod read;
 
 use std::collections::BTreeSet;
 
 use bbq_engine::{Queue, TRACKED_BYTES};
 use bbq_types::{Duration, QueueId, Timestamp};
 
+pub(crate) use self::faults::{Call, PageFaults, Pins};
 use self::page_in::Loader;
 pub(crate) use self::page_in::{PagesRead, Purpose};
 use self::page_out::Evictor;
+pub(crate) use self::read::{Operation, OperationRead, PageContents};
 use super::batch::Batch;
 use super::error::Stopped;
 use super::state::State;

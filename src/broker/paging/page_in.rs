@@ -15,7 +15,8 @@ use std::sync::Arc;
 use bbq_engine::Queue;
 use bbq_store::Pressure;
 use bbq_types::{
-    Command, Duration, Lane, PageEntry, PageId, PageRecord, Position, QueueId, ReadyClass, SubQueue, Timestamp,
+    Command, Duration, Lane, PageEntry, PageId, PageRecord, Position, QueueId, ReadyClass, SubQueue,
+    Timestamp,
 };
 
 use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};
@@ -163,7 +164,12 @@ impl Loader {
         Duration(self.visits.len() as u64 / 2).min(VISIT_PAUSE_MAX)
     }
 
-    pub(super) fn visit_due_pages(&mut self, state: &mut State, batch: &mut Batch, consumed: &ConsumedQueues) {
+    pub(super) fn visit_due_pages(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        consumed: &ConsumedQueues,
+    ) {
         let (now, mut read) = (batch.now, Read::default());
         for _ in 0..STEP_ITEMS_MAX {
             if read.is_full() || self.next_deadline(state).is_none_or(|at| at > now) {
@@ -343,7 +349,7 @@ impl Loader {
             state.apply(batch, Command::PageIn(command));
             self.visits.remove(&(first_visit(page), id, page.id));
         }
-        state.apply(batch, Command::PageOut { queue: id, sequences });
+        state.page_out(batch, id, sequences);
         if let Some(queue) = state.engine().queue(id) {
             self.add_pages(queue, queue.pages_from(first_new_page));
         }

@@ -9,9 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_engine::Queue;
-use bbq_types::{
-    Command, DeliveryState, Lane, PAGE_ENTRIES_MAX, Priority, QueueId, ReadyClass, Sequence, Timestamp,
-};
+use bbq_types::{DeliveryState, Lane, PAGE_ENTRIES_MAX, Priority, QueueId, ReadyClass, Sequence, Timestamp};
 
 use super::{ConsumedQueues, HORIZON, Limits, SLICE_MIN, pageable_bytes};
 use crate::broker::batch::Batch;
@@ -114,7 +112,7 @@ impl Evictor {
             let (queue, count) = (sweep.queue, sweep.sequences.len().min(STEP_MESSAGES_MAX / 2));
             if count > 0 {
                 let sequences = sweep.sequences.drain(..count).collect();
-                state.apply(batch, Command::PageOut { queue, sequences });
+                state.page_out(batch, queue, sequences);
                 paged.insert(queue);
                 work += count;
             }

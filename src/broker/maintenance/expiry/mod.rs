@@ -2,13 +2,15 @@
 //! *tombstones* (deleted messages that are still stored) that have reached its front.
 //!
 //! The engine knows no publish times, so a background scan reads them. For each queue, a [`Scan`] remembers
-//! when which part must be read again, and a [`Window`] is one bounded piece of that work.
+//! when which part must be read again, and a [`Window`] is one bounded piece of that work. Paged messages
+//! need a second step; see `paged`.
 //!
 //! Invariants:
 //! - An expired message is never leased, because the dispatcher checks every message as well.
 //! - A leased message does not expire until its lease has ended.
 //! - A queue without TTLs and tombstones has no state here. At most one read is in flight.
 
+mod paged;
 mod scan;
 mod window;
 
@@ -26,6 +28,7 @@ use super::stalled::StallReason;
 use crate::broker::batch::Batch;
 use crate::broker::error::Stopped;
 use crate::broker::events::DiskRead;
+use crate::broker::paging::{Operation, PageContents};
 use crate::broker::removals::{RemovalReason, WarningLimiter};
 use crate::broker::state::State;
 
@@ -33,6 +36,8 @@ use crate::broker::state::State;
 const EXAMINED_MAX: usize = 4096;
 /// The cost of a window apart from its messages, in examined messages.
 const WINDOW_COST: usize = 8;
+/// A window looks at the records of all pages of its queue. This many cost as much as a message.
+const PAGES_PER_MESSAGE: usize = 32;
 /// The number of dead messages in a queue at which background expiry pauses. With `dead_letter_expired`,
 /// expired messages become dead ones, which use memory and would pile up if they cannot move.
 const DEAD_MAX: u64 = 4096;
@@ -112,20 +117,67 @@ impl Expiry {
     fn scan_next_window(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> usize {
         let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { return 0 };
         entry.is_awaiting_read = false;
-        let Some(range) = entry.scan.next_range(queue, batch.now) else { return 0 };
-        let window = Window::plan(state.store(), queue, range, state.settings().read_ahead_bytes);
-        let examined = window.message_count();
-        if !window.needs_read() {
-            self.examine(state, batch, &window);
-        } else if self.reading.is_some() {
+        let mut examined = queue.page_count() / PAGES_PER_MESSAGE;
+        let read = if let Some(sweep) = entry.scan.sweep() {
+            let pages = sweep.next_pages(queue);
+            if pages.is_empty() {
+                entry.scan.finish_sweep(queue, batch.now);
+                return examined;
+            }
+            DiskRead::OperationPages { operation: Operation::Expiry, queue: id, pages }
+        } else {
+            let Some(range) = entry.scan.next_range(queue, batch.now) else { return examined };
+            let window = Window::plan(state.store(), queue, range, state.settings().read_ahead_bytes);
+            examined += window.message_count();
+            if !window.needs_read() {
+                self.examine(state, batch, &window);
+                return examined;
+            }
+            DiskRead::Expiry(window)
+        };
+        if self.reading.is_some() {
             entry.is_awaiting_read = true;
             self.awaiting_read.push_back(id);
         } else {
             entry.scan.on_read_started();
             self.reading = Some(id);
-            batch.start_read(DiskRead::Expiry(window));
+            batch.start_read(read);
         }
         examined
+    }
+
+    /// Removes the overdue messages of the pages that were read for a queue's sweep.
+    pub(crate) fn on_pages_read(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        id: QueueId,
+        pages: &[PageContents],
+    ) {
+        self.reading = None;
+        // A changed TTL ends the sweep.
+        self.on_queue_changed(state, batch.now, id);
+        for page in pages {
+            let Some((entry, queue)) = self.queues.get_mut(&id).zip(state.engine().queue(id)) else { break };
+            let Some(sweep) = entry.scan.sweep() else { break };
+            let (limit, mut overdue) = (expiry_limit(queue), 0);
+            let expired = page.page_in(state, batch, |paged| {
+                let is_overdue = sweep.contains(paged.sequence);
+                overdue += usize::from(is_overdue);
+                is_overdue && overdue <= limit
+            });
+            if !expired.is_empty() {
+                expire(state, batch, id, expired);
+            }
+            if overdue > limit {
+                break;
+            }
+            sweep.on_page_swept(page.id);
+            if overdue == 0 {
+                entry.scan.on_page_read_in_vain(batch.now);
+            }
+        }
+        self.update_timer(state, id);
     }
 
     /// Continues the scan that requested this read.

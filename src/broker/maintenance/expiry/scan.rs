@@ -16,6 +16,7 @@ use std::ops::Range;
 use bbq_engine::Queue;
 use bbq_types::{Duration, Sequence, Timestamp};
 
+use super::paged::PageSweep;
 use super::window::{Progress, WINDOW_SEQUENCES, first_message_from, should_pass_live_messages};
 
 /// The number of blocks above which their width is doubled.
@@ -26,6 +27,8 @@ const TAIL_WINDOWS_MAX: usize = 64;
 const PAUSE_MIN: Duration = Duration(20);
 /// How much each disk read of a round lengthens the pause after it.
 const PAUSE_PER_READ: Duration = Duration(2);
+/// How much each page that was read in vain lengthens it.
+const PAUSE_PER_PAGE: Duration = Duration(1);
 
 /// The expiry scan of one queue. It exists only on the leader, and starts over after a restart.
 #[derive(Debug)]
@@ -40,6 +43,7 @@ pub(super) struct Scan {
     /// A message of each window that had outlived its TTL in a consumer's hands.
     overdue_leases: Vec<Sequence>,
     round: Option<Round>,
+    sweep: PageSweep,
     /// The end of the pause or, during a round, the time of its latest window.
     not_before: Timestamp,
 }
@@ -64,6 +68,7 @@ impl Scan {
             tail_published_at: Timestamp(0),
             overdue_leases: Vec::new(),
             round: None,
+            sweep: PageSweep::default(),
             not_before: now,
         }
     }
@@ -105,8 +110,28 @@ impl Scan {
             .filter(|_| self.tail < queue.next_sequence())
     }
 
-    /// When [`Self::next_range`] is to be called.
+    fn is_sweeping(&self) -> bool {
+        self.sweep.is_full() || !self.sweep.is_empty() && self.round.is_none()
+    }
+
+    /// The sweep over the pages, if it is its turn. No window is read until it has finished.
+    pub(super) fn sweep(&mut self) -> Option<&mut PageSweep> {
+        self.is_sweeping().then_some(&mut self.sweep)
+    }
+
+    pub(super) fn on_page_read_in_vain(&mut self, now: Timestamp) {
+        self.not_before = self.not_before.max(now).after(PAUSE_PER_PAGE);
+    }
+
+    pub(super) fn finish_sweep(&mut self, queue: &Queue, now: Timestamp) {
+        self.sweep.finish(queue).into_iter().for_each(|sequence| self.blocks.insert(sequence, now));
+    }
+
+    /// When the sweep is to be continued, or [`Self::next_range`] to be called.
     pub(super) fn next_work(&self, queue: &Queue) -> Option<Timestamp> {
+        if self.is_sweeping() {
+            return Some(Timestamp(0));
+        }
         if self.round.is_some() {
             return Some(self.not_before);
         }
@@ -156,7 +181,9 @@ impl Scan {
     /// Records what a window has shown. Call it after its findings have been applied to `queue`.
     pub(super) fn record(&mut self, queue: &Queue, progress: Progress, now: Timestamp) {
         let Some(round) = &mut self.round else { return };
-        let Progress { range, expiries, overdue_lease, published_at, is_rest_later } = progress;
+        let Progress { range, expiries, overdue_lease, overdue_paged, published_at, is_rest_later } =
+            progress;
+        overdue_paged.into_iter().for_each(|sequence| self.sweep.insert(sequence));
         expiries.into_iter().for_each(|(sequence, at)| self.blocks.insert(sequence, at));
         if let Some(sequence) = overdue_lease.filter(|sequence| !self.overdue_leases.contains(sequence)) {
             self.overdue_leases.push(sequence);

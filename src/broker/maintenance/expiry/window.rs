@@ -8,7 +8,7 @@
 //! sub-queue has gaps, and moving the cursor past a live message would lose it. So a window finds out whether
 //! each sub-queue has a message before it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bbq_engine::Queue;
@@ -77,6 +77,8 @@ pub(super) struct Progress {
     pub(super) expiries: Vec<(Sequence, Timestamp)>,
     /// A message that has expired but is leased, if there is any.
     pub(super) overdue_lease: Option<Sequence>,
+    /// The messages that have expired, and are either paged or gone.
+    pub(super) overdue_paged: Vec<Sequence>,
     /// The latest publish time in `range`.
     pub(super) published_at: Timestamp,
     /// Whether no message after `range` expires before the last one in it.
@@ -99,7 +101,15 @@ pub(super) fn first_message_from(queue: &Queue, from: Sequence) -> Option<Sequen
     let tracked = queue.tracked_from(from).next().map(|(&sequence, _)| sequence);
     let blocked = queue.blocked_from(from).next().map(|(sequence, ..)| sequence);
     let untracked = queue.record().sub_queues.min_cursor().map(|cursor| cursor.max(from));
-    [tracked, blocked, untracked].into_iter().flatten().min()
+    let paged = queue.pages_overlapping(from..Sequence(u64::MAX)).map(|page| page.summary.first.max(from));
+    [tracked, blocked, untracked].into_iter().flatten().chain(paged).min()
+}
+
+/// The sub-queues that may have paged messages in `range`.
+fn paged_sub_queues(queue: &Queue, range: Range<Sequence>) -> BTreeSet<SubQueue> {
+    let mut sub_queues = BTreeSet::new();
+    sub_queues.extend(queue.pages_overlapping(range).map(|page| page.sub_queue));
+    sub_queues
 }
 
 /// Whether tracking the live messages before the tombstones takes less memory than keeping the tombstones.
@@ -140,8 +150,27 @@ impl Window {
         for (priority, _) in queue.record().sub_queues.non_empty() {
             window.add_untracked(store, queue, priority);
         }
-        window.messages.sort_by_key(|(_, message)| message.sequence);
+        for sub_queue in paged_sub_queues(queue, first..end) {
+            window.add_stored(store, sub_queue, first..end);
+        }
+        window.sort();
         window
+    }
+
+    fn sort(&mut self) {
+        self.messages.sort_by_key(|(_, message)| message.sequence);
+        self.messages.dedup_by_key(|(_, message)| message.sequence);
+    }
+
+    /// Adds all messages that a sub-queue has stored in `range`. Only their pages tell which are paged.
+    fn add_stored(&mut self, store: &Store, sub_queue: SubQueue, range: Range<Sequence>) {
+        let id = SubQueueId::new(self.queue, sub_queue);
+        let hot = store.hot_from(id, range.start).take_while(|message| message.sequence < range.end);
+        self.messages.extend(hot.map(|message| (sub_queue, message)));
+        let cold = range.start..range.end.min(store.cold_end(id));
+        if !cold.is_empty() {
+            self.add_cold(sub_queue, cold);
+        }
     }
 
     fn add_one(&mut self, store: &Store, sub_queue: SubQueue, sequence: Sequence) {
@@ -215,7 +244,7 @@ impl Window {
             }
         }
         self.messages.retain(|(_, message)| message.sequence < self.range.end);
-        self.messages.sort_by_key(|(_, message)| message.sequence);
+        self.sort();
         Ok(self)
     }
 
@@ -226,6 +255,7 @@ impl Window {
         let mut cursors = [Cursor::Behind; Priority::COUNT];
         self.at_front.iter().for_each(|priority| cursors[usize::from(priority.number())] = Cursor::Here);
         let passes_live_messages = should_pass_live_messages(queue);
+        let paged_sub_queues = paged_sub_queues(queue, self.range.clone());
         for (sub_queue, message) in &self.messages {
             let (sequence, priority) = (message.sequence, sub_queue.priority());
             if findings.expired.len() >= limits.expired {
@@ -273,6 +303,8 @@ impl Window {
                         check_again_at = Some(cutoff.after(RETRY_AFTER));
                     }
                 }
+            } else if state.is_none() && paged_sub_queues.contains(sub_queue) {
+                findings.progress.overdue_paged.extend(is_overdue.then_some(sequence));
             } else if !state.map_or_else(|| queue.is_blocked(sequence), |state| !state.is_dead()) {
                 continue;
             } else if is_overdue && state.is_some_and(|state| state.lease().is_some()) {
