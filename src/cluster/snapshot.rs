@@ -182,7 +182,10 @@ impl Offer {
         path: &Path,
     ) -> Result<Snapshot, FetchError> {
         let Self { leader, cluster_config, mut leader_connection } = self;
-        let mut file = tokio::fs::File::create(path).await.context("cannot create the download file")?;
+        // It holds every message, and the operator may have made the data directory readable.
+        let mut options = tokio::fs::File::options();
+        let created = options.write(true).create(true).truncate(true).mode(0o600).open(path).await;
+        let mut file = created.context("cannot create the download file")?;
         let mut unsynced_bytes = 0;
         loop {
             let interrupted = || FetchError::Remote(anyhow!("the download was interrupted"));

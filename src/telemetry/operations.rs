@@ -23,7 +23,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// Domains in which nobody can register a name: those of RFC 6761, of ICANN for private use, and of Kubernetes.
+/// Domains in which nobody can register a name: the reserved ones, and those of Kubernetes.
 const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
 
 /// The server's life cycle phase.

@@ -1,7 +1,7 @@
 //! The web listener: the static page, and every RPC as JSON over the Connect protocol.
 //!
-//! Apart from the page's logins, it only translates. Authentication and the RPCs themselves are handled by the
-//! regular gRPC stack.
+//! Apart from the page's logins, it only translates. Authentication and the RPCs themselves are handled by
+//! the regular gRPC stack.
 //!
 //! Invariants:
 //! - A page from another origin can neither call the API nor read its responses.
