@@ -1,0 +1,300 @@
+//! The pager: waiting messages leave memory, and come back in time and in order.
+//!
+//! The clock stands still unless a test advances it, so a message that is late never arrives.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+
+use bbq_engine::{Footprint, PAGE_RECORD_BYTES};
+use bbq_types::SettingsField;
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use super::*;
+
+/// A broker whose clock only the test moves.
+struct Paging {
+    rig: Rig,
+    directory: TempDir,
+    settings: BrokerSettings,
+    started: Instant,
+    /// Tokio advances a paused clock whenever it is idle, unless a blocking task runs. This one also ends a
+    /// test that hangs.
+    clock_holder: (mpsc::Sender<()>, JoinHandle<()>),
+}
+
+impl Paging {
+    fn new(paging_threshold_bytes: u64) -> Self {
+        Self::with(BrokerSettings { paging_threshold_bytes, ..BrokerSettings::default() })
+    }
+
+    fn with(settings: BrokerSettings) -> Self {
+        let (sender, receiver) = mpsc::channel();
+        let holder = tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
+        let (directory, started) = (tempfile::tempdir().unwrap(), Instant::now());
+        let rig = Self::start(directory.path(), &settings, started);
+        Self { rig, directory, settings, started, clock_holder: (sender, holder) }
+    }
+
+    fn start(path: &Path, settings: &BrokerSettings, started: Instant) -> Rig {
+        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let opened = Rig::store(path, &StoreOptions::default());
+        let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
+        Rig { handle, task: tokio::spawn(broker.run()) }
+    }
+
+    /// Kills the broker, and starts a new one after `downtime_ms`.
+    async fn restart(&mut self, downtime_ms: u64) {
+        self.rig.task.abort();
+        let _ = (&mut self.rig.task).await;
+        advance(downtime_ms).await;
+        self.rig = Self::start(self.directory.path(), &self.settings, self.started);
+    }
+
+    /// Publishes messages given as (priority, delay in milliseconds).
+    async fn publish(&self, queue: &QueueName, messages: impl IntoIterator<Item = (u32, u64)>) {
+        let content = |(priority, delay)| {
+            let (priority, delay) = (Priority::new(priority).unwrap(), Duration(delay));
+            Content::new(&Envelope { priority, delay, ..Envelope::default() }, b"m")
+        };
+        self.rig.handle.publish(queue.clone(), messages.into_iter().map(content).collect()).await.unwrap();
+    }
+
+    async fn wait_until(&self, queue: &QueueName, condition: impl Fn(&QueueView) -> bool) -> QueueView {
+        loop {
+            let view = self.rig.handle.show(queue.clone()).await.unwrap();
+            if condition(&view) {
+                return view;
+            }
+            assert!(!self.clock_holder.1.is_finished(), "gave up at {:?} {:?}", view.depth, view.footprint);
+        }
+    }
+
+    async fn wait_until_paged(&self, queue: &QueueName) -> QueueView {
+        self.wait_until(queue, |view| view.footprint.pageable == 0 && view.footprint.pages > 0).await
+    }
+
+    /// Settles the next `count` deliveries, and returns their sequences.
+    async fn consume(
+        &self,
+        (queue, stream): (&QueueName, &mut Subscription),
+        count: usize,
+        settlement: &Settlement,
+    ) -> Vec<u64> {
+        let mut sequences = Vec::new();
+        while sequences.len() < count {
+            let batch = tokio::time::timeout(StdDuration::from_secs(20), stream.next());
+            let batch = batch.await.expect("a delivery").unwrap().unwrap();
+            sequences.extend(batch.iter().map(|delivery| delivery.receipt.sequence.0));
+            let receipts = batch.iter().map(|delivery| Ok(delivery.receipt)).collect();
+            assert_eq!(self.rig.handle.settle(queue.clone(), receipts, settlement.clone()).await, Ok(vec![]));
+        }
+        sequences
+    }
+
+    /// Receives and acks `count` messages, one call each, and returns their sequences.
+    async fn receive_each(&self, queue: &QueueName, count: usize) -> Vec<u64> {
+        let mut sequences = Vec::new();
+        for _ in 0..count {
+            let receipt = self.rig.receive(queue, 1).await.first().expect("a ready message").receipt;
+            assert_eq!(self.rig.settle(queue, receipt, Settlement::Ack).await, None);
+            sequences.push(receipt.sequence.0);
+        }
+        sequences
+    }
+}
+
+async fn advance(ms: u64) {
+    tokio::time::advance(StdDuration::from_millis(ms)).await;
+}
+
+const THRESHOLD: u64 = 1 << 20;
+/// The memory of pageable messages above which publishers wait, and that of one more call.
+const RESIDENT_MAX: u64 = THRESHOLD * 3 / 2 + 1000 * bbq_engine::TRACKED_BYTES;
+const MESSAGES: u64 = 12_000;
+
+/// A delay between 10 and 110 seconds, in no order.
+fn scattered_delay(sequence: u64) -> u64 {
+    10_000 + sequence * 7919 % 100 * 1000
+}
+
+/// Publishes [`MESSAGES`] messages with scattered delays, from several calls at once.
+async fn publish_scattered(paging: &Paging, queue: &QueueName) {
+    let call = async |first: u64| {
+        paging.publish(queue, (first..first + 1000).map(|sequence| (0, scattered_delay(sequence)))).await;
+        assert!(paging.wait_until(queue, |_| true).await.footprint.pageable <= RESIDENT_MAX);
+    };
+    // A call begins at a sequence that ends in 001, so the order of the calls does not matter.
+    futures_util::future::join_all((1..MESSAGES).step_by(1000).map(call)).await;
+}
+
+fn due_by(ms: u64) -> BTreeSet<u64> {
+    (1..=MESSAGES).filter(|&sequence| scattered_delay(sequence) <= ms).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn scattered_delays_leave_memory_and_end_on_time_also_after_a_restart() {
+    let mut paging = Paging::new(THRESHOLD);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    publish_scattered(&paging, &queue).await;
+    let view = paging.wait_until(&queue, |view| view.footprint.pageable <= THRESHOLD).await;
+    assert_eq!((view.depth.delayed, view.depth.ready), (MESSAGES, 0));
+    assert!(view.footprint.pages < MESSAGES / 200 * PAGE_RECORD_BYTES, "{:?}", view.footprint);
+    let (mut delivered, mut stream) = (BTreeSet::new(), paging.rig.subscribe(&queue, 1000).await);
+    for now in (10_000..=110_000).step_by(10_000) {
+        if now == 60_000 {
+            paging.restart(10_000).await;
+            stream = paging.rig.subscribe(&queue, 1000).await;
+        } else {
+            advance(10_000).await;
+        }
+        let due = due_by(now);
+        delivered.extend(paging.consume((&queue, &mut stream), due.len() - delivered.len(), &Settlement::Ack).await);
+        assert_eq!(delivered, due, "after {now} ms");
+    }
+    let view = paging.wait_until(&queue, |_| true).await;
+    assert_eq!((view.depth, view.footprint.pages), (Depth::default(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_fall_due_without_a_consumer_count_as_ready_and_stay_on_disk() {
+    let paging = Paging::new(THRESHOLD);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    publish_scattered(&paging, &queue).await;
+    let bytes = paging.wait_until(&queue, |_| true).await.depth.bytes;
+    for now in (25_500..=125_500).step_by(25_000) {
+        advance(if now == 25_500 { 25_500 } else { 25_000 }).await;
+        let ready = due_by(now).len() as u64;
+        let view = paging.wait_until(&queue, |view| view.depth.ready == ready).await;
+        assert_eq!((view.depth.delayed, view.depth.bytes), (MESSAGES - ready, bytes));
+        assert!(view.footprint.pageable <= RESIDENT_MAX, "{:?}", view.footprint);
+    }
+    let mut stream = paging.rig.subscribe(&queue, 1000).await;
+    let count = usize::try_from(MESSAGES).unwrap();
+    let delivered = paging.consume((&queue, &mut stream), count, &Settlement::Ack).await;
+    assert_eq!(BTreeSet::from_iter(delivered), due_by(u64::MAX));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paged_message_is_resident_before_it_is_due_and_not_delivered_early() {
+    let paging = Paging::new(0);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    paging.publish(&queue, [(0, 60_000), (0, 3_600_000)]).await;
+    paging.wait_until_paged(&queue).await;
+    advance(59_999).await;
+    paging.wait_until(&queue, |view| view.footprint.pageable > 0).await;
+    assert!(paging.rig.receive(&queue, 10).await.is_empty());
+    advance(1).await;
+    assert_eq!(paging.receive_each(&queue, 1).await, [1]);
+    assert_eq!(paging.wait_until_paged(&queue).await.depth.delayed, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receive_that_does_not_wait_gets_paged_messages_by_priority_and_age() {
+    let mut paging = Paging::new(0);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    paging.publish(&queue, [(0, 9000), (5, 8000), (0, 7000), (9, 6000), (5, 5000)]).await;
+    paging.wait_until_paged(&queue).await;
+    paging.restart(10_000).await;
+    paging.publish(&queue, [(0, 0), (7, 0)]).await;
+    let view = paging.wait_until(&queue, |view| view.depth.ready == 7).await;
+    assert_eq!(view.footprint.pageable, 0, "pages that are due entirely are not read");
+    let oldest = paging.rig.handle.oldest(queue.clone(), Waiting::All).await.unwrap().unwrap();
+    assert_eq!(paging.rig.handle.clock().since(oldest), Duration(1000), "the first message has waited 1 s");
+    assert_eq!(paging.receive_each(&queue, 7).await, [4, 7, 2, 5, 1, 3, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_that_back_off_do_not_stall_their_queue_and_return_in_order() {
+    // The retries would take four times the memory for state.
+    let settings =
+        BrokerSettings { state_bytes: 2 << 20, paging_threshold_bytes: 300 << 10, ..BrokerSettings::default() };
+    let paging = Paging::with(settings);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    paging.publish(&queue, [(0, 0); 6000]).await;
+    let fail = Settlement::Nack { retry: Retry::After(Duration(60_000)), reason: "e".repeat(1000).into() };
+    let mut stream = paging.rig.subscribe(&queue, 200).await;
+    paging.consume((&queue, &mut stream), 6000, &fail).await;
+    let view = paging.wait_until(&queue, |view| view.footprint.pageable <= 300 << 10).await;
+    assert_eq!(view.depth.delayed, 6000);
+    drop(stream);
+    paging.restart_free_wait(&queue).await;
+    let mut stream = paging.rig.subscribe(&queue, 200).await;
+    assert_eq!(paging.consume((&queue, &mut stream), 6000, &Settlement::Ack).await, Vec::from_iter(1..=6000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn paged_retries_take_turns_with_new_messages() {
+    let mut paging = Paging::new(0);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    paging.publish(&queue, [(0, 0); 3]).await;
+    for (delivery, delay) in paging.rig.receive(&queue, 3).await.iter().zip([30_000, 10_000, 20_000]) {
+        assert_eq!(paging.rig.settle(&queue, delivery.receipt, nack(Retry::After(Duration(delay)))).await, None);
+    }
+    paging.wait_until_paged(&queue).await;
+    paging.restart(60_000).await;
+    paging.publish(&queue, [(0, 0); 3]).await;
+    assert_eq!(paging.receive_each(&queue, 6).await, [2, 4, 3, 5, 1, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_queue_leaves_its_ready_messages_on_disk_until_it_resumes() {
+    let paging = Paging::new(0);
+    let queue = paging.rig.create(QueueSettings { paused: true, ..QueueSettings::default() }).await;
+    let mut stream = paging.rig.subscribe(&queue, 100).await;
+    paging.publish(&queue, [(0, 1000); 50]).await;
+    advance(1000).await;
+    assert_eq!(paging.wait_until_paged(&queue).await.depth.ready, 50);
+    assert!(paging.rig.receive(&queue, 1).await.is_empty());
+    let (fields, settings) = (vec![SettingsField::Paused], QueueSettings::default());
+    paging.rig.handle.update(queue.clone(), Patch { fields, settings, unset_fields: Vec::new() }).await.unwrap();
+    assert_eq!(paging.consume((&queue, &mut stream), 50, &Settlement::Ack).await, Vec::from_iter(1..=50));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_small_pages_of_many_trickling_queues_are_merged() {
+    let paging = Paging::new(0);
+    let queues: Vec<QueueName> = (0..20).map(|number| format!("q{number}").parse().unwrap()).collect();
+    for queue in &queues {
+        paging.rig.handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+    }
+    let mut one_page = 0;
+    for round in 0..60 {
+        let publishes = queues.iter().map(|queue| paging.publish(queue, [(0, 100_000 - round); 3]));
+        futures_util::future::join_all(publishes).await;
+        if round == 0 {
+            one_page = paging.wait_until_paged(&queues[0]).await.footprint.pages;
+        }
+    }
+    let is_merged = |Footprint { pageable, pages, .. }| pageable == 0 && pages <= one_page + 7 * PAGE_RECORD_BYTES;
+    for queue in &queues {
+        assert_eq!(paging.wait_until(queue, |view| is_merged(view.footprint)).await.depth.delayed, 180);
+    }
+    advance(100_000).await;
+    for queue in &queues {
+        let mut stream = paging.rig.subscribe(queue, 1000).await;
+        let delivered = paging.consume((queue, &mut stream), 180, &Settlement::Ack).await;
+        assert_eq!(BTreeSet::from_iter(delivered), (1..=180).collect());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaying_paging_gives_the_same_states() {
+    let hashes = tempfile::NamedTempFile::new().unwrap();
+    let state_hashes = Some(hashes.path().to_owned());
+    let mut paging = Paging::with(BrokerSettings { state_hashes, paging_threshold_bytes: 0, ..Default::default() });
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    for _ in 0..3 {
+        paging.publish(&queue, [(0, 3500), (0, 4000), (3, 4000), (0, 600_000)]).await;
+        paging.wait_until_paged(&queue).await;
+        advance(4000).await;
+        paging.receive_each(&queue, 3).await;
+        paging.restart(0).await;
+    }
+    assert_eq!(paging.wait_until(&queue, |_| true).await.depth.messages(), 3);
+    let text = std::fs::read_to_string(hashes).unwrap();
+    let states: BTreeSet<_> = text.lines().filter_map(|line| line.split_once(' ')).collect();
+    let indexes: BTreeSet<_> = states.iter().map(|(index, _)| index).collect();
+    assert_eq!(states.len(), indexes.len(), "an entry replayed to another state");
+    assert!(states.len() < text.lines().count(), "nothing was replayed");
+}
