@@ -285,6 +285,7 @@ fn check_attributes(attributes: &Attributes, count: usize, bytes: usize) {
 fn empty_queue_view(name: QueueName) -> QueueView {
     let record = QueueRecord::new(QueueId(1), name, QueueSettings::default(), Timestamp(0));
     QueueView {
+        footprint: Default::default(),
         record,
         depth: Depth::default(),
         consumers: 0,

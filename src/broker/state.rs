@@ -351,6 +351,7 @@ impl State {
         QueueView {
             record: queue.record().clone(),
             depth: queue.depth(),
+            footprint: queue.footprint(),
             consumers,
             activity,
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use bbq_engine::Depth;
+use bbq_engine::{Depth, Footprint};
 use bbq_types::{
     Attributes, Consumer, Content, Credit, DeliveryState, Duration, IdempotencyKey, Lease, PackedAttributes,
     Published, QueueName, QueueOrigin, QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry,
@@ -61,6 +61,8 @@ pub struct ConsumerOptions {
 pub struct QueueView {
     pub record: QueueRecord,
     pub depth: Depth,
+    /// The memory that the queue takes.
+    pub footprint: Footprint,
     /// The number of Subscribe streams and pending Receive calls.
     pub consumers: u64,
     pub activity: Activity,

@@ -165,3 +165,66 @@ impl Engine {
         Outcome::Paged { messages }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Command, Content, Duration, Envelope, QueueSettings, Timestamp};
+
+    use super::*;
+
+    const QUEUE: QueueId = QueueId(0);
+
+    /// An engine whose message `n` is delayed until 1000 - `n`.
+    fn engine_with_delayed(messages: u64) -> Engine {
+        let (mut engine, effects) = (Engine::default(), &mut Effects::default());
+        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
+        let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
+        engine.store_messages(QUEUE, (1..=messages).map(content).collect(), effects);
+        engine.recount(QUEUE);
+        engine
+    }
+
+    /// Applies a command, checks all invariants, and returns the pages that it wrote.
+    fn apply(engine: &mut Engine, now: u64, command: Command) -> Vec<(PageRecord, Arc<[PageEntry]>)> {
+        let mut effects = Effects::default();
+        engine.apply(Timestamp(now), command, &mut effects);
+        engine.verify();
+        let page = |change| match change {
+            Change::PagedOut { page, entries, .. } => Some((*page, entries)),
+            _ => None,
+        };
+        effects.changes.into_iter().filter_map(page).collect()
+    }
+
+    fn page_out(engine: &mut Engine, last: u64) -> Vec<(PageRecord, Arc<[PageEntry]>)> {
+        apply(engine, 0, Command::PageOut { queue: QUEUE, sequences: (1..=last).map(Sequence).collect() })
+    }
+
+    #[test]
+    fn pages_are_cut_by_due_time_and_the_depth_stays() {
+        let mut engine = engine_with_delayed(600);
+        let depth = engine.queue(QUEUE).unwrap().depth();
+        let pages = page_out(&mut engine, 700);
+        let spans =
+            pages.iter().map(|(page, _)| (page.len, page.summary.next_due.0, page.summary.last_due.0));
+        assert_eq!(spans.collect::<Vec<_>>(), [(512, 400, 911), (88, 912, 999)]);
+        assert_eq!((engine.queue(QUEUE).unwrap().depth(), engine.tracked_count()), (depth, 0));
+        assert_eq!(engine.next_deadline(), None);
+    }
+
+    #[test]
+    fn an_entry_is_paged_in_only_once_and_the_due_rest_counts_as_ready() {
+        let mut engine = engine_with_delayed(5);
+        let (page, entries) = page_out(&mut engine, 5).remove(0);
+        let command = page.page_in(QUEUE, &entries, Timestamp(997), |entry| entry.sequence.0 % 4 == 1);
+        for _ in 0..2 {
+            apply(&mut engine, 997, Command::PageIn(command.clone()));
+            let queue = engine.queue(QUEUE).unwrap();
+            assert_eq!((queue.depth().ready, queue.depth().delayed, queue.tracked_count()), (3, 2, 2));
+            assert!(queue.delivery_state(Sequence(5)).unwrap().is_ready());
+            assert_eq!(queue.oldest_waiting().map(|oldest| oldest.sequence.0).collect::<Vec<_>>(), [3]);
+            assert_eq!(engine.next_deadline(), Some(Timestamp(999)));
+        }
+    }
+}

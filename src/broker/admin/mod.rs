@@ -51,6 +51,7 @@ pub(crate) fn create(
     fits.map_err(BrokerError::TooManyQueues)?;
     match mode {
         RunMode::Dry => Ok(QueueView {
+            footprint: Default::default(),
             record,
             depth: Depth::default(),
             consumers: 0,

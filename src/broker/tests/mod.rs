@@ -28,6 +28,7 @@ mod full_disk;
 mod life_cycle;
 mod limits;
 mod ordering;
+mod paging;
 mod peek;
 mod probation;
 mod selection;

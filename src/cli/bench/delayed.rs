@@ -52,7 +52,7 @@ pub(super) struct Delayed {
 
 const QUEUE: &str = "delayed";
 const ERROR_TEXT: &str = "POST https://payments.example.com/v2/charges failed: 503 Service Unavailable";
-/// How many different due times retries get. Nacks with the same delay share a call.
+/// How many retries get the same due time, so that their nacks share a call.
 const RETRY_BATCH: u64 = 100;
 
 impl Delayed {

@@ -5,6 +5,7 @@
 
 mod backlog;
 mod cancel;
+mod delayed;
 mod idle;
 mod mixed;
 mod report;
@@ -36,6 +37,8 @@ enum BenchCommand {
     Cancel(cancel::Cancel),
     /// Fill a queue, restart the server, drain the queue
     Backlog(backlog::Backlog),
+    /// Fill a queue with delayed messages, kill the server, consume them as they fall due
+    Delayed(delayed::Delayed),
     /// Measure small publishes beside large uploads on the same connection
     Mixed(mixed::Mixed),
     /// Measure the server's CPU time for idle workers, without and with a lease
@@ -66,6 +69,7 @@ impl Bench {
             None => self.workload.run(&self.target_args, global, &mut output).await,
             Some(BenchCommand::Cancel(cancel)) => cancel.run(global, &mut output).await,
             Some(BenchCommand::Backlog(backlog)) => backlog.run(global, &mut output).await,
+            Some(BenchCommand::Delayed(delayed)) => delayed.run(global, &mut output).await,
             Some(BenchCommand::Mixed(mixed)) => mixed.run(global, &mut output).await,
             Some(BenchCommand::Idle(idle)) => idle.run(global, &mut output).await,
         }
