@@ -103,8 +103,10 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, None, ["namespace"],
         "The namespace has reached its quota of queues, messages or bytes."
             => "Free capacity, or raise the quota.";
-    DiskLow = "DISK_LOW", ResourceExhausted, None, ["free_bytes", "needed_bytes"],
-        "The disk is nearly full. Consuming and deleting still work." => "Retry after space is freed.";
+    DiskLow = "DISK_LOW", ResourceExhausted, None,
+        ["free_bytes", "needed_bytes", "caller", "held", "limit"],
+        "The disk is nearly full, or the caller has used its share of it. Consuming and deleting still work."
+        => "Retry after space is freed.";
     TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
         "The caller has used its share of delayed messages." => "Retry later, or raise `memory`.";
     TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,

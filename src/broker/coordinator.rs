@@ -76,8 +76,8 @@ impl Coordinator {
         self.state.replica_mut()
     }
 
-    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace) {
-        self.state.set_peer_disk_space(peer_disk_space);
+    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace, quorum_free: Option<u64>) {
+        self.state.set_peer_disk_space(peer_disk_space, quorum_free);
     }
 
     /// Sets the cluster id that backups record.
@@ -220,9 +220,10 @@ impl Coordinator {
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
-            Request::Create { queue, settings, mode, reply } => {
-                prepare_response(reply, admin::create(state, batch, caller, queue, settings, mode))
-            }
+            Request::Create { queue, settings, grant_prefix, mode, reply } => prepare_response(
+                reply,
+                admin::create(state, batch, caller, queue, settings, grant_prefix, mode),
+            ),
             Request::EnsureDeadLetterQueue { queue, reply } => {
                 prepare_response(reply, ensure_default(state, batch, &queue))
             }
@@ -393,6 +394,7 @@ impl Coordinator {
     pub(crate) fn has_background_work(&self) -> bool {
         let state = &self.state;
         state.usage().is_refreshing_totals()
+            || state.usage().is_recounting_quotas()
             || dispatch::has_work(state)
             || self.pager.has_work(state)
             || state.schedule().pending_dead_lettering_count() > 0 && state.check_disk_space().is_ok()
@@ -405,6 +407,15 @@ impl Coordinator {
         self.state.schedule_mut().on_tick();
         self.pager.on_checkpoint_tick(&mut self.state);
         self.state.retry_dead_letters_awaiting_memory();
+        self.state.retry_dead_letters_awaiting_disk_share();
+    }
+
+    /// Takes a step towards enforcing the quotas, if they were reloaded.
+    pub(crate) fn follow_quota_reload(&mut self) {
+        let (engine, usage) = self.state.engine_and_usage();
+        if usage.follow_quota_reload(engine) {
+            self.state.retry_stalled_dead_letters();
+        }
     }
 
     /// Continues refreshing the totals across all queues. Returns whether new totals are available.

@@ -113,6 +113,19 @@ pub enum BrokerError {
         format_mebibytes(*.free), format_mebibytes(*.needed)
     )]
     DiskLow { free: u64, needed: u64 },
+    /// `held` and `share` are in bytes.
+    #[error(
+        "token {token} has reached its share of the disk: its messages take {}, its share is {}, and the \
+         rest is kept for other tokens and store.reserve_bytes; consume or purge its messages, or enlarge \
+         the disk, and publish again",
+        format_mebibytes(*.held), format_mebibytes(*.share)
+    )]
+    DiskShare { token: String, held: u64, share: u64 },
+    #[error(
+        "the publishers of the messages in queue {0} have used up their share of the disk, and a move needs \
+         space; consume or purge messages, or enlarge the disk, and redrive again"
+    )]
+    DiskShareOfQueue(QueueName),
     #[error(
         "most nodes of the cluster are down or have a nearly full disk (store.reserve_bytes); consume, \
          purge or delete queues, or free disk space, and publish again"

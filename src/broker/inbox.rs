@@ -129,7 +129,10 @@ requests! {
     ) -> Vec<FailedReceipt>;
 
     /// Creates a queue, or validates its creation. Safe to retry; fails if it exists with other settings.
-    Create => pub fn try_create(queue: QueueName, settings: QueueSettings, mode: RunMode) -> QueueView;
+    /// `grant_prefix` is the prefix of the caller's grant for the queue, if that grant names no namespace.
+    Create => pub fn try_create(
+        queue: QueueName, settings: QueueSettings, grant_prefix: Option<Arc<str>>, mode: RunMode
+    ) -> QueueView;
     /// Creates `queue` if it is the missing default dead-letter queue of a queue that uses it. Safe to retry.
     EnsureDeadLetterQueue => pub fn ensure_dead_letter_queue(queue: QueueName) -> ();
     /// Changes a queue's settings, or validates the change. Safe to retry; fails if the result is invalid.
@@ -325,7 +328,7 @@ impl Handle {
 
     /// Creates a queue. See [`try_create`](Self::try_create).
     pub async fn create(&self, queue: QueueName, settings: QueueSettings) -> Result<QueueView, BrokerError> {
-        self.try_create(queue, settings, RunMode::Real).await
+        self.try_create(queue, settings, None, RunMode::Real).await
     }
 
     /// Changes a queue's settings. See [`try_update`](Self::try_update).

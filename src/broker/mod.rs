@@ -24,6 +24,7 @@ mod admin;
 mod batch;
 mod clock;
 mod coordinator;
+mod disk_share;
 mod dispatch;
 mod error;
 mod events;

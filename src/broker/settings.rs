@@ -3,10 +3,9 @@
 //! Most limits are divided by *fair share*: a caller (identified by token name) may not hold more than is
 //! still free, so a single caller can reach half of the limit.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use bbq_types::{MemoryBudget, NamespaceQuota, cap};
+use bbq_types::{MemoryBudget, NamespaceQuotas, Reloadable, cap};
 use serde::{Deserialize, Serialize};
 
 /// The broker's limits and tuning parameters.
@@ -75,9 +74,9 @@ pub struct BrokerSettings {
     pub queues_in_metrics: usize,
     /// For tests: a file to which the state hash is written after each entry. Default: none.
     pub state_hashes: Option<PathBuf>,
-    /// The namespace quotas, copied from `[quotas.namespaces]`.
+    /// The namespace quotas, which follow `[quotas.namespaces]`.
     #[serde(skip)]
-    pub quotas: BTreeMap<String, NamespaceQuota>,
+    pub quotas: Reloadable<NamespaceQuotas>,
 }
 
 impl Default for BrokerSettings {
@@ -100,7 +99,7 @@ impl Default for BrokerSettings {
             session_reconnect_ms: 3000,
             queues_in_metrics: 1000,
             state_hashes: None,
-            quotas: BTreeMap::new(),
+            quotas: Reloadable::default(),
         }
     }
 }

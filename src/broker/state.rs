@@ -12,6 +12,7 @@ use bbq_types::{
 };
 
 use super::batch::Batch;
+use super::disk_share::DiskShares;
 use super::dispatch::consumers::Consumers;
 use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
@@ -40,6 +41,8 @@ pub(crate) struct State {
     pins: Pins,
     stalled: StalledQueues,
     peer_disk_space: PeerDiskSpace,
+    /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
+    quorum_disk_free: Option<u64>,
 }
 
 impl State {
@@ -55,6 +58,7 @@ impl State {
             pins: Pins::default(),
             stalled: StalledQueues::default(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
+            quorum_disk_free: None,
         }
     }
 
@@ -230,6 +234,10 @@ impl State {
         self.stalled.awaiting_memory().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
     }
 
+    pub(crate) fn retry_dead_letters_awaiting_disk_share(&mut self) {
+        self.stalled.awaiting_disk_share().for_each(|queue| self.schedule.schedule_dead_lettering(queue));
+    }
+
     /// Fails with the error of the first precondition that does not hold.
     pub(crate) fn check_preconditions(&self, preconditions: &[Precondition]) -> Result<(), BrokerError> {
         let fails = |precondition: &&Precondition| match self.engine().queue_by_name(&precondition.queue) {
@@ -315,6 +323,19 @@ impl State {
         }
     }
 
+    /// The token names' shares of the disk. If only the leader's disk is small, it does not count: another
+    /// node takes over when it is low.
+    pub(crate) fn disk_shares(&self) -> DiskShares<'_> {
+        let (store, reserve) = (self.store(), self.store().options().reserve_bytes);
+        let quorum_headroom = self.quorum_disk_free.map(|free| free.saturating_sub(reserve));
+        DiskShares {
+            backlogs: self.engine().backlogs(),
+            headroom: quorum_headroom.unwrap_or_else(|| store.disk_headroom_bytes()),
+            stored: store.disk_used_bytes().unwrap_or(u64::MAX).saturating_add(store.memtable_bytes()),
+            reserve,
+        }
+    }
+
     /// Fails if a disk read returned an error, or if a ready message is neither on disk nor in memory. In the
     /// second case, a message whose publish was confirmed has been lost, and continuing would hide the loss.
     pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
@@ -363,8 +384,9 @@ impl State {
         self.usage.is_consistent_with(self.engine())
     }
 
-    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace) {
+    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace, quorum_free: Option<u64>) {
         self.peer_disk_space = peer_disk_space;
+        self.quorum_disk_free = quorum_free;
     }
 
     pub(crate) fn replica(&self) -> &Replica {

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bbq_engine::{Depth, Queue};
 use bbq_store::{Lookup, Store};
 use bbq_types::{
-    Overflow, Priority, QueueId, QueueName, QueueOrigin, Sequence, StoredMessage, SubQueue, SubQueueId,
-    SubQueueRecord, Timestamp, TopicName,
+    Overflow, Priority, PublisherName, QueueId, QueueName, QueueOrigin, Sequence, StoredMessage, SubQueue,
+    SubQueueId, SubQueueRecord, Timestamp, TopicName,
 };
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
@@ -34,6 +34,8 @@ const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The number of queues that one step of the event loop copies into the snapshot. Copying that many takes
 /// under a millisecond.
 const QUEUES_PER_STEP: usize = 2048;
+/// How many token names have metrics of their share of the disk.
+const TOKENS_IN_METRICS: usize = 100;
 /// The pause between two steps.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
@@ -269,6 +271,8 @@ pub(super) struct MetricsSnapshot {
     queues: Arc<[QueueRow]>,
     /// Each topic with the number of its messages that matched no binding.
     topics: Arc<[(TopicName, u64)]>,
+    /// The token names with the largest backlogs, each with the size of its backlog and its share.
+    backlogs: Arc<[(PublisherName, u64, u64)]>,
 }
 
 /// The metrics of one queue.
@@ -340,7 +344,7 @@ impl QueueMetrics {
     /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn text(&self) -> String {
-        let MetricsSnapshot { queues: snapshot, topics } = self.snapshot.borrow().clone();
+        let MetricsSnapshot { queues: snapshot, topics, backlogs } = self.snapshot.borrow().clone();
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
             let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
@@ -351,6 +355,7 @@ impl QueueMetrics {
         let help = "Age of the oldest message that waits for a consumer or a retry";
         write_metric(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
         write_removal_metrics(&mut text, &snapshot, &topics);
+        write_disk_share_metrics(&mut text, &backlogs);
         text
     }
 
@@ -444,6 +449,21 @@ fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(Topi
     }
 }
 
+fn write_disk_share_metrics(text: &mut String, backlogs: &[(PublisherName, u64, u64)]) {
+    let metrics = [
+        ("bbq_token_disk_bytes", "Disk space of the messages that a token name has published"),
+        ("bbq_token_disk_share_bytes", "Disk space at which a token name's publishes are refused"),
+    ];
+    for (index, (metric, help)) in metrics.into_iter().enumerate() {
+        let _ = writeln!(text, "# HELP {metric} {help}\n# TYPE {metric} gauge");
+        for (token, held, share) in backlogs {
+            // An identity provider may put any character into a name.
+            let token = token.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+            let _ = writeln!(text, "{metric}{{token=\"{token}\"}} {}", [held, share][index]);
+        }
+    }
+}
+
 /// Publishes a new metrics snapshot.
 pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
     let engine = state.engine();
@@ -455,7 +475,8 @@ pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
     let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));
-    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect() });
+    let backlogs = state.disk_shares().largest(TOKENS_IN_METRICS).into();
+    sender.send_replace(MetricsSnapshot { queues: rows.collect(), topics: topics.collect(), backlogs });
 }
 
 /// Clears the metrics after losing leadership, because the new leader reports them.

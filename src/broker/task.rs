@@ -314,6 +314,7 @@ impl Broker {
         if self.coordinator.update_totals() {
             gauges::set_totals(self.coordinator.state());
         }
+        self.coordinator.follow_quota_reload();
         batch.begin_stage(Stage::Calls);
         // Read-only requests use none of the work budget, so limit the time as well.
         let inbox_deadline = Instant::now() + INBOX_TIME_MAX;
@@ -399,7 +400,8 @@ impl Broker {
             DriverEvent::Work => {}
             DriverEvent::Tick => {
                 self.driver.on_tick(self.coordinator.state().replica());
-                self.coordinator.set_peer_disk_space(self.driver.peer_disk_space());
+                self.coordinator
+                    .set_peer_disk_space(self.driver.peer_disk_space(), self.driver.quorum_disk_free());
                 if !self.outbox.is_empty() {
                     // The previous ReadIndex request may have been lost.
                     self.driver.read_index();

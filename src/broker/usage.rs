@@ -13,7 +13,7 @@ use bbq_engine::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
     PAGE_RECORD_BYTES, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, Topic, queue_bytes,
 };
-use bbq_types::{Change, PAGE_ENTRIES_MAX, QueueId, QueueName, TopicName, remaining_queue_share};
+use bbq_types::{Change, PAGE_ENTRIES_MAX, QueueId, TopicName, remaining_queue_share};
 
 use super::error::BrokerError;
 use super::removals::Dropped;
@@ -109,13 +109,13 @@ impl Usage {
     pub(crate) fn add_existing_queue(&mut self, engine: &Engine, queue: &Queue) {
         let record = queue.record();
         self.totals.mark_changed(record.id);
-        self.namespaces.add_queue(engine, record.id, &record.name);
+        self.namespaces.add_queue(engine, record.id);
     }
 
     /// Starts counting a queue that `caller` has just created.
-    pub(crate) fn add_queue(&mut self, engine: &Engine, id: QueueId, name: &QueueName, caller: &CallerName) {
+    pub(crate) fn add_queue(&mut self, engine: &Engine, id: QueueId, caller: &CallerName) {
         self.refresh_queue(engine, id, caller);
-        self.namespaces.add_queue(engine, id, name);
+        self.namespaces.add_queue(engine, id);
     }
 
     /// Recounts a queue whose settings have changed.
@@ -278,6 +278,15 @@ impl Usage {
     /// Whether the queue's namespace has a quota.
     pub(crate) fn has_quota(&self, queue: QueueId) -> bool {
         self.namespaces.has_quota(queue)
+    }
+
+    /// Runs one step of switching to reloaded quotas, if there are any. Returns whether that completed it.
+    pub(crate) fn follow_quota_reload(&mut self, engine: &Engine) -> bool {
+        self.namespaces.follow_reload(engine)
+    }
+
+    pub(crate) fn is_recounting_quotas(&self) -> bool {
+        self.namespaces.is_recounting()
     }
 
     pub(crate) fn check_quota(&self, change: &NamespaceChange<'_>) -> Result<(), BrokerError> {

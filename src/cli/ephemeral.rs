@@ -39,10 +39,11 @@ pub(super) async fn serve(flags: Vec<Override>) -> Result<()> {
     overrides.extend(flags);
     let data_dir = std::path::absolute(directory.path())?.join("data");
     let profile = data_dir.join("client.toml");
-    let config = config::Config { data_dir, ..config::from_overrides(&overrides)? };
+    let sources = config::ConfigSources::Overrides(overrides);
+    let config = config::Config { data_dir, ..sources.load()? };
 
     let served = tokio::select! {
-        served = server::run(config, None, |addresses| announce(addresses, &profile)) => served,
+        served = server::run(config, sources, None, |addresses| announce(addresses, &profile)) => served,
         () = end_of_input() => Ok(()),
     };
     _ = (0..REMOVAL_ATTEMPTS).any(|_| std::fs::remove_dir_all(directory.path()).is_ok());

@@ -62,7 +62,8 @@ impl Serve {
         if self.ephemeral {
             return super::ephemeral::serve(self.overrides()?).await;
         }
-        let config = config::load(self.config.as_deref(), &self.overrides()?)?;
+        let sources = config::ConfigSources::All { file: self.config.clone(), overrides: self.overrides()? };
+        let config = sources.load()?;
         if self.print_config {
             return print(&config.to_toml());
         }
@@ -76,7 +77,8 @@ impl Serve {
         let join_token = join_token.as_deref().map(str::trim);
         // A closed standard output must not stop the server.
         let served =
-            server::run(config, join_token, |addresses| _ = print(&banner(addresses, &data_dir))).await;
+            server::run(config, sources, join_token, |addresses| _ = print(&banner(addresses, &data_dir)))
+                .await;
         served.map_err(|error| server::with_damage_advice(error, &data_dir))
     }
 

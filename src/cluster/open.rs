@@ -76,7 +76,7 @@ pub(super) async fn open(
             None => None,
         };
         let settings = crate::broker::BrokerSettings {
-            quotas: config.quotas.namespaces.clone(),
+            quotas: config.live_quotas.namespaces.clone(),
             ..config.broker.clone()
         };
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)

@@ -117,6 +117,34 @@ pub fn from_overrides(overrides: &[Override]) -> Result<Config, ConfigError> {
     merge_sources(None, std::iter::empty(), overrides)
 }
 
+/// Where a server's configuration comes from, so that it can be loaded again.
+#[derive(Clone, Debug)]
+pub enum ConfigSources {
+    /// The arguments of [`load`].
+    All { file: Option<PathBuf>, overrides: Vec<Override> },
+    /// The argument of [`from_overrides`].
+    Overrides(Vec<Override>),
+}
+
+impl ConfigSources {
+    /// The configuration file, which need not exist.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::All { file, .. } => Some(file.as_deref().unwrap_or(Path::new(DEFAULT_FILE))),
+            Self::Overrides(_) => None,
+        }
+    }
+
+    /// Loads and validates the configuration. Blocks.
+    pub fn load(&self) -> Result<Config, ConfigError> {
+        match self {
+            Self::All { file, overrides } => load(file.as_deref(), overrides),
+            Self::Overrides(overrides) => from_overrides(overrides),
+        }
+    }
+}
+
 /// Reads any TOML file, with the same error messages as the configuration. Blocks.
 pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let result = fs::read_to_string(path);

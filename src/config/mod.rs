@@ -15,14 +15,13 @@ mod memory;
 #[cfg(test)]
 mod reference;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use bbq_store::StoreOptions;
-use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuota, QueueName, TokenQuota};
-pub use load::{ConfigError, Override, from_overrides, load, read_toml};
+use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuotas, QueueName, Reloadable, TokenQuotas};
+pub use load::{ConfigError, ConfigSources, Override, from_overrides, load, read_toml};
 pub use memory::{AvailableMemory, Memory};
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +65,9 @@ pub struct Config {
     pub jwt: JwtSettings,
     /// Per-namespace and per-token limits.
     pub quotas: Quotas,
+    /// The quotas in effect. The server sets them at its start and at each reload.
+    #[serde(skip)]
+    pub live_quotas: LiveQuotas,
     /// HTTP/2 without TLS.
     pub plaintext: Plaintext,
     /// The web page and the JSON API.
@@ -132,9 +134,23 @@ pub struct AuthSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct Quotas {
     /// Keyed by namespace, the part of a queue name before `/`.
-    pub namespaces: BTreeMap<String, NamespaceQuota>,
+    pub namespaces: NamespaceQuotas,
     /// Keyed by token name.
-    pub tokens: BTreeMap<String, TokenQuota>,
+    pub tokens: TokenQuotas,
+}
+
+/// [`Quotas`] that can be replaced while the server runs. Clones share them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LiveQuotas {
+    pub namespaces: Reloadable<NamespaceQuotas>,
+    pub tokens: Reloadable<TokenQuotas>,
+}
+
+impl LiveQuotas {
+    pub fn set(&self, quotas: &Quotas) {
+        self.namespaces.set(quotas.namespaces.clone());
+        self.tokens.set(quotas.tokens.clone());
+    }
 }
 
 /// The `[plaintext]` section.
@@ -198,6 +214,7 @@ impl Default for Config {
             auth: AuthSettings::default(),
             jwt: JwtSettings::default(),
             quotas: Quotas::default(),
+            live_quotas: LiveQuotas::default(),
             plaintext: Plaintext::default(),
             web: WebSection::default(),
             limits: RequestLimits::default(),

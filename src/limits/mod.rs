@@ -9,7 +9,7 @@
 //! - `windows` applies the rule to the flow-control windows of connections.
 //! - `usage` counts what each caller keeps in the broker's memory.
 //! - `pressure` compares the memory that the process really uses with its budget.
-//! - `quotas` enforces the fixed limits that an operator sets for a namespace.
+//! - `quotas` enforces the limits that an operator sets for a namespace.
 
 mod pressure;
 mod quotas;
@@ -19,7 +19,7 @@ mod usage;
 mod windows;
 
 pub use pressure::{MemoryLow, MemoryPressure};
-pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
+pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded, quota_namespace_for};
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};

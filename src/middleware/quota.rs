@@ -1,13 +1,12 @@
 //! Enforces `[quotas.tokens]`: the number of concurrent calls and streams per token name.
 //!
 //! Streams and unary calls are counted separately, so that a worker at its stream quota can still ack. Admins
-//! are exempt.
+//! are exempt. A quota that is lowered ends no call or stream; it only refuses new ones.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, TokenQuota};
+use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -23,7 +22,7 @@ pub struct QuotaLayer(Arc<QuotaUsage>);
 
 #[derive(Debug)]
 struct QuotaUsage {
-    quotas: BTreeMap<String, TokenQuota>,
+    quotas: Reloadable<TokenQuotas>,
     streaming_paths: &'static [&'static str],
     calls: FairSemaphore<Owner>,
     streams: FairSemaphore<Owner>,
@@ -37,7 +36,7 @@ pub struct WithQuota<S> {
 
 /// Calls to `streaming_paths` count as streams. Must be inside the authentication layer.
 #[must_use]
-pub fn layer(quotas: BTreeMap<String, TokenQuota>, streaming_paths: &'static [&'static str]) -> QuotaLayer {
+pub fn layer(quotas: Reloadable<TokenQuotas>, streaming_paths: &'static [&'static str]) -> QuotaLayer {
     let new_semaphore = || FairSemaphore::new(FairShare::default());
     QuotaLayer(Arc::new(QuotaUsage {
         quotas,
@@ -48,12 +47,15 @@ pub fn layer(quotas: BTreeMap<String, TokenQuota>, streaming_paths: &'static [&'
 }
 
 impl QuotaUsage {
-    /// Returns `None` if no quota applies to the call.
+    /// Returns `None` if the call is not counted.
     fn acquire_permit(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Rejection>> {
         let identity = request.extensions().get::<Arc<Identity>>().filter(|identity| !identity.is_admin())?;
-        let quota = self.quotas.get(&identity.name).or_else(|| self.quotas.get(DEFAULT_QUOTA_KEY))?;
+        let quotas = self.quotas.get();
+        let quota = quotas.get(&identity.name).or_else(|| quotas.get(DEFAULT_QUOTA_KEY));
+        let quota = quota.copied().unwrap_or_default();
         let (resource, semaphore, limit) = if self.streaming_paths.contains(&request.uri().path()) {
-            ("streams", &self.streams, quota.streams?)
+            // Streams are counted even without a quota, because they may outlast a reload that sets one.
+            ("streams", &self.streams, quota.streams.unwrap_or(u64::MAX))
         } else {
             ("calls", &self.calls, quota.calls?)
         };
@@ -92,6 +94,7 @@ where
 
 #[cfg(test)]
 mod tests {
+    use bbq_types::TokenQuota;
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::{Admin, Consume};
@@ -102,7 +105,7 @@ mod tests {
     async fn each_name_has_its_own_quota_of_calls_and_of_streams() {
         let quotas = [("shop", Some(3), None), (DEFAULT_QUOTA_KEY, Some(2), Some(1))];
         let quotas = quotas.map(|(name, calls, streams)| (name.to_owned(), TokenQuota { calls, streams }));
-        let service = layer(quotas.into(), &["/a/Stream"]).layer(responding(|_| endless()));
+        let service = layer(Reloadable::new(quotas.into()), &["/a/Stream"]).layer(responding(|_| endless()));
         // The second round checks that the first released its permits.
         for _ in 0..2 {
             let mut open_calls = Vec::new();

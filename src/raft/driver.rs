@@ -283,6 +283,11 @@ impl RaftDriver {
         self.node.as_ref().map_or(PeerDiskSpace::NoAlternative, voters::peer_disk_space)
     }
 
+    /// See [`voters::quorum_disk_free`]. `None` on a standalone server.
+    pub(crate) fn quorum_disk_free(&self) -> Option<u64> {
+        self.node.as_ref().and_then(voters::quorum_disk_free)
+    }
+
     pub(crate) fn on_command(&mut self, replica: &mut Replica, command: NodeCommand) {
         match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,

@@ -97,6 +97,19 @@ pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<R
     (!caught_up.is_empty()).then(|| caught_up.into_iter().map(|node| (node, Some(Role::Voter))).collect())
 }
 
+/// The free bytes that the disks of a majority of the voters have. `None` if too few are reachable and have
+/// reported theirs, or if there is only one voter.
+pub(super) fn quorum_disk_free(raft: &RaftNode) -> Option<u64> {
+    let voters = &raft.config().voters;
+    let reachable = voters.iter().filter(|node| raft.is_reachable(**node));
+    let reports = reachable.filter_map(|node| raft.peer_report(*node));
+    // A node reports 0 until its first tick.
+    let reports = reports.filter(|report| report.disk_free > 0 || report.disk_low);
+    let mut free: Vec<_> = reports.map(|report| report.disk_free).collect();
+    free.sort_unstable();
+    free.into_iter().rev().nth(voters.len() / 2).filter(|_| voters.len() > 1)
+}
+
 pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {
     // If no disk is full, a missing quorum is a connectivity problem and not reported here.
     let any_disk_low = raft.config().voters.iter().any(|node| raft.is_disk_low(*node));

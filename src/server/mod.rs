@@ -14,6 +14,7 @@ mod memory;
 mod methods;
 mod ports;
 mod public;
+mod reload;
 mod renewal;
 mod reset_key;
 mod signals;
@@ -30,7 +31,7 @@ pub use advice::{DirectoryOwner, with_damage_advice};
 use anyhow::Context as _;
 pub use check::check;
 use signals::{SignalAction, Signals};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::broker::{self, QueueMetrics};
@@ -40,7 +41,7 @@ use crate::cluster::{
     Router, Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
-use crate::config::{Config, PlaintextAddress};
+use crate::config::{Config, ConfigSources, PlaintextAddress};
 use crate::files;
 use crate::middleware::auth::Authenticator;
 use crate::middleware::metrics::CallObserver;
@@ -78,6 +79,8 @@ pub struct Addresses {
 
 /// Runs the server until SIGTERM or SIGINT, or until the store fails.
 ///
+/// It reloads the quotas from `sources`, from which `config` was loaded.
+///
 /// With a `join_token`, it first joins that cluster. It calls `ready` once the listeners are running, and
 /// installs the process-wide logger, metrics recorder and signal handlers.
 ///
@@ -85,6 +88,7 @@ pub struct Addresses {
 /// If the server cannot start, or the store fails.
 pub async fn run(
     config: Config,
+    sources: ConfigSources,
     join_token: Option<&str>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
@@ -98,6 +102,7 @@ pub async fn run(
     let (audit, _audit_guard) = telemetry::audit::AuditLog::open(&config.audit, tokens::now)?.unzip();
     let audit = audit.map(Arc::new);
     let observers = stack::call_observers(spans, audit.clone());
+    let quota_reloader = reload::QuotaReloader::new(&config, sources, audit.clone());
     jwks::check_local_files(&config.jwt)?;
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
@@ -107,6 +112,8 @@ pub async fn run(
     let grpc_address = sockets.address()?;
     let web_listener = ports::bind_web(&config, grpc_address).context("web.listen")?;
     let mut tasks = JoinSet::new();
+    let reload_requests = Arc::new(Notify::new());
+    tasks.spawn(quota_reloader.run(Arc::clone(&reload_requests)));
     let pressure = MemoryPressure::new(config.budget);
     tasks.spawn(memory::monitor(pressure.clone()));
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
@@ -253,7 +260,11 @@ pub async fn run(
     }
     ready(&Addresses { calls: grpc_address, operations, plaintext: config.plaintext.listen.0.clone(), web });
 
-    let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, &config, &identity).await;
+    let reload = || {
+        reload_requests.notify_one();
+        renewal::reload(&config.tls, &identity);
+    };
+    let result = wait_for_shutdown(&mut signals, &mut broker_task, &mut tasks, reload).await;
     if let Err(error) = result {
         readiness.set(Phase::Failed);
         // The broker has failed all pending calls. Let those errors reach the clients before exiting.
@@ -340,14 +351,13 @@ async fn wait_for_shutdown(
     signals: &mut Signals,
     broker_task: &mut BrokerTask,
     tasks: &mut JoinSet<()>,
-    config: &Config,
-    identity: &ServerIdentity,
+    reload: impl Fn(),
 ) -> anyhow::Result<()> {
     loop {
         tokio::select! {
             action = signals.next() => match action {
                 SignalAction::Shutdown => return Ok(()),
-                SignalAction::Reload => renewal::reload(&config.tls, identity),
+                SignalAction::Reload => reload(),
             },
             result = &mut *broker_task => {
                 result.context("the broker's task failed")??;

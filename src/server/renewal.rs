@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,20 +20,22 @@ use crate::raft::ClusterConfig;
 use crate::transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 
 /// How often the configured files are polled for changes.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the generated files are checked for damage and expiry.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A file's inode, status change time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
 /// stamp changes whenever the file is written or replaced, or gets another owner or mode.
-type FileStamp = Option<(u64, i64, i64, u64)>;
+pub(super) type FileStamp = Option<(u64, i64, i64, u64)>;
+
+pub(super) fn file_stamp(file: &Path) -> FileStamp {
+    let metadata = fs::metadata(file).ok()?;
+    Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec(), metadata.size()))
+}
 
 pub(super) fn read_file_stamps(tls: &Tls) -> Vec<FileStamp> {
-    let stamp = |file: &PathBuf| {
-        let metadata = fs::metadata(file).ok()?;
-        Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec(), metadata.size()))
-    };
-    [&tls.certificate, &tls.key, &tls.client_ca, &tls.client_crl].into_iter().flatten().map(stamp).collect()
+    let files = [&tls.certificate, &tls.key, &tls.client_ca, &tls.client_crl];
+    files.into_iter().flatten().map(|file| file_stamp(file)).collect()
 }
 
 /// Reloads whenever one of the configured files has changed. Never returns.

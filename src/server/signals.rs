@@ -1,4 +1,4 @@
-//! SIGTERM and SIGINT shut the server down, and SIGHUP reloads its certificates.
+//! SIGTERM and SIGINT shut the server down, and SIGHUP reloads its certificates and quotas.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

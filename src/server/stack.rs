@@ -68,7 +68,7 @@ pub(super) fn build(
         // Before the request body is read.
         .layer(permission::layer(&METHODS))
         // These limits are per token name, so they need the identity.
-        .layer(quota::layer(config.quotas.tokens.clone(), &STREAMING))
+        .layer(quota::layer(config.live_quotas.tokens.clone(), &STREAMING))
         .layer(unauthenticated_calls::layer(limits.unauthenticated_calls))
         .layer(
             shed::layer(limits.calls, CALLS_GUARANTEED)

@@ -123,7 +123,8 @@ impl AdminService for Services {
         let chosen = audit::changed_fields(&QueueSettings::default(), &settings);
         let mode = run_mode(&caller, validate_only, audit::settings(&settings, &chosen));
         services.authorize_dead_letter_queue(&caller, &settings)?;
-        let result = services.broker.try_create(name, settings, mode).await;
+        let grant_prefix = caller.grant_prefix_without_namespace(&name);
+        let result = services.broker.try_create(name, settings, grant_prefix, mode).await;
         let view = result.map_err(|error| caller.redact(error))?;
         Ok(Response::new(proto::CreateQueueResponse {
             queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),

@@ -63,6 +63,22 @@ impl Caller {
         grants.drain(..).map(|grant| grant.queues).collect()
     }
 
+    /// The prefix of the most specific grant by which the caller may create `queue`, if that grant leaves the
+    /// namespace to the caller: `shop` for `shop*`, and the empty string for a grant on all queues.
+    pub(super) fn grant_prefix_without_namespace(&self, queue: &QueueName) -> Option<Arc<str>> {
+        if self.principal.allows(Permission::Admin, None) {
+            return None;
+        }
+        let grants = self.principal.grants();
+        let patterns = grants.iter().filter(|grant| grant.permission.covers(Permission::Manage));
+        let prefixes = patterns.filter_map(|TokenGrant { queues, .. }| {
+            let is_complete = queues.is_empty() || queues == queue.as_str();
+            let prefix = queues.strip_suffix('*').or(is_complete.then_some(queues.as_str()))?;
+            queue.as_str().starts_with(prefix).then_some(prefix)
+        });
+        prefixes.max_by_key(|prefix| prefix.len()).filter(|prefix| !prefix.contains('/')).map(Arc::from)
+    }
+
     pub(super) fn can_see_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
         allows(&*self.principal, &VIEW_PERMISSIONS, queue, origin)
     }

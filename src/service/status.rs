@@ -86,7 +86,10 @@ impl From<BrokerError> for Status {
             BrokerError::TooManyDeleted { queue, .. } => {
                 over_share(Reason::TooManyDeletedMessages).with("queue", queue)
             }
-            BrokerError::ClusterFull => with_reason(Reason::DiskLow),
+            BrokerError::DiskShare { token, held, share } => {
+                with_reason(Reason::DiskLow).with("caller", token).with("held", held).with("limit", share)
+            }
+            BrokerError::ClusterFull | BrokerError::DiskShareOfQueue(_) => with_reason(Reason::DiskLow),
             BrokerError::Quota(quota) => {
                 with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
             }

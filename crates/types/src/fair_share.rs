@@ -5,7 +5,7 @@
 //! second owner a quarter, and so on. The rule needs no configuration per owner.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
 use serde::{Deserialize, Serialize};
@@ -133,6 +133,11 @@ pub fn remaining_queue_share(remaining: u64, held_by_queue: u64) -> u64 {
 /// The configuration key of the default quota, which applies to every namespace or caller that has no quota
 /// of its own.
 pub const DEFAULT_QUOTA_KEY: &str = "*";
+
+/// The quotas by namespace, the part of a queue name before `/`.
+pub type NamespaceQuotas = BTreeMap<String, NamespaceQuota>;
+/// The quotas by token name.
+pub type TokenQuotas = BTreeMap<String, TokenQuota>;
 
 /// An operator's limits on all queues of a namespace together. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

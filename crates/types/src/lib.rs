@@ -19,6 +19,7 @@ mod name;
 mod page;
 mod publication;
 mod queue;
+mod reloadable;
 mod retry;
 mod sequence_set;
 mod settings;
@@ -32,7 +33,8 @@ pub use command::{
     Command, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
 };
 pub use fair_share::{
-    DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, TokenQuota, remaining_queue_share, remaining_share,
+    DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, NamespaceQuotas, TokenQuota, TokenQuotas,
+    remaining_queue_share, remaining_share,
 };
 pub use fanout::{Fanout, PublishResult, Published, SmallList};
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
@@ -57,6 +59,7 @@ pub use queue::{
     DeadLetterLog, DelayedRun, Priority, QueueOrigin, QueueRecord, SubQueue, SubQueueId, SubQueueRecord,
     SubQueues,
 };
+pub use reloadable::Reloadable;
 pub use retry::{
     REASON_MAX_ATTEMPTS, REASON_NACK, REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry, RetryBackoff,
 };

@@ -10,6 +10,7 @@ pub(super) mod tokens;
 pub(super) mod topics;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bbq_engine::{Created, Depth, Outcome, Queue, Updated, queue_bytes};
 use bbq_store::Pressure;
@@ -27,7 +28,7 @@ use super::types::{
     MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage, UpdatedQueue,
 };
 use super::usage::Activity;
-use crate::limits::{CallerName, NamespaceChange};
+use crate::limits::{CallerName, NamespaceChange, quota_namespace_for};
 
 /// Creates a queue. Succeeds without a change if it already exists with the same settings.
 pub(crate) fn create(
@@ -36,15 +37,17 @@ pub(crate) fn create(
     caller: &CallerName,
     name: QueueName,
     settings: QueueSettings,
+    grant_prefix: Option<Arc<str>>,
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
+    let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
             return state.queue_by_name(&name).map(|queue| state.queue_view(queue));
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => check_new_queue(state, &name)?,
+        None => check_new_queue(state, &name, quota_namespace.as_deref())?,
     }
     let record = QueueRecord::new(QueueId(0), name.clone(), settings.clone(), batch.now);
     let fits = state.usage().check_standing(state.engine(), caller, queue_bytes(&record));
@@ -61,20 +64,36 @@ pub(crate) fn create(
         RunMode::Real => {
             state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
             state.retry_stalled_dead_letters();
-            let queue = state.queue_by_name(&name)?;
-            let (id, view) = (queue.record().id, state.queue_view(queue));
-            let (engine, usage) = state.engine_and_usage();
-            usage.add_queue(engine, id, &name, caller);
-
-            Ok(view)
+            let id = state.queue_id(&name)?;
+            charge_new_queue(state, batch, id, caller, quota_namespace);
+            state.queue_by_name(&name).map(|queue| state.queue_view(queue))
         }
     }
 }
 
+/// Counts a queue that was just created towards the fair share of `caller`, and towards its quota.
+pub(crate) fn charge_new_queue(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    caller: &CallerName,
+    quota_namespace: Option<Arc<str>>,
+) {
+    if let Some(namespace) = quota_namespace {
+        state.apply(batch, Command::SetQuotaNamespace { queue: id, namespace });
+    }
+    let (engine, usage) = state.engine_and_usage();
+    usage.add_queue(engine, id, caller);
+}
+
 /// Checks that the disk and the namespace's quota have room for a queue.
-pub(crate) fn check_new_queue(state: &State, name: &QueueName) -> Result<(), BrokerError> {
+pub(crate) fn check_new_queue(
+    state: &State,
+    name: &QueueName,
+    quota_namespace: Option<&str>,
+) -> Result<(), BrokerError> {
     state.check_disk_space()?;
-    state.usage().check_quota(&NamespaceChange::new_queue(name))
+    state.usage().check_quota(&NamespaceChange::new_queue(name, quota_namespace))
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.
@@ -133,6 +152,9 @@ pub(crate) fn move_messages(
         return Err(BrokerError::StoreBehind);
     }
     state.check_disk_space()?;
+    if !state.disk_shares().allows_moves_from(state.queue_by_name(name)?) {
+        return Err(BrokerError::DiskShareOfQueue(name.clone()));
+    }
     check_selective_removal(state, name)?;
     // Runs of messages that one command can move, in the order of the selection.
     let mut runs: Vec<(MoveKind, Vec<MoveEntry>)> = Vec::new();

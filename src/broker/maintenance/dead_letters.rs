@@ -9,6 +9,7 @@
 //! - A move obeys the limits of the dead-letter queue. It ignores the namespace's quota of messages and
 //!   bytes, because it adds no message to the namespace. Creating `NAME.dead` obeys all quotas and fair
 //!   shares.
+//! - A dead letter counts towards its publisher's share of the disk, and waits if that is far exceeded.
 
 use std::ops::Range;
 
@@ -23,7 +24,7 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::stalled::StallReason;
-use crate::broker::admin::check_new_queue;
+use crate::broker::admin::{charge_new_queue, check_new_queue};
 use crate::broker::batch::Batch;
 use crate::broker::error::{BrokerError, Stopped};
 use crate::broker::events::{BrokerEvent, DiskRead, ReadRequest, ReadResult};
@@ -31,6 +32,7 @@ use crate::broker::overflow::Incoming;
 use crate::broker::removals::{RemovalReason, WarningLimiter};
 use crate::broker::schedule::RoundRobinSet;
 use crate::broker::state::State;
+use crate::limits::quota_namespace_for;
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
@@ -220,8 +222,9 @@ fn find_or_create_target(
 ) -> Result<Option<QueueId>, StallReason> {
     let Some(queue) = state.engine().queue(id) else { return Ok(None) };
     match state.engine().dead_letter_target(queue) {
-        DeadLetterTarget::Queue(target) => Ok(Some(target)),
         DeadLetterTarget::Discard => Ok(None),
+        _ if !state.disk_shares().allows_moves_from(queue) => Err(StallReason::DiskShare),
+        DeadLetterTarget::Queue(target) => Ok(Some(target)),
         DeadLetterTarget::ToCreate(name) => create_default(state, batch, id, &name)
             .map_err(|error| StallReason::NotCreated(name, Box::new(error))),
         DeadLetterTarget::Missing(name) => Err(StallReason::Missing(name)),
@@ -254,15 +257,15 @@ fn create_default(
     name: &QueueName,
 ) -> Result<Option<QueueId>, BrokerError> {
     let creator = state.usage().creator_of(id);
-    check_new_queue(state, name)?;
+    let quota_namespace = quota_namespace_for(state.engine(), name, None);
+    check_new_queue(state, name, quota_namespace.as_deref())?;
     // The creator's fair share does not apply: dead letters that stay would use up that of the consumer.
     let record = QueueRecord::new(id, name.clone(), QueueSettings::for_dead_letters(), batch.now);
     let fits = state.usage().check_standing_free(state.engine(), &creator, queue_bytes(&record));
     fits.map_err(BrokerError::TooManyQueues)?;
     let outcome = state.apply(batch, Command::CreateDeadLetterQueue { queue: id });
     let Outcome::Created(Created::New(target)) = outcome else { return Ok(None) };
-    let (engine, usage) = state.engine_and_usage();
-    usage.add_queue(engine, target, name, &creator);
+    charge_new_queue(state, batch, target, &creator, quota_namespace);
     tracing::info!(queue = %name, "created a default dead-letter queue");
     Ok(Some(target))
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a stalled queue is retried whenever its stall reason may be gone: after any queue was created,
 //! updated or deleted, and after a message left the full dead-letter queue that it waits for. One that
-//! waits for memory is retried periodically.
+//! waits for memory or for a share of the disk is retried periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +25,8 @@ pub enum StallReason {
     NoDefault,
     /// A move needs disk space.
     DiskLow,
+    /// The publishers of the queue's messages are far above their share of the disk.
+    DiskShare,
 }
 
 impl StallReason {
@@ -43,6 +45,7 @@ impl StallReason {
             }
             Self::NoDefault => "a default dead-letter queue has no dead-letter queue of its own".to_owned(),
             Self::DiskLow => "the server's disk is nearly full".to_owned(),
+            Self::DiskShare => "their publishers have used up their share of the disk".to_owned(),
         }
     }
 
@@ -61,7 +64,7 @@ impl StallReason {
             }
             Self::Full(target, _) => format!("Redrive, consume or purge {target}, or raise its limit."),
             Self::NoDefault => format!("Name one: `{set_target} NAME`. Or redrive or delete the messages."),
-            Self::DiskLow => "Consume or purge messages, or free disk space.".to_owned(),
+            Self::DiskLow | Self::DiskShare => "Consume or purge messages, or free disk space.".to_owned(),
         }
     }
 }
@@ -101,6 +104,11 @@ impl StalledQueues {
             let StallReason::NotCreated(_, error) = reason else { return None };
             matches!(**error, BrokerError::TooManyQueues(_)).then_some(queue)
         })
+    }
+
+    pub(crate) fn awaiting_disk_share(&self) -> impl Iterator<Item = QueueId> {
+        let stalled = self.stall_reasons.iter();
+        stalled.filter_map(|(&queue, reason)| (*reason == StallReason::DiskShare).then_some(queue))
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> {

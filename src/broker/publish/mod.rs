@@ -14,10 +14,11 @@ use bbq_engine::{
 use bbq_store::DiskSpace;
 use bbq_types::{
     Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, Priority, Publication,
-    Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
+    Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX, disk_cost,
 };
 
 use super::batch::{Batch, Outgoing, prepare_response};
+use super::disk_share::{DiskChange, Growth, publisher_name};
 use super::error::BrokerError;
 use super::inbox::SharedInbox;
 use super::leases;
@@ -243,7 +244,7 @@ fn publish(
         acks,
         messages,
         fanouts: fanouts.clone(),
-        publisher: Default::default(),
+        publisher: publisher_name(call.permit.owner()),
     };
     check_limits(state, batch, call.permit.owner(), &publication)?;
     let settled: Vec<_> =
@@ -343,7 +344,7 @@ fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerErro
 }
 
 /// Checks disk space, fair shares, quotas and queue limits. The call's own acks count as freed space, and for
-/// quotas, so do the messages that DROP_OLDEST queues are going to drop.
+/// quotas and the share of the disk, so do the messages that DROP_OLDEST queues are going to drop.
 fn check_limits(
     state: &State,
     batch: &Batch,
@@ -357,7 +358,11 @@ fn check_limits(
     }
     let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
     let has_memory = state.share().standing_free() > 0;
-    if publication.is_simple() && !has_quota && has_memory && state.check_disk_space().is_ok() {
+    let copies = publication.fanouts.iter().map(|fanout| u64::from(fanout.count)).sum();
+    let (shares, publisher) = (state.disk_shares(), &publication.publisher);
+    let has_space = state.check_disk_space().is_ok()
+        && shares.check(publisher, disk_cost(copies, bytes), Growth::Publish).is_ok();
+    if publication.is_simple() && !has_quota && has_memory && has_space {
         // Fast path: only the queue limits can fail, and the engine checks those itself.
         return check_result_size(publication, 0);
     }
@@ -379,6 +384,8 @@ fn check_limits(
     let no_removals = Removals::default();
     let mut change = NamespaceChange::default();
     freed.values().for_each(|acked| change.remove(acked.messages, acked.bytes));
+    let acked = freed.values().map(|acked| disk_cost(acked.messages, acked.bytes)).sum();
+    let mut disk = DiskChange { acked, ..DiskChange::default() };
     for (queue, deduplicated) in per_queue {
         if deduplicated.messages == 0 {
             continue;
@@ -391,7 +398,10 @@ fn check_limits(
         }
         let dropped = estimate_drops(queue, acked, deduplicated.messages, deduplicated.bytes);
         change.remove(dropped.messages, dropped.bytes);
+        disk.added += disk_cost(deduplicated.messages, deduplicated.bytes);
+        disk.dropped += disk_cost(dropped.messages, dropped.bytes);
     }
+    shares.check_change(publisher, disk)?;
     state.usage().check_quota(&change)
 }
 

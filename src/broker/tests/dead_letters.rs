@@ -335,7 +335,10 @@ async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
 async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_queue() {
     let quota = NamespaceQuota { queues: Some(2), ..NamespaceQuota::default() };
     for settings in [
-        BrokerSettings { quotas: [(String::new(), quota)].into(), ..BrokerSettings::default() },
+        BrokerSettings {
+            quotas: bbq_types::Reloadable::new([(String::new(), quota)].into()),
+            ..BrokerSettings::default()
+        },
         with_room_for(2, 300),
     ] {
         let dir = tempfile::tempdir().unwrap();
