@@ -326,6 +326,7 @@ impl<S: ScriptStore> Script<S> {
             }
             Outcome::Detached { messages } => optional(format!("{messages} detached")),
             Outcome::Created(Created::New(_))
+            | Outcome::Paged { .. }
             | Outcome::Pruned
             | Outcome::ClockSet
             | Outcome::TokensChanged => optional("ok"),
