@@ -135,6 +135,30 @@ async fn slow_http_3_headers_time_out_but_slow_uploads_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_headers_of_one_caller_are_limited_to_a_share_of_memory() {
+    let args = ["--set", "limits.handshake_timeout_ms=120000"];
+    attack("unfinished headers with a token", &args, async |server: &Server| {
+        let unfinished = [head(HEADERS, 16_000), vec![0; 15_999]].concat();
+        let mut held = Vec::new();
+        for _ in 0..2 * scale() {
+            let raw = Raw::connect(server).await;
+            let _authenticated = raw.subscribe(&proto::SubscribeRequest::default()).await;
+            for _ in 0..900 {
+                let (mut send, recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
+                _ = within("the server reads or rejects", send.write_all(&unfinished)).await;
+                held.push((send, recv));
+            }
+            // Keep the connection open for the held streams.
+            std::mem::forget(raw);
+        }
+        let resets = held.iter_mut().map(|(_, recv)| Box::pin(reset(recv)));
+        assert_eq!(futures_util::future::select_all(resets).await.0, REQUEST_REJECTED);
+        held
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_that_declare_a_gibibyte_are_rejected_by_their_length() {
     attack("1 GiB frame lengths", &[], async |server: &Server| {
         const UNKNOWN: u64 = 0x21 + 0x1f * 3;

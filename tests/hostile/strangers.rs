@@ -203,7 +203,7 @@ async fn unfinished_json_requests_cost_little() {
         let address = banner.split("web page at http://").nth(1).unwrap().split_whitespace().next().unwrap();
         let spaces = vec![b' '; LENGTH - 1];
         let upload = async |number: usize| {
-            let path = if number % 4 == 0 { "/bbq.v1.QueueService/Publish" } else { HEALTH_CHECK };
+            let path = if number.is_multiple_of(4) { "/bbq.v1.QueueService/Publish" } else { HEALTH_CHECK };
             let head = format!(
                 "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
                  content-length: {LENGTH}\r\n\r\n"

@@ -42,6 +42,8 @@ pub enum ReadError {
     UnexpectedFrame,
     #[error("timed out waiting for the headers")]
     HeaderTimeout,
+    #[error("there is no memory for another stream")]
+    NoMemory,
 }
 
 impl ReadError {
@@ -58,7 +60,7 @@ impl ReadError {
             Self::TooLarge(_) => Code::H3_EXCESSIVE_LOAD,
             Self::UnexpectedFrame => Code::H3_FRAME_UNEXPECTED,
             // Tells the client that nothing was processed, so it may retry.
-            Self::HeaderTimeout => Code::H3_REQUEST_REJECTED,
+            Self::HeaderTimeout | Self::NoMemory => Code::H3_REQUEST_REJECTED,
         }
     }
 
@@ -176,9 +178,24 @@ impl<S: ChunkSource> FrameReader<S> {
     /// Reads the first HEADERS frame. `limit` bounds the size of that frame, and also the total size of any
     /// unknown frames that precede it.
     pub async fn read_header_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
+        self.read_admitted_header_section(limit, |_| Ok(())).await
+    }
+
+    /// Like [`Self::read_header_section`], but gives each frame's length to `admit` before it is buffered.
+    pub async fn read_admitted_header_section(
+        &mut self,
+        limit: u64,
+        mut admit: impl FnMut(u64) -> Result<(), ReadError>,
+    ) -> Result<Bytes, ReadError> {
         let mut skipped_bytes = 0;
         loop {
-            match poll_fn(|cx| self.poll_header(cx)).await? {
+            let header = poll_fn(|cx| self.poll_header(cx)).await?;
+            if let FrameHeader::Headers(length) | FrameHeader::Unknown(length) = header
+                && length <= limit
+            {
+                admit(length)?;
+            }
+            match header {
                 FrameHeader::Headers(length) => return self.read_payload(length, limit).await,
                 FrameHeader::Unknown(length) => {
                     skipped_bytes += self.read_payload(length, limit).await.map(|_| length + 2)?;

@@ -126,7 +126,8 @@ where
                 }
                 *next_stream_id = id + 4;
                 context.flow_control.record_stream(calls.len());
-                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frame_reader));
+                let permit = context.stream_permit();
+                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frame_reader, permit));
             }
         };
         let mut calls_finished = pin!(calls.wait());

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bbq_http3::{FieldLimit, close};
+use bbq_types::Owner;
 use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -16,9 +17,11 @@ use tokio_util::task::TaskTracker;
 use super::flow_control::FlowControl;
 use super::{H3Server, Liveness};
 use crate::disconnect::Disconnect;
+use crate::limits::{FairSemaphore, Permit};
 use crate::transport::early_cancels::EarlyCancelLimiter;
 use crate::transport::observer::{OpenStreamGuard, TransportObserver};
 use crate::transport::peer::{PeerInfo, Transport};
+use crate::transport::quic::STRANGER_STREAMS;
 use crate::transport::slots::ConnectionSlot;
 
 /// How many finished response streams are tracked.
@@ -36,6 +39,7 @@ pub(super) struct ConnectionContext {
     pub(super) early_cancels: EarlyCancelLimiter,
     pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
+    stream_bytes: FairSemaphore<Owner>,
     /// Cancelled once `peer` says why the connection ended.
     end_recorded: CancellationToken,
 }
@@ -63,6 +67,7 @@ impl ConnectionContext {
             ),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer: Arc::clone(&server.env.observer),
+            stream_bytes: server.stream_bytes.clone(),
             end_recorded: CancellationToken::new(),
         }
     }
@@ -98,6 +103,12 @@ impl ConnectionContext {
             self.record_end_by_server();
             close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
         }
+    }
+
+    /// An empty permit for the memory of a new stream. `None` for the streams that even a stranger may have.
+    pub(super) fn stream_permit(&self) -> Option<Permit<Owner>> {
+        let owner = (self.calls.len() >= STRANGER_STREAMS as usize).then(|| self.slot.owner())?;
+        Some(self.stream_bytes.empty_permit(owner.get()?.clone()))
     }
 
     pub(super) fn open_stream_guard(&self) -> OpenStreamGuard {

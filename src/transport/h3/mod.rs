@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bbq_http3::quic_code;
-use bbq_types::{MemoryBudget, cap};
+use bbq_types::{FairShare, MemoryBudget, Owner, cap};
 use context::ConnectionContext;
 use h3::error::Code;
 use http::{Request, Response};
@@ -32,6 +32,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tower_service::Service;
 
+use crate::limits::FairSemaphore;
 use crate::transport::peer::{PeerInfo, Transport};
 use crate::transport::quic::{Endpoint, QuicSettings};
 use crate::transport::slots::{self, ConnectionSlot, ConnectionSlots};
@@ -59,6 +60,10 @@ pub struct H3Settings {
     pub connections_max: usize,
     /// The maximum number of connections that have not authenticated, handshakes included.
     pub strangers_max: usize,
+    /// The memory for the tasks and headers of all streams beyond the first few of each connection, in bytes
+    /// (shared). It bounds the streams that do not count as calls: those whose headers are unfinished, and
+    /// those whose rejection is not read.
+    pub stream_bytes: u64,
     /// How long a connection may stay without an authenticated call before it is drained.
     pub authentication_timeout_ms: u64,
     /// The number of pending handshakes at which new clients must validate their address with a Retry packet.
@@ -83,6 +88,7 @@ impl Default for H3Settings {
         Self {
             connections_max: 8192,
             strangers_max: 512,
+            stream_bytes: 256 << 20,
             authentication_timeout_ms: 20_000,
             half_open_max: 64,
             handshake_timeout_ms: 10_000,
@@ -99,6 +105,8 @@ impl H3Settings {
     pub fn fit(&mut self, budget: MemoryBudget) {
         self.connections_max = slots::connections_max(budget);
         cap(&mut self.strangers_max, strangers::strangers_max(budget));
+        // Above the limit on calls, whose error is more helpful than a reset.
+        cap(&mut self.stream_bytes, budget.connections() / 2 * 3);
         cap(&mut self.half_open_max, strangers::strangers_max(budget) / 4);
     }
 }
@@ -121,6 +129,7 @@ where
         identity,
         slots: ConnectionSlots::new(settings.connections_max),
         strangers: StrangerSlots::new(settings.strangers_max),
+        stream_bytes: FairSemaphore::new(FairShare::new(settings.stream_bytes)),
         settings,
         quic: endpoint.settings,
         env,
@@ -138,6 +147,7 @@ struct H3Server {
     quic: QuicSettings,
     slots: ConnectionSlots,
     strangers: StrangerSlots,
+    stream_bytes: FairSemaphore<Owner>,
     half_open: AtomicUsize,
     liveness: Arc<Liveness>,
     _liveness_task: AbortOnDropHandle<()>,

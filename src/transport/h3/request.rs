@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bbq_http3::fields::TooLarge;
 use bbq_http3::{FieldLimit, FrameReader, FrameWriter, ReadError, fields};
+use bbq_types::Owner;
 use futures_util::FutureExt as _;
 use h3::error::Code;
 use http::{HeaderMap, HeaderName, Request, Response, response};
@@ -28,10 +29,14 @@ use super::HEADER_BYTES_MAX;
 use super::context::ConnectionContext;
 use super::upload::Upload;
 use crate::body::ResetSignal;
+use crate::limits::Permit;
 use crate::transport::{BoxError, grpc};
 
 /// How many bytes of a response are queued before they are flushed.
 const FLUSH_THRESHOLD: usize = 64 * 1024;
+
+/// The estimated memory of a stream and its task.
+const TASK_BYTES: u64 = 4096;
 
 /// After a handler panics, how long sending the INTERNAL status may wait for flow control.
 const PANIC_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,13 +57,16 @@ pub(super) async fn run<S>(
     service: S,
     mut writer: FrameWriter,
     mut frame_reader: FrameReader,
+    mut permit: Option<Permit<Owner>>,
 ) where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
     let opened_at = Instant::now();
-    let mut request = match read_request(&mut frame_reader, &writer, context.header_timeout).await {
+    let reserve =
+        |bytes| permit.as_mut().map_or(Ok(()), |permit| permit.grow(bytes).or(Err(ReadError::NoMemory)));
+    let mut request = match read_request(&mut frame_reader, &writer, context.header_timeout, reserve).await {
         Ok(request) => request,
         Err(failure) => {
             writer.reset(failure.code());
@@ -107,10 +115,14 @@ async fn read_request(
     frame_reader: &mut FrameReader,
     writer: &FrameWriter,
     header_timeout: Duration,
+    mut reserve: impl FnMut(u64) -> Result<(), ReadError>,
 ) -> Result<Request<()>, ReadError> {
+    reserve(TASK_BYTES)?;
+    // The first KiB of the headers is a part of `TASK_BYTES`.
+    let admit = |length| if length > 1024 { reserve(length - 1024) } else { Ok(()) };
     let section = tokio::select! {
         biased;
-        section = frame_reader.read_header_section(HEADER_BYTES_MAX) => section?,
+        section = frame_reader.read_admitted_header_section(HEADER_BYTES_MAX, admit) => section?,
         // The timer is created only if the headers have not arrived yet, which is rare.
         stop_result = async { Box::pin(timeout(header_timeout, writer.stopped())).await } => {
             return Err(if stop_result.is_ok() { CANCELLED } else { ReadError::HeaderTimeout });
