@@ -54,6 +54,13 @@ pub struct BrokerSettings {
     /// out that is not needed within seconds. Default: 32 MiB, or 100,000 messages.
     #[serde(skip)]
     pub paging_threshold_bytes: u64,
+    /// The least memory, in bytes, that messages keep which are needed within seconds, whatever the threshold.
+    /// Tests lower it to page those out too. Default: 1 MiB.
+    #[serde(skip)]
+    pub paging_target_bytes_min: u64,
+    /// The most messages that one command pages out. Tests lower it to get small pages. Default: 2048.
+    #[serde(skip)]
+    pub page_out_messages_max: usize,
     /// The maximum total size of the deliveries and large responses that no transport has taken yet, by fair
     /// share. Default: 1 GiB.
     #[serde(skip)]
@@ -93,6 +100,8 @@ impl Default for BrokerSettings {
             state_bytes: 4 << 30,
             tracked_bytes_max: u64::MAX,
             paging_threshold_bytes: 32 << 20,
+            paging_target_bytes_min: 1 << 20,
+            page_out_messages_max: 2048,
             unsent_bytes_max: 1 << 30,
             concurrent_peeks: 32,
             session_grace_ms: 15_000,

@@ -24,7 +24,6 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
         assert_eq!(queue.record().id.0 as usize, id, "ids");
         assert_eq!(queue.record().settings, settings(&expected.settings), "settings");
         assert_eq!(queue.record().next_sequence.0, expected.messages.len() as u64 + 1, "messages published");
-        assert_eq!(queue.class_order(), expected.class_order(), "whose turn it is");
         let last = expected.messages.iter().rposition(|message| message.time_to_live.is_some());
         let before = last.map_or(0, |index| index as u64 + 2);
         assert_eq!(queue.record().message_ttl_end.0, before, "messages with a time to live of their own");
@@ -85,6 +84,13 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
                 "the history of {label}"
             );
         }
+    }
+}
+
+/// Compares which class of messages is next in each queue. A restored engine does not know that.
+pub fn compare_turns(model: &Model, engine: &Engine) {
+    for (queue, expected) in engine.queues().zip(model.queues.iter().filter(|queue| queue.alive)) {
+        assert_eq!(queue.class_order(), expected.class_order(), "whose turn it is");
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bbq_engine::{Effects, Engine};
@@ -16,8 +17,8 @@ use bbq_store::{
     self, EntryBuilder, Journal, Lookup, NotifyOn, Opened, Snapshot, Store, StoreEvent, StoreOptions,
 };
 use bbq_types::{
-    Change, Command, DirtyRecords, EngineRecord, Sequence, StoredMessage, SubQueue, SubQueueId,
-    SubQueueRecord, Timestamp,
+    Change, Command, DirtyRecords, EngineRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage,
+    SubQueue, SubQueueId, SubQueueRecord, Timestamp,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -40,6 +41,10 @@ pub struct Coverage {
     pub closes: AtomicU64,
     /// Replayed journal entries.
     pub replayed: AtomicU64,
+    /// Pages read from the state files.
+    pub cold_pages: AtomicU64,
+    /// Pages that a restart found in the checkpoint.
+    pub restored_pages: AtomicU64,
 }
 
 pub static COVERAGE: Coverage = Coverage {
@@ -49,6 +54,8 @@ pub static COVERAGE: Coverage = Coverage {
     crashes: AtomicU64::new(0),
     closes: AtomicU64::new(0),
     replayed: AtomicU64::new(0),
+    cold_pages: AtomicU64::new(0),
+    restored_pages: AtomicU64::new(0),
 };
 
 /// A real store, with the state that it is expected to hold.
@@ -131,6 +138,7 @@ impl Disk {
             tokens,
             deduplication_ids,
         } = snapshot;
+        COVERAGE.restored_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         let mut engine = Engine::restore(engine, queues, tracked)
             .with_pages(pages)
             .with_topics(topics, bindings)
@@ -244,7 +252,8 @@ impl Disk {
             let id = chunks.queue;
             let record = found.snapshot.queues.iter().find(|record| record.id == id);
             let record = record.unwrap_or_else(|| panic!("{id:?} is gone, but has {chunks:?}"));
-            let tracked = found.snapshot.tracked.iter().filter(|(queue, ..)| *queue == id).count();
+            let tracked = found.snapshot.tracked.iter().filter(|(queue, ..)| *queue == id).count()
+                + found.snapshot.pages.iter().filter(|(queue, _)| *queue == id).count();
             let empty = record.sub_queues.messages() == 0 && tracked == 0;
             assert!(!empty, "{id:?} is empty, but has {chunks:?}");
             assert!(
@@ -338,6 +347,17 @@ impl ScriptStore for Disk {
         &self.shadow
     }
 
+    fn page(&mut self, queue: QueueId, id: PageId) -> Arc<[PageEntry]> {
+        self.append();
+        let store = self.store();
+        let entries = store.hot_page(queue, id).unwrap_or_else(|| {
+            COVERAGE.cold_pages.fetch_add(1, Ordering::Relaxed);
+            store.reader().read_page(queue, id).expect("it can be read").expect("the page exists")
+        });
+        assert_eq!(entries, self.shadow.page(queue, id), "wrong entries of {id:?}");
+        entries
+    }
+
     fn restart(&mut self) -> Engine {
         self.append();
         if self.rng.random_bool(0.5) {
@@ -372,9 +392,11 @@ impl ScriptStore for Disk {
         }
         for queue in engine.queues() {
             let id = queue.record().id;
+            let paged = self.shadow.paged().filter(|((queue, _), _)| *queue == id);
             let tracked: Vec<_> = queue
                 .tracked()
                 .map(|(&sequence, delivery_state)| (delivery_state.sub_queue, sequence))
+                .chain(paged.map(|((_, sequence), state)| (state.sub_queue, sequence)))
                 .collect();
             if !tracked.is_empty() {
                 let (sub_queue, sequence) = tracked[self.rng.random_range(0..tracked.len())];

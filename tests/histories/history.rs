@@ -9,9 +9,10 @@ use bbq_engine::ReadyClass;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::compare::compare;
+use super::compare::{compare, compare_turns};
 use super::model::{Action, Kind, LeaseRef, Model, NewMessage, Retry, Settings, State, list};
 use crate::harness::Script;
+use crate::harness::paging::Paging;
 use crate::harness::store::ScriptStore;
 use crate::harness::syntax::format_duration;
 
@@ -126,9 +127,17 @@ enum Line {
     Transact,
 }
 
+/// A third of the histories page their messages out, which the model knows nothing of.
+fn paging(seed: u64) -> Option<Paging> {
+    let mut rng = SmallRng::seed_from_u64(seed.rotate_left(32));
+    let percent = [30, 100, 100][rng.random_range(0..3)];
+    let page_entries_max = [3, 100, usize::MAX][rng.random_range(0..3)];
+    rng.random_ratio(1, 3).then(|| Paging::new(percent, page_entries_max))
+}
+
 impl<S: ScriptStore> History<S> {
     pub fn new(seed: u64, store: S, sizes: Sizes) -> Self {
-        let script = Script::new(store);
+        let script = Script::new(store, paging(seed));
         let model = Model { epoch: 1, ..Model::default() };
         let start = script.now.0;
         let rng = SmallRng::seed_from_u64(seed);
@@ -153,7 +162,10 @@ impl<S: ScriptStore> History<S> {
                 hit
             });
             self.line(line.expect("the roll is below the sum").1);
-            compare(&self.model, &self.script.engine, self.start);
+            let (engine, store) = (&self.script.engine, self.script.store.messages());
+            let resident = store.paged().next().map(|_| store.restored_without_pages());
+            compare(&self.model, resident.as_ref().unwrap_or(engine), self.start);
+            compare_turns(&self.model, engine);
         }
         std::mem::take(&mut self.script.text)
     }

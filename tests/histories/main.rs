@@ -70,9 +70,13 @@ fn the_engine_matches_the_model_when_restored_from_a_real_store() {
     each_seed(seeds, |seed| {
         History::new(seed, Disk::new(seed), STORED_SIZES).run(lines(seed, seeds));
     });
-    let Coverage { cold, hot, checkpoints, crashes, closes, replayed } = &COVERAGE;
+    let Coverage { cold, hot, checkpoints, crashes, closes, replayed, cold_pages, restored_pages } =
+        &COVERAGE;
     for count in [cold, hot, checkpoints, crashes, closes, replayed] {
         assert!(count.load(Ordering::Relaxed) >= seeds / 4, "a code path was rarely exercised: {COVERAGE:?}");
+    }
+    for count in [cold_pages, restored_pages] {
+        assert!(count.load(Ordering::Relaxed) >= seeds / 25, "few pages reached the disk: {COVERAGE:?}");
     }
 }
 

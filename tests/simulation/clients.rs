@@ -28,6 +28,8 @@ pub struct SharedState {
     pub failed_backups: Arc<AtomicU64>,
     /// Leases whose expiry was checked.
     pub leases_checked: Arc<AtomicU64>,
+    /// Pages that a restart found in the checkpoint.
+    pub recovered_pages: Arc<AtomicU64>,
     /// The first violation that a client saw.
     pub violation: Arc<OnceLock<String>>,
 }
@@ -52,6 +54,7 @@ impl SharedState {
             workload,
             failed_backups: Arc::default(),
             leases_checked: Arc::default(),
+            recovered_pages: Arc::default(),
             violation: Arc::default(),
         }
     }

@@ -11,8 +11,8 @@ use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{EntryBuilder, Lookup};
 use bbq_types::{
     Command, Consumer, Content, DeduplicationId, Duration, Envelope, LeaseCandidate, LeaseOwner,
-    LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Priority, Publication, Published, QueueId, QueueSettings,
-    Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
+    LeaseOwnerId, LeaseRef, LeaseTerms, LogId, PageEntry, PageId, Priority, Publication, Published, QueueId,
+    QueueSettings, Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -32,6 +32,7 @@ pub struct Entries {
     /// The messages that each entry published.
     stored: HashMap<LogId, Vec<Stored>>,
     now: u64,
+    paged_in: u64,
 }
 
 fn digest(engine: &Engine) -> u64 {
@@ -53,13 +54,22 @@ fn content(id: LogId, size: usize, envelope: &Envelope) -> Content {
 }
 
 impl Entries {
+    /// How many messages the entries have paged in.
+    pub fn paged_in(&self) -> u64 {
+        self.paged_in
+    }
+
     /// Generates an entry and applies its commands, as a leader does. The caller must append it next.
     pub fn generate(&mut self, replica: &mut Replica, id: LogId, scheduler: &Scheduler) -> EntryBuilder {
         self.now += scheduler.below(3) as u64;
         let now = Timestamp(self.now.max(replica.engine.record().now.0));
         let mut entry = EntryBuilder::new(now);
         for _ in 0..=scheduler.below(3) {
-            let command = command(&replica.engine, id, scheduler);
+            let command = paging_command(replica, now, scheduler)
+                .unwrap_or_else(|| command(&replica.engine, id, scheduler));
+            if let Command::PageIn(page_in) = &command {
+                self.paged_in += page_in.entries.len() as u64;
+            }
             entry.push(&command);
             let published = match &command {
                 Command::Publish(publication) => {
@@ -101,7 +111,19 @@ impl Entries {
         for queue in replica.engine.queues() {
             let id = queue.record().id;
             let (mut messages, mut cold) = (Vec::new(), Vec::new());
-            for sequence in queue.tracked().map(|(&at, _)| at).chain(untracked(queue)) {
+            let mut sequences: Vec<_> = queue.tracked().map(|(&at, _)| at).chain(untracked(queue)).collect();
+            for page in queue.pages() {
+                let entries = read_page(replica, id, page.id)?;
+                sequences.extend(page.live_entries(&entries).map(|(_, entry)| entry.sequence));
+            }
+            sequences.sort_unstable();
+            if !sequences.is_sorted_by(|a, b| a < b) || sequences.len() as u64 != queue.depth().messages() {
+                return Err(format!(
+                    "the messages of {id:?} are {sequences:?}, but it has {:?}",
+                    queue.depth()
+                ));
+            }
+            for sequence in sequences {
                 match replica.store.lookup(id, sequence) {
                     Lookup::Hot(message) => messages.push((sequence, Some(message))),
                     Lookup::Gone => messages.push((sequence, None)),
@@ -131,6 +153,29 @@ fn untracked(queue: &Queue) -> impl Iterator<Item = Sequence> {
     let cursor = queue.sub_queue(Priority::default()).cursor.0;
     let all = (cursor..queue.next_sequence().0).map(Sequence);
     all.filter(|&at| queue.is_untracked(SubQueue::default(), at))
+}
+
+fn read_page(replica: &Replica, queue: QueueId, id: PageId) -> Result<Arc<[PageEntry]>, String> {
+    let entries = match replica.store.hot_page(queue, id) {
+        None => replica.store.reader().read_page(queue, id).map_err(|error| error.to_string())?,
+        hot => hot,
+    };
+    entries.ok_or_else(|| format!("{id:?} of {queue:?} is lost"))
+}
+
+/// Sometimes pages messages out or in. Truncation lets the ids of pages be reused, like sequence numbers.
+fn paging_command(replica: &Replica, now: Timestamp, scheduler: &Scheduler) -> Option<Command> {
+    let queue = replica.engine.queues().nth(scheduler.below(24))?;
+    let id = queue.record().id;
+    if scheduler.below(2) == 0 {
+        let waiting = queue.tracked().filter(|(_, state)| queue.is_pageable(state));
+        let sequences = waiting.map(|(&sequence, _)| sequence).take(1 << scheduler.below(8)).collect();
+        return Some(Command::PageOut { queue: id, sequences });
+    }
+    let page = queue.pages().nth(scheduler.below(3))?;
+    // The disk may have crashed or be damaged.
+    let entries = read_page(replica, id, page.id).ok()?;
+    Some(Command::PageIn(page.page_in(id, &entries, now, |_| scheduler.below(3) > 0)))
 }
 
 fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
@@ -187,7 +232,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
         88..93 => Command::Nack {
             queue: queue_id,
             lease_refs: lease_refs(),
-            retry: Retry::Backoff,
+            retry: Retry::After(Duration(draw(3) * 100)),
             reason: "".into(),
         },
         93..96 => Command::FireTimers { limit: 10 },

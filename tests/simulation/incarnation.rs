@@ -71,6 +71,7 @@ impl Incarnation {
             }
         };
         let replayed = opened.journal.last_id().index - opened.snapshot.applied.index;
+        shared.recovered_pages.fetch_add(opened.snapshot.pages.len() as u64, Ordering::Relaxed);
         let wall = clocks.clone();
         let (handle, broker) = broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
             .map_err(|error| format!("cannot start the broker: {error}"))?;

@@ -13,6 +13,7 @@ mod incarnation;
 mod leases;
 mod life_cycle;
 mod link;
+mod paging;
 pub mod raft_cluster;
 pub mod replicas;
 pub mod scheduler;

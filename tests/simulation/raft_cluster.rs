@@ -73,6 +73,7 @@ pub struct Stats {
     pub rebuilt: u64,
     pub damaged: u64,
     pub repaired: u64,
+    pub paged_in: u64,
     pub trace: u64,
 }
 
@@ -329,6 +330,7 @@ impl World {
             rebuilt: model.rebuilt,
             damaged: self.damaged,
             repaired: self.repaired,
+            paged_in: model.entries.paged_in(),
             trace: traces.fold(0, |all, trace| all.rotate_left(5) ^ trace),
         }
     }

@@ -50,6 +50,7 @@ fn add(sum: &mut Stats, stats: &Stats) {
     sum.dead_letters += stats.dead_letters;
     sum.transactions += stats.transactions;
     sum.restored += stats.restored;
+    sum.recovered_pages += stats.recovered_pages;
 }
 
 #[test]
@@ -76,7 +77,7 @@ fn confirmed_results_hold_in_every_schedule() {
         restored,
         ..
     } = sum;
-    let Stats { disk_errors, recovery_errors, jumps, leases, failed_backups, .. } = sum;
+    let Stats { disk_errors, recovery_errors, jumps, leases, failed_backups, recovered_pages, .. } = sum;
     let seconds = started.elapsed().max(Duration::from_millis(1)).as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "a rate")]
     let rate = steps as f64 / seconds;
@@ -86,7 +87,7 @@ fn confirmed_results_hold_in_every_schedule() {
          while creating a file; {disk_errors} disk errors, {recovery_errors} during recovery; \
          {failed_backups} failed backups; {jumps} clock jumps; {leases} lease expiries and {replayed} \
          replayed states checked; {dead_letters} dead letters, {transactions} transactions, {restored} \
-         backups restored"
+         backups restored, {recovered_pages} pages recovered"
     );
     let rare = [
         disk_crashes,
@@ -100,6 +101,7 @@ fn confirmed_results_hold_in_every_schedule() {
         dead_letters,
         transactions,
         restored,
+        recovered_pages,
     ];
     let few = rounds < 20 || first > 1 && rounds < 200;
     assert!(few || !rare.contains(&0), "some kind of event never happened: {rare:?}");
@@ -145,10 +147,11 @@ fn raft_keeps_acknowledged_entries_under_faults() {
             sum.rebuilt += stats.rebuilt;
             sum.damaged += stats.damaged;
             sum.repaired += stats.repaired;
+            sum.paged_in += stats.paged_in;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
         let enough = sum.acknowledged.min(sum.read) > 100 * rounds
-            && sum.elections.min(sum.rebuilt) > 2 * rounds
+            && sum.elections.min(sum.rebuilt).min(sum.paged_in) > 2 * rounds
             && sum.repaired > 0;
         assert!(rounds < 5 || enough, "too little happened: {sum:?}");
     }

@@ -17,6 +17,7 @@ use super::clocks::{Clocks, Jump, Time};
 use super::disk::{Bug, Crash, CrashPoint, Image, Op, SimDisk};
 use super::faults::FaultPlan;
 use super::incarnation::{Incarnation, Phase, host};
+use super::paging;
 use super::scheduler::Scheduler;
 use crate::history::{Event, RestoredMessage, Violation};
 use crate::support::state_hashes::StateHashes;
@@ -66,6 +67,8 @@ pub struct Stats {
     pub transactions: u64,
     /// Backups that were restored and checked.
     pub restored: u64,
+    /// Pages that a restart found in the checkpoint.
+    pub recovered_pages: u64,
     /// A hash of everything that happened.
     pub trace: u64,
 }
@@ -182,7 +185,7 @@ impl World {
             state_hashes: Some(self.scratch.join("hashes")),
             ..BrokerSettings::default()
         };
-        (options, settings)
+        (options, paging::draw(rng, settings))
     }
 
     fn next_incarnation(&mut self, last: bool) -> Result<(), String> {
@@ -264,6 +267,7 @@ impl World {
         }
         self.stats.failed_backups += failed_backups;
         self.stats.leases += self.shared.leases_checked.swap(0, Ordering::Relaxed);
+        self.stats.recovered_pages += self.shared.recovered_pages.swap(0, Ordering::Relaxed);
         self.stats.disk_errors += u64::from(disk.failed_op().is_some());
         self.stats.recovery_errors += u64::from(unopened);
         Ok(())

@@ -53,7 +53,7 @@ struct Limits {
 impl Limits {
     fn of(state: &State) -> Self {
         let threshold = state.settings().paging_threshold_bytes;
-        let target = threshold.max(1 << 20);
+        let target = threshold.max(state.settings().paging_target_bytes_min);
         Self { threshold, target, ceiling: target.saturating_add(target / 2) }
     }
 }

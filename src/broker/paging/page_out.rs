@@ -109,7 +109,8 @@ impl Evictor {
             else {
                 continue;
             };
-            let (queue, count) = (sweep.queue, sweep.sequences.len().min(STEP_MESSAGES_MAX / 2));
+            let (queue, count) =
+                (sweep.queue, sweep.sequences.len().min(state.settings().page_out_messages_max));
             if count > 0 {
                 let sequences = sweep.sequences.drain(..count).collect();
                 state.page_out(batch, queue, sequences);

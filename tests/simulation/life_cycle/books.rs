@@ -5,12 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq::broker::{BrokerError, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView};
+use bbq::broker::{
+    BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
+    SelectedMessage,
+};
 use bbq_types::{Content, Ordering, Overflow, QueueSettings, Sequence};
 
 use super::Log;
 use super::model::{Entry, Model};
 use super::plan::{DELAY_MAX_MS, Job, QueuePlan, decode};
+use crate::simulation::paging;
 use crate::workload::queues::name;
 
 /// A queue's delay may end a thousandth late.
@@ -50,20 +54,22 @@ pub struct Books {
 }
 
 impl Books {
-    pub fn new(plan: &QueuePlan) -> Self {
+    pub fn new(plan: &QueuePlan, broker: &BrokerSettings) -> Self {
         let dead_letters = match &plan.settings.dead_letter_queue {
             Some(named) => Model::new(named.clone(), plan.dead_letter_settings.clone()),
             None => Model::new(name(&format!("{}.dead", plan.name)), QueueSettings::default()),
         };
-        Self {
-            queue: Model::new(plan.name.clone(), plan.settings.clone()),
-            dead_letters,
-            was_redriven: false,
-            expiry_due: 0,
+        let mut queue = Model::new(plan.name.clone(), plan.settings.clone());
+        if plan.settings.ordering == Ordering::Unordered {
+            queue.lateness = paging::lateness_ms(broker);
         }
+        Self { queue, dead_letters, was_redriven: false, expiry_due: 0 }
     }
 
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
+        if self.queue.has_pages {
+            log.count("restarts with pages");
+        }
         self.queue.restart(grace, log);
         self.dead_letters.restart(grace, log);
     }
@@ -86,8 +92,9 @@ impl Books {
         queue.incoming = queue.incoming.plus(Amount::of([content.size().into()]));
         let is_ordered = queue.settings.ordering != Ordering::Unordered;
         let ready_at = now + queue.settings.delay.0.max(if is_ordered { 0 } else { envelope.delay.0 });
+        let slack = DELAY_SLACK_MS + if envelope.delay.0 > 0 { queue.lateness } else { 0 };
         let entry = queue.append(job, content, envelope.priority.number(), now);
-        entry.ready = (ready_at, if ready_at > now { ready_at + DELAY_SLACK_MS } else { now });
+        entry.ready = (ready_at, if ready_at > now { ready_at + slack } else { now });
         entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
         log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
     }
@@ -103,6 +110,9 @@ impl Books {
         let queue = &mut self.queue;
         let purged = handle.purge(queue.name.clone()).await.unwrap();
         log.note("purges", format_args!("{}: {purged} messages", queue.name));
+        if queue.has_pages {
+            log.count("purges of pages");
+        }
         let unleased = queue.entries.iter().filter(|(_, entry)| entry.lease.is_none());
         let unleased: Vec<_> = unleased.map(|(&sequence, _)| sequence).collect();
         assert_eq!(purged, unleased.len() as u64, "the messages that were purged from {}", queue.name);
@@ -110,6 +120,40 @@ impl Books {
             queue.remove(sequence);
         }
         queue.deduplication_ids.retain(|_, (sequence, _)| queue.entries.contains_key(sequence));
+    }
+
+    /// The waiting messages that an operator may pick. Only those of a queue without an order and a `delay`
+    /// can be deleted or promoted without an effect on others.
+    pub fn selectable(&self) -> Vec<u64> {
+        let Model { settings, entries, .. } = &self.queue;
+        let is_independent = settings.ordering == Ordering::Unordered && settings.delay.0 == 0;
+        entries.iter().filter(|(_, entry)| is_independent && entry.is_waiting()).map(|(&it, _)| it).collect()
+    }
+
+    pub async fn delete(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
+        let (queue, name) = (&mut self.queue, self.queue.name.clone());
+        log.note("deleted", format_args!("{name} {sequence}"));
+        let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
+        let [PeekedMessage { message, sub_queue, .. }] = &found[..] else {
+            panic!("looking for {name} {sequence} found {found:?}")
+        };
+        assert!(queue.remove(sequence).job.is_in(&message.content), "{name} {sequence} has another body");
+        let selected = SelectedMessage {
+            sequence: message.sequence,
+            size: message.content.size(),
+            sub_queue: *sub_queue,
+        };
+        assert_eq!(handle.delete_messages(name, vec![selected]).await, Ok(1));
+    }
+
+    pub async fn promote(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
+        let (name, now) = (self.queue.name.clone(), log.now);
+        log.note("promoted", format_args!("{name} {sequence}"));
+        let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
+        let ready = &mut self.queue.entries.get_mut(&sequence).unwrap().ready;
+        let expected = u64::from(now < ready.0)..=u64::from(now < ready.1);
+        assert!(expected.contains(&promoted), "{promoted} of {name} {sequence} promoted, ready at {ready:?}");
+        *ready = (ready.0.min(now), ready.1.min(now));
     }
 
     /// Moves the dead letters back, as far as they fit.
@@ -273,12 +317,18 @@ impl Model {
                     // An at-most-once queue has delivered it.
                 } else if has_expired {
                     log.note("expired", format_args!("{name} {sequence}"));
+                    if self.has_pages {
+                        log.count("expired beside pages");
+                    }
                     self.dropped.expired += 1;
                     self.remove(sequence);
                 } else {
                     let may_drop = entry.lease.is_none() && self.settings.overflow == Overflow::DropOldest;
                     assert!(may_drop, "{name} {sequence} is lost: {entry:?}");
                     log.note("dropped", format_args!("{name} {sequence}"));
+                    if self.has_pages {
+                        log.count("dropped beside pages");
+                    }
                     self.dropped.overflow += 1;
                     dropped.push(self.remove(sequence));
                 }
@@ -287,7 +337,7 @@ impl Model {
         assert_eq!(view.activity.dropped, self.dropped, "the counters of {name}");
         self.check_limits(amount, &dropped, &departed, now);
         self.entries.values_mut().for_each(|entry| entry.is_new = false);
-        self.incoming = Amount::default();
+        (self.incoming, self.has_pages) = (Amount::default(), view.footprint.pages > 0);
         departed
     }
 

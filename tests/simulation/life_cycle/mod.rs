@@ -31,7 +31,7 @@ const ROUNDS: u64 = 50;
 const EVENTS_SHOWN: usize = 25;
 
 /// The events that must happen at least once in [`ROUNDS`] seeds, or the checks have too little to check.
-const EXPECTED: [&str; 28] = [
+const EXPECTED: [&str; 35] = [
     "acked",
     "acked late",
     "crashed alone",
@@ -39,17 +39,24 @@ const EXPECTED: [&str; 28] = [
     "crashed with others",
     "dead letters",
     "dead letters waiting",
+    "deleted",
     "delivered at most once",
     "discarded",
     "dropped",
+    "dropped beside pages",
     "duplicates",
     "expired",
+    "expired beside pages",
     "killers died",
+    "late calls beside pages",
     "lease expired",
     "left",
+    "promoted",
+    "purges of pages",
     "redriven",
     "refused",
     "restarts",
+    "restarts with pages",
     "restored",
     "resumed",
     "revoked",

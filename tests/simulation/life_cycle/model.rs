@@ -150,6 +150,10 @@ pub struct Model {
     pub incoming: Amount,
     /// The sequence and the time under which each deduplication id was stored, unless a purge has removed it.
     pub deduplication_ids: BTreeMap<u64, (u64, u64)>,
+    /// How late a delay may end, because its message was paged out.
+    pub lateness: u64,
+    /// Whether the queue had pages at the last audit.
+    pub has_pages: bool,
     epoch: u32,
     /// Until then, the sessions of earlier epochs keep their leases.
     grace_end: u64,
@@ -168,6 +172,8 @@ impl Model {
             dropped: Dropped::default(),
             incoming: Amount::default(),
             deduplication_ids: BTreeMap::new(),
+            lateness: 0,
+            has_pages: false,
             epoch: 0,
             grace_end: 0,
             expiries: BTreeMap::new(),
@@ -289,7 +295,8 @@ impl Model {
             End::Crash | End::CrashAlone if was_suspect => backoff(settings, entry.attempts),
             _ => (0, 0),
         };
-        (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest));
+        let lateness = if longest > 0 { self.lateness } else { 0 };
+        (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
         match end {
             End::Crash | End::CrashAlone => entry.crashes += 1,
             End::Nack(retry) if retry != Retry::Unstarted => entry.crashes = 0,
@@ -375,6 +382,9 @@ impl Model {
     /// Applies an ack, nack or extension, and compares the server's `answer` with the rules.
     pub fn settle(&mut self, receipt: Receipt, settlement: &Settlement, answer: Answer, log: &mut Log) {
         let (sequence, now) = (receipt.sequence.0, log.now);
+        if self.has_pages && self.entries.get(&sequence).is_some_and(Entry::is_waiting) {
+            log.count("late calls beside pages");
+        }
         let expected = match (self.check_receipt(receipt), settlement) {
             (Err(ReceiptFailure::Gone), Settlement::Ack) => Ok(()),
             (Err(failure), _) => Err(failure),

@@ -11,6 +11,7 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::workers::{Style, WorkerOptions};
+use crate::simulation::paging;
 use crate::workload::queues::name;
 
 /// The longest delay of a queue or a message, in milliseconds. Every time to live is longer.
@@ -105,7 +106,7 @@ impl Plan {
             workers.extend((0..rng.random_range(1..=4)).map(|_| draw_worker(rng, queue)));
         }
         let kinds = [Kind::Flaky, Kind::Snoozer, Kind::Poison, Kind::Hopeless, Kind::Killer, Kind::Hanger];
-        Self {
+        let plan = Self {
             queues,
             workers,
             broker: BrokerSettings {
@@ -123,7 +124,8 @@ impl Plan {
             publish_gap: pick(rng, &[1000, 2000, 4000]),
             fault_gap: Some(pick(rng, &[1500, 4000, 10_000])),
             mix: kinds.map(|kind| (kind, pick(rng, &[0, 4, 12]))).into(),
-        }
+        };
+        Self { broker: paging::draw(rng, plan.broker), ..plan }
     }
 
     /// Steady arrivals in an unordered queue with three attempts, in which `percent` of the jobs are killers.

@@ -81,7 +81,7 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
             log,
             rng: SmallRng::seed_from_u64(seed),
             started: Instant::now(),
-            books: plan.queues.iter().map(Books::new).collect(),
+            books: plan.queues.iter().map(|queue| Books::new(queue, &plan.broker)).collect(),
             workers: plan
                 .workers
                 .iter()
@@ -516,7 +516,7 @@ impl Run<'_> {
         let worker = &mut self.workers[index];
         let queue = worker.options.queue;
         let is_running_session = worker.options.style == Style::Session && worker.frozen_until.is_none();
-        match self.rng.random_range(0..20) {
+        match self.rng.random_range(0..22) {
             0..2 => self.crash(index, Disconnect::Closed),
             // The machine is lost.
             2 => self.crash(index, Disconnect::Silent),
@@ -536,8 +536,19 @@ impl Run<'_> {
             13 | 14 if is_running_session => self.leave(handle, index).await,
             15 if self.rng.random() => self.books[queue].purge(handle, self.log).await,
             16 => self.set_paused(handle, queue, true).await,
+            20 | 21 => self.change_one_message(handle, queue).await,
             _ if self.books[queue].queue.settings.paused => self.set_paused(handle, queue, false).await,
             _ => self.books[queue].redrive(handle, self.log).await,
+        }
+    }
+
+    /// Deletes or promotes a waiting message.
+    async fn change_one_message(&mut self, handle: &Handle, queue: usize) {
+        let books = &mut self.books[queue];
+        match books.selectable() {
+            none if none.is_empty() => {}
+            some if self.rng.random() => books.delete(handle, pick(&mut self.rng, &some), self.log).await,
+            some => books.promote(handle, pick(&mut self.rng, &some), self.log).await,
         }
     }
 

@@ -60,6 +60,7 @@
 //! A stream named `s%x` belongs to session `x`.
 
 mod delivery;
+pub mod paging;
 mod removal;
 pub mod store;
 pub mod syntax;
@@ -79,6 +80,7 @@ use bbq_types::{
     TopicCommand, TransactionId, TransactionName,
 };
 
+use self::paging::Paging;
 use self::store::{MemoryStore, ScriptStore, digest};
 use self::syntax::{
     Names, NewMessages, Published, apply_settings, attributes, base_settings, failure_name, format_duration,
@@ -86,11 +88,14 @@ use self::syntax::{
 };
 use crate::broker::{QueueConsumers, UnsentCounters};
 
-/// Runs a script, and panics at the first line with an unexpected result.
+/// Runs a script without paging and then with all messages paged, and panics at the first line with an
+/// unexpected result.
 pub fn check(text: &str) {
-    let mut script = Script::new(MemoryStore::default());
-    for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        script.step(line);
+    for paging in [None, Some(Paging::new(100, usize::MAX))] {
+        let mut script = Script::new(MemoryStore::default(), paging);
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            script.step(line);
+        }
     }
 }
 
@@ -100,7 +105,8 @@ pub struct Script<S> {
     pub now: Timestamp,
     /// The lines run so far.
     pub text: String,
-    store: S,
+    pub store: S,
+    paging: Option<Paging>,
     names: Names,
     consumers: BTreeMap<QueueId, QueueConsumers>,
     unsent: BTreeMap<LeaseOwnerId, Arc<UnsentCounters>>,
@@ -133,12 +139,13 @@ fn required(text: impl Into<String>) -> Reply {
 
 impl<S: ScriptStore> Script<S> {
     /// Starts with an empty engine in epoch 1.
-    pub fn new(store: S) -> Self {
+    pub fn new(store: S, paging: Option<Paging>) -> Self {
         let mut script = Self {
             engine: Engine::default(),
             now: Timestamp(1_000_000),
             text: String::new(),
             store,
+            paging,
             names: Names::default(),
             consumers: BTreeMap::new(),
             unsent: BTreeMap::new(),
@@ -156,7 +163,9 @@ impl<S: ScriptStore> Script<S> {
             None => (line, None),
         };
         writeln!(self.text, "{}", line.trim_end_matches('?')).expect("writing to a string cannot fail");
-        let reply = self.run(&split_words(command));
+        let words = split_words(command);
+        self.page_in_for(&words);
+        let reply = self.run(&words);
         match expected.as_deref() {
             Some("?") => {
                 self.text.truncate(self.text.trim_end().len());
@@ -168,6 +177,7 @@ impl<S: ScriptStore> Script<S> {
                 panic!("`{line}` gave {}; it is the last line of\n{}", reply.text, self.text)
             }
         }
+        self.page_out();
         self.engine.verify();
         self.store.verify(&self.engine);
     }

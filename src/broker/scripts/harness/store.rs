@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 
-use bbq_engine::{Effects, Engine};
+use bbq_engine::{Effects, Engine, Queue};
 use bbq_store::Lookup;
 use bbq_types::{
     Change, Command, DeduplicationId, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, PageEntry,
@@ -28,6 +28,9 @@ pub trait ScriptStore {
 
     /// Reads a message.
     fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage>;
+
+    /// Reads a page that exists.
+    fn page(&mut self, queue: QueueId, id: PageId) -> Arc<[PageEntry]>;
 
     /// All messages, in memory, for the dispatcher to read.
     fn messages(&self) -> &MemoryStore;
@@ -134,14 +137,31 @@ impl MemoryStore {
         self.rows.merge(dirty);
     }
 
+    /// The paged messages, with their current states.
+    pub fn paged(&self) -> impl Iterator<Item = ((QueueId, Sequence), DeliveryState)> {
+        self.pages.iter().flat_map(|(&(queue, _), (page, entries))| {
+            page.live_entries(entries).map(move |(_, entry)| ((queue, entry.sequence), entry.state))
+        })
+    }
+
     fn restored(&self) -> Engine {
-        let tracked = self
-            .tracked
-            .iter()
-            .map(|(&(id, sequence), delivery_state)| (id, sequence, delivery_state.clone()));
+        let pages = self.pages.iter().map(|(&(queue, _), &(page, _))| (queue, page));
+        self.restored_with(self.tracked.clone()).with_pages(pages)
+    }
+
+    /// The engine as it would be if no message had been paged out.
+    pub fn restored_without_pages(&self) -> Engine {
+        let mut tracked = self.tracked.clone();
+        for (message, state) in self.paged() {
+            assert_eq!(tracked.insert(message, state), None, "{message:?} has two delivery states");
+        }
+        self.restored_with(tracked)
+    }
+
+    fn restored_with(&self, tracked: BTreeMap<(QueueId, Sequence), DeliveryState>) -> Engine {
+        let tracked = tracked.into_iter().map(|((id, sequence), state)| (id, sequence, state));
         let DirtyRecords { queues, topics, bindings, transactions, producers, tokens } = self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
-            .with_pages(self.pages.iter().map(|(&(queue, _), &(page, _))| (queue, page)))
             .with_topics(existing(topics), existing(bindings))
             .with_transactions(existing(transactions))
             .with_producers(existing(producers))
@@ -188,6 +208,10 @@ impl ScriptStore for MemoryStore {
         self
     }
 
+    fn page(&mut self, queue: QueueId, id: PageId) -> Arc<[PageEntry]> {
+        Arc::clone(&self.pages[&(queue, id)].1)
+    }
+
     fn restart(&mut self) -> Engine {
         self.restored()
     }
@@ -202,6 +226,10 @@ impl ScriptStore for MemoryStore {
         let restored = self.restored();
         restored.verify();
         assert_eq!(digest(&restored), digest(engine), "the restored engine differs");
+        if !self.pages.is_empty() {
+            let resident = self.restored_without_pages();
+            assert!(resident.queues().map(Queue::depth).eq(engine.queues().map(Queue::depth)), "wrong depth");
+        }
         let mut count = 0;
         for queue in engine.queues() {
             let id = queue.record().id;

@@ -12,6 +12,8 @@ use tokio::time::Instant;
 
 use super::*;
 
+mod operations;
+
 /// A broker whose clock only the test moves.
 struct Paging {
     rig: Rig,
