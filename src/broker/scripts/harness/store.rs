@@ -39,6 +39,8 @@ pub trait ScriptStore {
     fn verify(&mut self, engine: &Engine);
 }
 
+type StoredPage = (PageRecord, Arc<[PageEntry]>);
+
 /// A store made of plain maps.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
@@ -47,7 +49,7 @@ pub struct MemoryStore {
     tracked: BTreeMap<(QueueId, Sequence), DeliveryState>,
     messages: BTreeMap<(QueueId, Sequence), (SubQueue, StoredMessage)>,
     deduplication_ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
-    pages: BTreeMap<(QueueId, PageId), (PageRecord, Arc<[PageEntry]>)>,
+    pages: BTreeMap<(QueueId, PageId), StoredPage>,
 }
 
 /// A hash of the engine's replicated state.
