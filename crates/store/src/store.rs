@@ -171,7 +171,7 @@ impl Store {
                 || !self.active.is_empty() && self.space.needs_checkpoint(self.unsaved_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
                 || active.deltas >= memtable_tracked_max
-                || active.bytes() >= memtable_publish_bytes_max / 4)
+                || active.has_reached(memtable_publish_bytes_max / 4))
     }
 
     /// Requests a backup of the next checkpoint, which becomes due immediately. Replaces an earlier request
@@ -252,7 +252,7 @@ impl Store {
     /// If a checkpoint is already running.
     pub fn begin_checkpoint(&mut self, applied: LogId, engine: EngineRecord, dirty: DirtyRecords) {
         assert!(!self.checkpoint_running(), "one checkpoint at a time");
-        let memtable = Arc::new(std::mem::take(&mut self.active));
+        let memtable = Arc::new(self.active.freeze());
         self.frozen = Some((memtable.clone(), Instant::now()));
         self.growth.freeze();
         let (truncations, backup) = (self.progress.truncations_requested(), self.backup_request.take());

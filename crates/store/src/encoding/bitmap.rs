@@ -1,15 +1,15 @@
-//! Bitmaps, stored in the `paged` tree. A bitmap marks the live messages that have been paged out among 4,096
-//! consecutive sequences of a sub-queue. Its key is a `ChunkKey` whose sequence is a multiple of 4,096.
+//! Bitmaps, stored in the `paged` tree. A bitmap marks the live messages that have been paged out among
+//! 16,384 consecutive sequences of a sub-queue. Its key is a `ChunkKey` whose sequence is a multiple of that.
 //!
 //! ```text
 //! item          layout
 //! bitmap        | checksum u64 | kind u8 | body |
-//! body, kind 0  | 64 words u64 |       bit n of word w stands for the key's sequence + 64 w + n
+//! body, kind 0  | 256 words u64 |      bit n of word w stands for the key's sequence + 64 w + n
 //! body, kind 1  | gap | gap | ... |    varints: how many sequences are skipped before each marked one
 //! ```
 //!
 //! The shorter body is used. Bitmaps follow sequences and not chunks, so that ten million messages need only
-//! 2,442 rows, whatever their size and the order in which they are settled.
+//! 611 rows, whatever their size and the order in which they are settled.
 
 use std::ops::RangeInclusive;
 
@@ -20,8 +20,8 @@ use super::rows::ChunkKey;
 use super::{Input, Malformed, put_varint, to_usize};
 
 /// The number of sequences that one bitmap covers.
-pub(crate) const SPAN: u64 = 4096;
-const WORDS: usize = 64;
+pub(crate) const SPAN: u64 = 16_384;
+const WORDS: usize = 256;
 const WORDS_KIND: u8 = 0;
 const GAPS_KIND: u8 = 1;
 
@@ -113,7 +113,7 @@ impl Bitmap {
     pub(crate) fn decode(value: &[u8], first: Sequence) -> Result<Self, Malformed> {
         let mut bitmap = Self::covering(first);
         if bitmap.first != first {
-            return Err(Malformed("the key of a bitmap is not a multiple of 4096"));
+            return Err(Malformed("the key of a bitmap is not a multiple of its span"));
         }
         let mut input = Input::new(verify_checksum(value, first)?);
         match input.u8()? {
@@ -157,9 +157,9 @@ mod tests {
         let sparse = bitmap([0, 1, 5, 306, 4095]);
         assert_eq!(sparse.encode()[8..], [1, 0, 0, 3, 0xac, 2, 0xcc, 0x1d]);
         let dense = bitmap((0..SPAN).filter(|offset| offset % 64 < 9));
-        assert_eq!(dense.encode()[8..], [vec![0], [0, 0, 0, 0, 0, 0, 1, 0xff].repeat(64)].concat());
-        for bitmap in [sparse, dense, bitmap(0..511), bitmap(0..512), bitmap(0..SPAN)] {
-            assert!(bitmap.encode().len() <= 521);
+        assert_eq!(dense.encode()[8..], [vec![0], [0, 0, 0, 0, 0, 0, 1, 0xff].repeat(256)].concat());
+        for bitmap in [sparse, dense, bitmap(0..2047), bitmap(0..2048), bitmap(0..SPAN)] {
+            assert!(bitmap.encode().len() <= 2057);
             assert_eq!(Bitmap::decode(&bitmap.encode(), FIRST), Ok(bitmap));
         }
     }
@@ -167,7 +167,8 @@ mod tests {
     #[test]
     fn count_agrees_with_contains_for_any_range() {
         let bitmap = bitmap((0..SPAN).filter(|offset| offset % 3 == 0 || offset % 64 == 63));
-        let edges = [0, 1, 62, 63, 64, 65, 127, 128, 4094, 4095, 4096, 5000].map(|offset| FIRST.0 + offset);
+        let edges = [0, 1, 62, 63, 64, 65, 127, 128, SPAN - 2, SPAN - 1, SPAN, SPAN + 900]
+            .map(|offset| FIRST.0 + offset);
         for first in edges.into_iter().chain([FIRST.0 - 1]) {
             for last in edges {
                 let expected = (first..=last).filter(|&n| bitmap.contains(Sequence(n))).count();
@@ -185,6 +186,6 @@ mod tests {
             assert!(Bitmap::decode(&bytes, FIRST).is_err(), "bit {bit}");
         }
         assert!(Bitmap::decode(&value, FIRST.plus(SPAN)).is_err(), "wrong key");
-        assert!(Bitmap::decode(&with_checksum(&[1, 0xff, 0x1f, 0], FIRST), FIRST).is_err(), "offset 4096");
+        assert!(Bitmap::decode(&with_checksum(&[1, 0xff, 0x7f, 0], FIRST), FIRST).is_err(), "past the end");
     }
 }

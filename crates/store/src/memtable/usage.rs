@@ -5,19 +5,25 @@
 //!
 //! Invariant: the estimates err on the high side. Most only grow, because a memtable is short-lived.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Add;
 
-use bbq_types::{Change, Content, DeliveryState, DeliveryStatus, QueueId, Sequence, SubQueueId};
+use bbq_types::{
+    Change, Content, DeliveryState, DeliveryStatus, PageEntry, PageRecord, QueueId, Sequence, SubQueue,
+    SubQueueId,
+};
 
 use super::{DELTA_COST, Memtable, memory_cost};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
-use crate::encoding::to_u64;
+use crate::encoding::rows::ChunkKey;
+use crate::encoding::{bitmap, to_u64};
 
 /// The memory of one row of the checkpoint's transaction.
 const ROW_COST: u64 = 1280;
 /// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
 const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
+/// The memory of a changed bitmap of paged messages: its row, the row in `paged_in`, and three copies of it.
+const BITMAP_COST: u64 = 2 * ROW_COST + 3 * bitmap::SPAN / 8;
 /// The most messages that are assumed to share a chunk.
 const CHUNK_MESSAGES_ASSUMED: u64 = 128;
 
@@ -28,6 +34,8 @@ pub(crate) struct Usage {
     pub(crate) publish_bytes: u64,
     /// The bytes that leases, acks and other changes of delivery states have added.
     pub(crate) delivery_bytes: u64,
+    /// The part of `delivery_bytes` that is for bitmaps of paged messages.
+    pub(crate) bitmap_bytes: u64,
     /// The number of deltas, without those that came with a delayed publish.
     pub(crate) deltas: u64,
 }
@@ -35,6 +43,12 @@ pub(crate) struct Usage {
 impl Usage {
     pub(crate) fn bytes(self) -> u64 {
         self.publish_bytes + self.delivery_bytes
+    }
+
+    /// Whether a memtable has reached the size `threshold` that calls for a checkpoint. Bitmaps may take as
+    /// much again: a few scattered changes touch all of them, so an earlier checkpoint would save nothing.
+    pub(crate) fn has_reached(self, threshold: u64) -> bool {
+        self.bytes() - self.bitmap_bytes.min(threshold) >= threshold
     }
 }
 
@@ -45,6 +59,7 @@ impl Add for Usage {
         Self {
             publish_bytes: self.publish_bytes + other.publish_bytes,
             delivery_bytes: self.delivery_bytes + other.delivery_bytes,
+            bitmap_bytes: self.bitmap_bytes + other.bitmap_bytes,
             deltas: self.deltas + other.deltas,
         }
     }
@@ -66,9 +81,28 @@ pub(super) struct Overhead {
     chunks: BTreeSet<(QueueId, u64)>,
     /// The latest addition to `chunks`. Most changes repeat it.
     last_chunk: Option<(QueueId, u64)>,
+    /// For each sub-queue that is paged, the highest sequence seen in a page. The tracked messages up to
+    /// there are presumed to have a bit in a bitmap. Each memtable inherits this from the previous one.
+    last_paged: BTreeMap<SubQueueId, Sequence>,
+    /// The presumed bitmaps that change.
+    bitmaps: BTreeSet<ChunkKey>,
 }
 
 impl Overhead {
+    /// Accounts for the row that a change to a message of an older layer rewrites.
+    fn record_row(&mut self, sub_queue: SubQueueId, sequence: Sequence, size: u32) {
+        if self.last_paged.get(&sub_queue).is_some_and(|&last| sequence <= last) {
+            self.bitmaps.insert(bitmap::key(sub_queue, sequence));
+        } else {
+            self.record_chunk(sub_queue.queue, sequence, size);
+        }
+    }
+
+    fn record_page(&mut self, queue: QueueId, page: &PageRecord) {
+        let last = self.last_paged.entry(SubQueueId::new(queue, page.sub_queue)).or_default();
+        *last = page.summary.last.max(*last);
+    }
+
     fn record_chunk(&mut self, queue: QueueId, sequence: Sequence, size: u32) {
         let messages = (to_u64(VALUE_BYTES_MAX) / u64::from(size).max(1)).clamp(1, CHUNK_MESSAGES_ASSUMED);
         let chunk = (queue, sequence.0 >> messages.ilog2() << messages.ilog2());
@@ -89,6 +123,13 @@ fn new_text_bytes(state: &DeliveryState) -> usize {
 }
 
 impl Memtable {
+    /// Replaces the memtable with an empty one, and returns it.
+    pub(crate) fn freeze(&mut self) -> Self {
+        let mut frozen = std::mem::take(self);
+        self.overhead.last_paged = std::mem::take(&mut frozen.overhead.last_paged);
+        frozen
+    }
+
     /// Accounts for a change that is about to be applied.
     pub(super) fn record_overhead(&mut self, change: &Change) {
         let Self { sub_queues: changed, overhead, .. } = self;
@@ -109,16 +150,30 @@ impl Memtable {
             }
             Change::Tracked { queue, sequence, delivery_state } => {
                 overhead.text_bytes += to_u64(new_text_bytes(delivery_state));
-                if !was_published_here(SubQueueId::new(*queue, delivery_state.sub_queue), *sequence) {
-                    overhead.record_chunk(*queue, *sequence, delivery_state.size);
+                let sub_queue = SubQueueId::new(*queue, delivery_state.sub_queue);
+                if !was_published_here(sub_queue, *sequence) {
+                    overhead.record_row(sub_queue, *sequence, delivery_state.size);
                 }
             }
             Change::Settled { queue, sub_queue, sequence } => {
                 if was_published_here(SubQueueId::new(*queue, *sub_queue), *sequence) {
                     overhead.unsettled = overhead.unsettled.saturating_sub(1);
                 } else {
-                    overhead.record_chunk(*queue, *sequence, 0);
+                    overhead.record_row(SubQueueId::new(*queue, *sub_queue), *sequence, 0);
                 }
+            }
+            Change::PagedOut { queue, page, entries } => {
+                let sub_queue = SubQueueId::new(*queue, page.sub_queue);
+                for PageEntry { sequence, state } in entries.iter() {
+                    if !was_published_here(sub_queue, *sequence) {
+                        overhead.record_row(sub_queue, *sequence, state.size);
+                    }
+                }
+                overhead.record_page(*queue, page);
+            }
+            Change::PageUpdated { queue, page } => overhead.record_page(*queue, page),
+            Change::Deleted { queue } => {
+                SubQueue::all().for_each(|it| _ = overhead.last_paged.remove(&SubQueueId::new(*queue, it)));
             }
             _ => {}
         }
@@ -132,9 +187,11 @@ impl Memtable {
             .min(unsettled * to_u64(Content::SHARED_BUFFER_BYTES_MAX));
         let deltas = self.delta_count.saturating_sub(*delayed);
         let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST;
+        let bitmap_bytes = to_u64(self.overhead.bitmaps.len()) * BITMAP_COST;
         Usage {
             publish_bytes: self.bytes() - deltas * DELTA_COST + pinned_bytes + sub_queue_bytes,
-            delivery_bytes: deltas * DELTA_COST + text_bytes + to_u64(chunks.len()) * ROW_COST,
+            delivery_bytes: deltas * DELTA_COST + text_bytes + to_u64(chunks.len()) * ROW_COST + bitmap_bytes,
+            bitmap_bytes,
             deltas,
         }
     }

@@ -163,7 +163,11 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord], ids: &Checksums) -
     if decode_checksum(&stored) != computed.metadata {
         return Err(mismatch_error("queues, topics, bindings, transactions, producers and tokens"));
     }
-    compare_per_queue(RECORDS_TREE, &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?, &computed.records)?;
+    compare_per_queue(
+        "records, page_records, paged and paged_in",
+        &load_per_queue(state, SUM_KEY, SUM_KEYS_END)?,
+        &computed.records,
+    )?;
     if state.meta.get(IDS_KEY)?.is_none() {
         return initialize_ids(state, &computed);
     }

@@ -9,10 +9,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::{Change, DeduplicationId, QueueId, Sequence, Timestamp};
+use bbq_types::{Change, Command, DeduplicationId, QueueId, Sequence, Timestamp};
 
 use super::crash::copy;
+use super::lifecycle::{create, publish};
 use super::model::{Harness, Model, Queue, content, cursor, expected, options, random_below};
+use super::pages::settle;
 use crate::check::{Report, check};
 use crate::directory::Directory;
 use crate::env::OsEnv;
@@ -238,16 +240,28 @@ fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
 fn rows_of_an_earlier_checkpoint_are_detected() {
     let home = tempfile::tempdir().unwrap();
     let (early, late) = (home.path().join("early"), home.path().join("late"));
-    directory(&early, 194, false);
-    directory(&late, 400, false);
+    let queue = QueueId(0);
+    let mut harness = Harness::open(&late, SEED);
+    harness.push(&[create(), publish(1, 20)]);
+    harness.push(&[harness.model.lease_command(queue, 10, 0)]);
+    harness.push(&[Command::PageOut { queue, sequences: (1..=5).map(Sequence).collect() }]);
+    harness.checkpoint();
+    harness.push(&harness.model.page_in_where(queue, |entry| entry.sequence.0 <= 2));
+    harness.checkpoint();
+    drop(harness);
+    copy(&late, &early);
+    let mut harness = Harness::open(&late, SEED);
+    settle(&mut harness, &[1, 3, 6].map(Sequence));
+    harness.push(&[publish(21, 1)]);
+    harness.checkpoint();
+    drop(harness);
     let state = |path: &Path| {
         StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
     };
     let rows = |tree: &Tree| tree.iter().map(Result::unwrap).collect::<Vec<_>>();
     let early = state(&early);
-    for name in ["queues", "records"] {
-        let pick =
-            |state: &StateDb| if name == "queues" { state.queues.clone() } else { state.records.clone() };
+    for name in ["queues", "records", "page_records", "paged", "paged_in"] {
+        let pick = |state: &StateDb| state.tree(name).unwrap();
         let path = home.path().join(name);
         copy(&late, &path);
         let damaged = state(&path);
@@ -259,18 +273,18 @@ fn rows_of_an_earlier_checkpoint_are_detected() {
         drop(damaged);
         let error = open(&path, &options()).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains("older"), "{error}");
-        assert_eq!(outcome(&late, 400), Outcome::Intact);
     }
+    Harness::open(&late, SEED).check();
 }
 
 /// Writes deduplication ids over three checkpoints. The last one expires some of them.
 fn with_ids(path: &Path) -> QueueId {
     let mut harness = Harness::open(path, SEED);
     let queue = QueueId(0);
-    harness.push(&[crate::tests::lifecycle::create()]);
+    harness.push(&[create()]);
     for round in 0..3 {
         let first = harness.model.queues[&queue].record.next_sequence.0;
-        harness.push(&[crate::tests::lifecycle::publish(first, 10)]);
+        harness.push(&[publish(first, 10)]);
         harness.store.apply((first..first + 10).map(|n| Change::DeduplicationIdAdded {
             queue,
             sequence: Sequence(n),
@@ -348,7 +362,7 @@ fn expired_and_orphaned_ids_are_not_checksummed() {
         assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 18);
     }
     let mut harness = Harness::open(&path, SEED);
-    harness.push(&[bbq_types::Command::DeleteQueue { queue }]);
+    harness.push(&[Command::DeleteQueue { queue }]);
     harness.checkpoint();
     drop(harness);
     assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 0);

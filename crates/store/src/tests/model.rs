@@ -256,7 +256,7 @@ impl Model {
         }
     }
 
-    fn lease_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
+    pub(super) fn lease_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
         let state = &self.queues[&queue];
         let free = state
             .tracked

@@ -2,6 +2,7 @@
 //!
 //! The seeded histories of the other tests page messages too, under crashes, faults and backups.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,8 +21,10 @@ use crate::state::StateDb;
 use crate::{StoreEvent, open, restore};
 
 const QUEUE: QueueId = QueueId(0);
-/// They fill 20 chunks, and span three bitmaps.
+/// They fill 20 chunks.
 const MESSAGES: u64 = 10_000;
+/// The messages span two bitmaps, and so does one of the chunks.
+const SEQUENCES: Range<u64> = bitmap::SPAN - 5000..bitmap::SPAN - 5000 + MESSAGES;
 
 /// Four bytes, as `delivery_state` says.
 fn body(sequence: u64) -> Content {
@@ -30,7 +33,7 @@ fn body(sequence: u64) -> Content {
 
 /// All sequences, in the order in which they are due.
 fn shuffled() -> Vec<Sequence> {
-    let mut sequences: Vec<_> = (1..=MESSAGES).map(Sequence).collect();
+    let mut sequences: Vec<_> = SEQUENCES.map(Sequence).collect();
     sequences.sort_by_cached_key(|sequence| random_below(0, sequence.0, 1, u64::MAX));
     sequences
 }
@@ -39,10 +42,11 @@ fn shuffled() -> Vec<Sequence> {
 fn paged_out(path: &Path) -> Harness {
     let mut harness = Harness::open(path, 0);
     harness.push(&[create()]);
-    store_all(&mut harness, (1..=MESSAGES).map(body).collect());
-    let tracked = (1..=MESSAGES).map(|n| (Sequence(n), delivery_state(1)));
+    harness.model.queues.get_mut(&QUEUE).unwrap().record.next_sequence = Sequence(SEQUENCES.start);
+    store_all(&mut harness, SEQUENCES.map(body).collect());
+    let tracked = SEQUENCES.map(|n| (Sequence(n), delivery_state(1)));
     harness.model.queues.get_mut(&QUEUE).unwrap().tracked.extend(tracked);
-    cursor(&mut harness, MESSAGES + 1);
+    cursor(&mut harness, SEQUENCES.end);
     harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
     harness
 }
@@ -54,7 +58,7 @@ fn page_in(harness: &mut Harness, sequences: &[Sequence]) {
     harness.push(&commands);
 }
 
-fn settle(harness: &mut Harness, sequences: &[Sequence]) {
+pub(super) fn settle(harness: &mut Harness, sequences: &[Sequence]) {
     page_in(harness, sequences);
     let lease_ref = |&sequence| LeaseRef { sequence, attempt: Attempt(1), epoch: Epoch(1) };
     harness.push(&[Command::Ack { queue: QUEUE, lease_refs: sequences.iter().map(lease_ref).collect() }]);
@@ -77,7 +81,7 @@ fn rows<const N: usize>(harness: &Harness, trees: [&str; N]) -> [usize; N] {
 /// The sequences whose bodies the chunks hold.
 fn stored(harness: &Harness) -> Vec<Sequence> {
     let messages =
-        harness.store.reader().scan(QUEUE, (Sequence(0), Sequence(MESSAGES + 1)), usize::MAX, 1 << 30);
+        harness.store.reader().scan(QUEUE, (Sequence(0), Sequence(SEQUENCES.end)), usize::MAX, 1 << 30);
     let messages = messages.unwrap();
     assert!(messages.iter().all(|message| message.content == body(message.sequence.0)));
     messages.iter().map(|message| message.sequence).collect()
@@ -105,7 +109,7 @@ fn paged_messages_need_no_row_per_chunk_even_while_scattered_ones_are_paged_in()
     page_in(&mut harness, &shuffled()[..300]);
     harness.checkpoint();
     let trees = ["chunks", "records", "pages", "page_records", "paged", "paged_in"];
-    assert_eq!(rows(&harness, trees), [20, 0, 20, 20, 3, 3]);
+    assert_eq!(rows(&harness, trees), [20, 0, 20, 20, 2, 2]);
     let model = harness.model.clone();
     drop(harness);
     let report = check(directory.path(), |_, _| {}).unwrap();
@@ -129,6 +133,16 @@ fn disk_space_returns_as_scattered_messages_are_settled() {
     checkpoint_and_reclaim(&mut harness);
     assert_eq!(rows(&harness, ["chunks", "records", "pages", "page_records", "paged", "paged_in"]), [0; 6]);
     assert_eq!(std::fs::read_dir(directory.path().join("bodies")).unwrap().count(), 0);
+}
+
+/// Otherwise each would count as a row of the transaction, and checkpoints would follow each other closely.
+#[test]
+fn scattered_changes_of_paged_messages_are_charged_per_bitmap() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = paged_out(directory.path());
+    harness.checkpoint();
+    settle(&mut harness, &shuffled()[..100]);
+    assert!(harness.store.memtable_bytes() < 100 * 500, "{}", harness.store.memtable_bytes());
 }
 
 #[test]
@@ -155,8 +169,10 @@ fn backup_keeps_what_is_settled_while_it_is_read_and_a_restart_reclaims_that() {
     let mut harness = paged_out(&data);
     let backup = backup::begin(&mut harness);
     let pages = harness.model.pages.clone();
-    let settled =
-        shuffled().into_iter().enumerate().filter(|&(rank, sequence)| rank < 7000 || sequence.0 > 9000);
+    let settled = shuffled()
+        .into_iter()
+        .enumerate()
+        .filter(|&(rank, sequence)| rank < 7000 || sequence.0 >= SEQUENCES.start + 9000);
     settle(&mut harness, &settled.map(|(_, sequence)| sequence).collect::<Vec<_>>());
     checkpoint_and_reclaim(&mut harness);
     assert_eq!(rows(&harness, ["chunks", "pages", "page_records", "sweeps"]), [20, 20, 7, 1]);
@@ -229,7 +245,7 @@ fn missing_page_is_damage() {
 /// Without its bitmap, the messages would count as settled, and their chunks would be removed.
 #[test]
 fn missing_bitmap_or_page_record_prevents_a_start() {
-    let bitmap = bitmap::key(QUEUE.into(), Sequence(5000)).encode();
+    let bitmap = bitmap::key(QUEUE.into(), Sequence(SEQUENCES.start)).encode();
     let record = PageKey { queue: QUEUE, id: PageId(3) }.encode();
     for (tree, key) in [("paged", &bitmap[..]), ("page_records", &record)] {
         let directory = tempfile::tempdir().unwrap();
