@@ -6,6 +6,9 @@ storage: { className: fast }
 config: |
   [limits]
   message_bytes = 8388608
+quotas: |
+  [quotas.namespaces]
+  shop = { messages = 1_000_000 }
 extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }]
 extraVolumes:
   - { name: clients, secret: { secretName: client-ca } }

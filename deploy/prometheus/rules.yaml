@@ -73,6 +73,22 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full within 4 hours."
           description: "`bbq queue list` shows which queues are large. Add consumers, purge what nobody needs, or give the server a larger disk."
 
+      - alert: BbqDiskShareNearlyUsed
+        expr: bbq_token_disk_bytes / bbq_token_disk_share_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Token {{ $labels.token }} has used {{ $value | humanizePercentage }} of its share of the disk."
+          description: "At its share, its publishes are refused. `bbq queue list` shows which queues are large. Add consumers, purge what nobody needs, or give the server a larger disk."
+
+      - alert: BbqConfigNotReloaded
+        expr: bbq_config_last_reload_successful == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The configuration file of {{ $labels.instance }} is invalid or gone."
+          description: "The old quotas stay in use, but the server may not start again as it did. Its log says what is wrong with the file."
+
       - alert: BbqPublishesRefused
         expr: bbq_publishes_refused == 1
         labels: { severity: critical }

@@ -19,6 +19,9 @@ tests:
       - { series: 'bbq_queue_limit_used_ratio{queue="mails"}', values: '0.9x120' }
       - { series: bbq_disk_free_bytes, values: '300000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '1x120' }
+      - { series: 'bbq_token_disk_bytes{token="mail"}', values: '90x120' }
+      - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
+      - { series: bbq_config_last_reload_successful, values: '0x120' }
       - { series: bbq_memory_low, values: '1x120' }
       - { series: bbq_disk_stalled, values: '1x120' }
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
@@ -43,6 +46,8 @@ tests:
           - { labels: '{alertname="BbqMessagesDropped"}', value: 1 }
           - { labels: '{alertname="BbqRedeliveries"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
+          - { labels: '{alertname="BbqDiskShareNearlyUsed"}', value: 1 }
+          - { labels: '{alertname="BbqConfigNotReloaded"}', value: 1 }
           - { labels: '{alertname="BbqPublishesRefused"}', value: 1 }
           - { labels: '{alertname="BbqMemoryLow"}', value: 1 }
           - { labels: '{alertname="BbqDiskStalled"}', value: 1 }
@@ -118,6 +123,9 @@ tests:
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs-failed"}', values: '1x120' }
       - { series: bbq_disk_free_bytes, values: '100000000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '0x120' }
+      - { series: 'bbq_token_disk_bytes{token="mail"}', values: '10x120' }
+      - { series: 'bbq_token_disk_share_bytes{token="mail"}', values: '100x120' }
+      - { series: bbq_config_last_reload_successful, values: '1x120' }
       - { series: bbq_memory_low, values: '0x120' }
       - { series: bbq_disk_stalled, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }

@@ -88,6 +88,14 @@ def test_one_node_becomes_three_and_no_pod_ever_keeps_the_admin_token(tmp_path, 
         assert files and not [path for path in files if path.name == "client.toml" or release.profile.token.encode() in path.read_bytes()]
 
 
+def test_a_change_of_quotas_restarts_no_pod():
+    plain, with_quotas, with_config = (
+        render("--set-literal", value) for value in ["config=", "quotas=quotas.tokens.a.calls = 1", "config=drain_timeout_ms = 1"]
+    )
+    assert with_quotas["ConfigMap"]["data"]["bbq.toml"] == "quotas.tokens.a.calls = 1"
+    assert with_quotas["StatefulSet"] == plain["StatefulSet"] != with_config["StatefulSet"]
+
+
 def test_the_server_mounts_no_secret():
     pod = render("--set", "nodes=3")["StatefulSet"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]

@@ -9,6 +9,7 @@ mod every_file;
 pub mod files;
 pub mod ledger;
 mod membership;
+mod quotas;
 mod scrub;
 mod slow;
 mod tokens;

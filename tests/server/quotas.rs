@@ -1,8 +1,10 @@
 //! Quotas: a namespace cannot grow past its quota, while its consumers and other namespaces are unaffected.
 
+use std::path::Path;
 use std::time::Duration;
 
-use bbq_client::{Error, proto};
+use bbq_client::{Client, Error, Transport, proto};
+use rustix::process::Signal;
 
 use crate::support::raw::{Raw, expect_status};
 use crate::support::{Server, within};
@@ -81,4 +83,106 @@ async fn dead_letter_reasons_cannot_be_traded_for_quota() {
     let acks = vec![proto::AckRequest { queue: "dead".to_owned(), receipts }];
     let trade = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
     assert_eq!(expect_status(Raw::connect(&server).await.queues.transact(trade).await).1, "QUOTA_EXCEEDED");
+}
+
+async fn client_with_grants(server: &Server, name: &str, grants: &[&str]) -> Client {
+    let grants = grants.iter().flat_map(|grant| ["--grant", grant]);
+    let secret =
+        server.run(&["token", "create", name].into_iter().chain(grants).collect::<Vec<_>>()).await.ok();
+    Client::connect_lazily(&server.profile_of(Some(secret.trim()), Transport::Http2)).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn namespaces_that_a_caller_invents_share_one_quota() {
+    let quotas = ["--set=quotas.namespaces.*.messages=2", "--set=quotas.namespaces.shop9.messages=1"];
+    let mut server = Server::start_with(&quotas).await;
+    let shop = client_with_grants(&server, "shop", &["manage:shop*"]).await;
+    let twin = client_with_grants(&server, "twin", &["manage:shop*", "manage:shop3/*"]).await;
+    let all = client_with_grants(&server, "all", &["manage"]).await;
+    let admin = server.client().await;
+    let creators = [
+        (&shop, ["shop/q", "shop1/q"]),
+        (&twin, ["shop2/q", "shop3/q"]),
+        (&all, ["a/q", "b/q"]),
+        (&admin, ["shop1/other", "shop4/q"]),
+        (&shop, ["shop4/other", "shop9/q"]),
+    ];
+    for (client, queues) in creators {
+        for queue in queues {
+            client.create_queue(queue, proto::QueueSettings::default()).await.unwrap();
+        }
+    }
+    for queue in ["shop1/q", "shop2/q", "a/q", "b/q"] {
+        admin.publish(queue, "x").await.unwrap();
+    }
+    server.kill().await;
+    let server = server.restart().await;
+    let admin = server.client().await;
+    for queue in ["shop/q", "shop1/q", "shop1/other", "shop2/q"] {
+        assert_over_quota(admin.publish(queue, "x").await, "namespace \"shop\" would have 3 messages");
+    }
+    assert_over_quota(admin.publish("b/q", "x").await, "Namespace \"b\" counts as a part of it");
+    // A grant, an admin and an entry have named these.
+    for queue in ["shop3/q", "shop4/other", "shop9/q"] {
+        admin.publish(queue, "x").await.unwrap();
+    }
+}
+
+/// Replaces the configuration as Kubernetes does: `bbq.toml` is a link, whose target changes.
+fn swap_config(directory: &Path, text: &str) {
+    let (version, link) =
+        (directory.join(format!("{:x}.toml", rand::random::<u64>())), directory.join("link"));
+    std::fs::write(&version, text).unwrap();
+    std::os::unix::fs::symlink(&version, &link).unwrap();
+    std::fs::rename(link, directory.join("bbq.toml")).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quotas_follow_the_configuration_file_unless_it_is_invalid_or_gone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, audit) = (directory.path().join("bbq.toml"), directory.path().join("audit.log"));
+    swap_config(directory.path(), "");
+    let audit_file = format!("--set=audit.file={}", audit.display());
+    let mut server = Server::start_with(&["--config", file.to_str().unwrap(), &audit_file]).await;
+    let client = server.client().await;
+    client.create_queue("shop/q", proto::QueueSettings::default()).await.unwrap();
+    client.create_queue("idle", proto::QueueSettings::default()).await.unwrap();
+    client.publish_all("shop/q", vec!["x".into(); 5]).await.unwrap();
+    let secret = server.run(&["token", "create", "worker", "--grant", "consume"]).await.ok();
+    let mut worker = Raw::with_token(&server, secret.trim()).await;
+    let subscribe = proto::SubscribeRequest { queue: "idle".to_owned(), ..Default::default() };
+    let open = worker.queues.subscribe(subscribe.clone()).await.unwrap();
+
+    let lowered =
+        "drain_timeout_ms = 9000\n[quotas]\nnamespaces.shop.messages = 1\ntokens.worker.streams = 1";
+    swap_config(directory.path(), lowered);
+    assert!(server.process.stderr.contains("need a restart").await.contains("quotas reloaded"));
+    assert_over_quota(client.publish("shop/q", "x").await, "6 messages, its quota is 1");
+    assert!(expect_status(worker.queues.subscribe(subscribe).await).3.contains("quota of 1 open streams"));
+    assert_eq!(client.get_queue("idle").await.unwrap().stats.unwrap().consumers, 1, "the stream stays open");
+    let taken = client.receive("shop/q", 1, Duration::from_secs(30), None).await.unwrap().remove(0);
+    within("a result", taken.ack_and_publish("shop/q", "done")).await.unwrap();
+
+    swap_config(directory.path(), "quotas.namespaces.shop.mesages = 100");
+    server.signal(Signal::HUP);
+    server.process.stderr.contains("did you mean").await;
+    std::fs::remove_file(&file).unwrap();
+    server.signal(Signal::HUP);
+    server.process.stderr.contains("the configuration file is gone").await;
+    assert_eq!(server.metric("bbq_config_last_reload_successful").await, Some(0.0));
+    assert_over_quota(client.publish("shop/q", "x").await, "6 messages, its quota is 1");
+
+    swap_config(directory.path(), "quotas.namespaces.shop.messages = 6");
+    server.signal(Signal::HUP);
+    server.process.stderr.until("a second reload", |log| log.matches("quotas reloaded").count() == 2).await;
+    client.publish("shop/q", "x").await.unwrap();
+    assert_over_quota(client.publish("shop/q", "x").await, "7 messages, its quota is 6");
+    drop((open, worker, client));
+    server.stop().await;
+    let lines = std::fs::read_to_string(audit).unwrap();
+    let lines = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    let changes: Vec<_> = lines.filter(|line| line["call"] == "ReloadQuotas").collect();
+    assert_eq!(changes.len(), 4, "{changes:?}");
+    assert_eq!(changes[2]["object"], "quotas.namespaces.shop");
+    assert_eq!(changes[2]["detail"], "{ messages = 1 } -> { messages = 6 }");
 }

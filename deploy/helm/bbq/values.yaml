@@ -21,6 +21,12 @@ config: ""
 #   [limits]
 #   message_bytes = 8388608
 
+# The `[quotas.*]` sections of that file. Unlike a change of `config`, a change here restarts no pod.
+quotas: ""
+# quotas: |
+#   [quotas.namespaces]
+#   shop = { messages = 1_000_000 }
+
 # Settings as variables, also from a Secret (`valueFrom`).
 extraEnv: []
 # extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }]

@@ -21,6 +21,7 @@ mod chunking;
 mod clock;
 mod cluster;
 mod dead_letters;
+mod disk_shares;
 mod dry_run;
 mod expiry;
 mod fair_shares;

@@ -5,7 +5,7 @@ metadata:
   labels:
     {{- include "bbq.labels" . | nindent 4 }}
 data:
-  bbq.toml: {{ .Values.config | quote }}
+  bbq.toml: {{ list .Values.config .Values.quotas | compact | join "\n" | quote }}
   start.sh: |
     {{- .Files.Get "files/start.sh" | nindent 4 }}
   restore-identity.sh: |

@@ -22,7 +22,8 @@ spec:
       labels:
         {{- include "bbq.selector" . | nindent 8 }}
       annotations:
-        checksum/config: {{ include (print $.Template.BasePath "/config.yaml") . | sha256sum }}
+        # Without the quotas, which the server reloads.
+        checksum/config: {{ list .Values.config (.Files.Glob "files/*").AsConfig | join "\n" | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -1,0 +1,152 @@
+//! Shares of the disk. The free space stays the same in these tests, so each token name may hold twice the
+//! headroom.
+
+use bbq_types::{Attributes, TopicName};
+
+use super::*;
+
+const RESERVE: u64 = 1 << 20;
+const HEADROOM: u64 = 1 << 20;
+
+struct Fixture {
+    directory: tempfile::TempDir,
+    disk: FaultyDisk,
+    rig: Rig,
+    queue: QueueName,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+        disk.set_free_bytes(RESERVE + HEADROOM);
+        let rig = Self::start(&disk, directory.path());
+        let queue = rig.create(QueueSettings::default()).await;
+        // Nobody is charged for more than the size of the data directory, so keep that out of the way.
+        let ballast: Vec<u8> = (0..HEADROOM).flat_map(|_| rand::random::<u32>().to_le_bytes()).collect();
+        std::fs::write(directory.path().join("ballast"), ballast).unwrap();
+        Self { directory, disk, rig, queue }.restart().await
+    }
+
+    fn start(disk: &FaultyDisk, path: &Path) -> Rig {
+        let options =
+            StoreOptions { reserve_bytes: RESERVE, checkpoint_interval_ms: 50, ..StoreOptions::default() };
+        let (handle, broker) = start(Rig::store_on(disk, path, &options), BrokerSettings::default()).unwrap();
+        Rig { handle, task: tokio::spawn(broker.run()) }
+    }
+
+    async fn restart(self) -> Self {
+        self.rig.stop().await;
+        Self { rig: Self::start(&self.disk, self.directory.path()), ..self }
+    }
+
+    fn part(&self, count: usize, size: usize, envelope: Envelope) -> Part {
+        let messages = vec![Content::new(&envelope, &vec![b'x'; size]); count];
+        Part { target: Target::Queue(self.queue.clone()), messages, attributes: Vec::new() }
+    }
+
+    async fn submit(&self, token: &str, part: &Part, acks: &[Receipt]) -> Result<(), BrokerError> {
+        let acks = acks.iter().map(|&receipt| (self.queue.clone(), vec![Ok(receipt)])).collect();
+        let submission = Submission { id: None, acks, parts: [part.clone()].into() };
+        self.rig.handle.for_caller(token).submit(submission).await.map(drop)
+    }
+
+    /// What `token` holds, if its publish is refused for that.
+    async fn refusal(&self, token: &str, part: &Part) -> Option<u64> {
+        match self.submit(token, part, &[]).await {
+            Ok(()) => None,
+            Err(BrokerError::DiskShare { token: named, held, .. }) if named == token => Some(held),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Publishes until `token` is refused, and returns what it holds.
+    async fn fill(&self, token: &str, part: &Part) -> u64 {
+        for _ in 0..100 {
+            if let Some(held) = self.refusal(token, part).await {
+                assert!((HEADROOM..2 * HEADROOM).contains(&held), "{held}");
+                return held;
+            }
+        }
+        panic!("{token} was never refused");
+    }
+}
+
+#[tokio::test]
+async fn every_kind_of_backlog_is_refused_for_its_publisher_alone_until_it_is_gone() {
+    let mut fixture = Fixture::new().await;
+    let topic: TopicName = "all".parse().unwrap();
+    fixture.rig.handle.create_topic(topic.clone()).await.unwrap();
+    let queues: Vec<QueueName> = ["jobs", "a", "b", "c"].map(|name| name.parse().unwrap()).into();
+    for queue in queues.iter().cloned() {
+        fixture.rig.handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
+        let binding =
+            NamedBinding { queue, pattern: "#".parse().unwrap(), attributes: Attributes::default() };
+        fixture.rig.handle.bind(topic.clone(), binding).await.unwrap();
+    }
+    let large = fixture.part(1, 100_000, Envelope::default());
+    let tiny = fixture.part(2000, 0, Envelope::default());
+    let delayed =
+        fixture.part(10, 10_000, Envelope { delay: Duration::seconds(3600), ..Envelope::default() });
+    let copies = Part {
+        target: Target::Topic(topic, "k".parse().unwrap()),
+        attributes: vec![Default::default()],
+        ..fixture.part(1, 25_000, Envelope::default())
+    };
+    for part in [large, tiny, delayed, copies] {
+        let held = fixture.fill("hog", &part).await;
+        assert_eq!(fixture.refusal("other", &part).await, None, "the queue is shared, the backlog is not");
+        fixture = fixture.restart().await;
+        assert_eq!(fixture.refusal("hog", &part).await, Some(held), "a restart grants no fresh share");
+        for queue in &queues {
+            fixture.rig.handle.purge(queue.clone()).await.unwrap();
+        }
+    }
+    fixture.rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_pipeline_at_its_share_can_work_and_acks_make_room() {
+    let fixture = Fixture::new().await;
+    let [input, output] = [100_000, 110_000].map(|size| fixture.part(1, size, Envelope::default()));
+    fixture.fill("app", &input).await;
+    let taken = fixture.rig.receive(&fixture.queue, 1).await;
+    fixture.submit("app", &output, &[taken[0].receipt]).await.unwrap();
+    assert!(fixture.refusal("app", &input).await.is_some());
+    let mut subscription = fixture.rig.subscribe(&fixture.queue, 1).await;
+    for _ in 0..3 {
+        let receipt = subscription.next().await.unwrap().unwrap()[0].receipt;
+        assert_eq!(fixture.rig.settle(&fixture.queue, receipt, Settlement::Ack).await, None);
+    }
+    assert_eq!(fixture.refusal("app", &input).await, None);
+}
+
+#[tokio::test]
+async fn dead_letters_stay_their_publishers_and_wait_while_it_is_far_above_its_share() {
+    let fixture = Fixture::new().await;
+    let (rig, queue) = (&fixture.rig, &fixture.queue);
+    let dead: QueueName = "jobs.dead".parse().unwrap();
+    rig.handle.ensure_dead_letter_queue(dead.clone()).await.unwrap();
+    let part = fixture.part(1, 100_000, Envelope::default());
+    let held = fixture.fill("hog", &part).await;
+    let mut subscription = rig.subscribe(queue, 1).await;
+    let mut take = async || subscription.next().await.unwrap().unwrap()[0].receipt;
+    assert_eq!(rig.settle(queue, take().await, nack(Retry::Never)).await, None);
+    rig.wait_for_depth(&dead, (1, 0)).await;
+    assert!(fixture.refusal("hog", &part).await.is_some_and(|now| now >= held));
+
+    fixture.disk.set_free_bytes(RESERVE + HEADROOM / 16);
+    let probes: QueueName = "probes".parse().unwrap();
+    let probe = Part { target: Target::Queue(probes.clone()), ..part.clone() };
+    rig.handle.create(probes.clone(), QueueSettings::default()).await.unwrap();
+    let is_noticed = async {
+        while fixture.refusal("other", &probe).await.is_none() {
+            rig.handle.purge(probes.clone()).await.unwrap();
+        }
+    };
+    tokio::time::timeout(StdDuration::from_secs(60), is_noticed).await.unwrap();
+    assert_eq!(rig.settle(queue, take().await, nack(Retry::Never)).await, None);
+    assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.dead, 1);
+    fixture.submit("hog", &part, &[take().await]).await.expect("it adds no more than it acks");
+    fixture.disk.set_free_bytes(RESERVE + HEADROOM);
+    rig.wait_for_depth(&dead, (2, 0)).await;
+}
