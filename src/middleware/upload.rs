@@ -11,6 +11,7 @@
 //! - Small requests have pools of their own, one for publishes and one for all other calls. Acks and
 //!   extensions therefore do not wait behind publishes, not even those of the same caller.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
@@ -122,12 +123,12 @@ where
         if request.body().is_end_stream() {
             return UploadFuture { call: self.inner.call(request), reservation: None };
         }
-        let reservation = Reservation::default();
+        let (reservation, owner) = (Reservation::default(), request_owner(&request));
         let mut meter = Meter {
             pools: Arc::clone(&self.pools),
             kind: CallKind::of(request.uri().path()),
-            owner: request_owner(&request),
-            connection: request.extensions().get::<Peer>().map_or(0, |peer| xxh3_64(peer.address.as_bytes())),
+            connection: connection_key(request.extensions().get(), &owner),
+            owner,
             reservation: reservation.clone(),
             window: request.extensions().get::<Arc<ReceiveWindow>>().cloned(),
             stage: match request.extensions().get::<Arc<Identity>>() {
@@ -165,6 +166,15 @@ impl<F: Future> Future for UploadFuture<F> {
 
 fn request_owner(request: &Request<Body>) -> Owner {
     request.extensions().get::<Arc<Identity>>().map_or(Owner::UnixSocket, |identity| identity.owner.clone())
+}
+
+/// Identifies the connection that a request arrived on. A follower forwards all calls of one caller over one
+/// connection, whatever their clients' addresses.
+fn connection_key(peer: Option<&Peer>, owner: &Owner) -> u64 {
+    match peer {
+        Some(peer) if peer.transport != "node" => xxh3_64(peer.address.as_bytes()),
+        Some(_) | None => BuildHasherDefault::<DefaultHasher>::default().hash_one(owner),
+    }
 }
 
 /// The permits of one request. They are released when both its body and its response future are done.
@@ -214,7 +224,7 @@ struct Meter {
     pools: Arc<Pools>,
     kind: CallKind,
     owner: Owner,
-    /// A hash of the peer's address.
+    /// See [`connection_key`].
     connection: u64,
     /// The connection's receive window, on HTTP/3 and HTTP/2.
     window: Option<Arc<ReceiveWindow>>,

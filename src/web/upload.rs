@@ -3,6 +3,7 @@
 //! Invariants: the JSON is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::schema::{PREFIX_LEN, json_to_grpc_message};
+use crate::reason::Reason;
 use crate::service::status::{InvalidField, oversize, too_many_fields};
 
 /// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
@@ -26,6 +28,34 @@ const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
 /// Ensures that only one large request at a time is converted on the blocking thread pool.
 static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
+
+/// The size of all large JSON bodies in memory, in bytes. The upload layer sees a request only after its
+/// conversion, and on a follower not at all.
+static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// One request's part of [`BUFFERED_BYTES`].
+#[derive(Default)]
+struct BufferedBytes(usize);
+
+impl BufferedBytes {
+    /// Raises the part to `len`, unless all parts would then exceed one and a half requests of `limit` bytes.
+    fn grow_to(&mut self, len: usize, limit: usize) -> Result<(), Status> {
+        let (added, total_max) = (len - std::mem::replace(&mut self.0, len), limit + limit / 2);
+        if BUFFERED_BYTES.fetch_add(added, Ordering::Relaxed) + added <= total_max {
+            return Ok(());
+        }
+        Err(Reason::TooManyUploads.status(format!(
+            "the JSON requests in flight exceed {total_max} bytes; send fewer large requests at a time, or \
+             use gRPC"
+        )))
+    }
+}
+
+impl Drop for BufferedBytes {
+    fn drop(&mut self) {
+        BUFFERED_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
 
 /// Records a conversion error, so that this node can put it in the response. The leader cannot report the
 /// error for a forwarded call, because it sees only an aborted upload.
@@ -43,6 +73,7 @@ pub(super) enum Framing {
 struct JsonBodyReader {
     body: Body,
     buffer: BytesMut,
+    counted: BufferedBytes,
     limit: usize,
     framing: Framing,
     descriptor: MessageDescriptor,
@@ -55,7 +86,14 @@ pub(super) fn json_to_grpc_body(
     limit: usize,
     error_slot: ErrorSlot,
 ) -> Body {
-    let reader = JsonBodyReader { body, buffer: BytesMut::new(), limit, framing, descriptor };
+    let reader = JsonBodyReader {
+        body,
+        buffer: BytesMut::new(),
+        counted: BufferedBytes::default(),
+        limit,
+        framing,
+        descriptor,
+    };
     let frames = try_unfold(Some(reader), move |reader| {
         let error_slot = Arc::clone(&error_slot);
         async move {
@@ -75,8 +113,12 @@ impl JsonBodyReader {
             return Ok((Frame::data(self.into_grpc_message().await?), None));
         };
         if let Ok(data) = frame?.into_data() {
-            if self.buffer.len() + data.len() > self.limit {
+            let len = self.buffer.len() + data.len();
+            if len > self.limit {
                 return Err(oversize(self.limit));
+            }
+            if len > INLINE_CONVERSION_BYTES_MAX {
+                self.counted.grow_to(len, self.limit)?;
             }
             self.buffer.extend_from_slice(&data);
         }
