@@ -131,7 +131,7 @@ impl Books {
     }
 
     pub async fn delete(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
-        let (queue, name) = (&mut self.queue, self.queue.name.clone());
+        let (name, queue) = (self.queue.name.clone(), &mut self.queue);
         log.note("deleted", format_args!("{name} {sequence}"));
         let found = handle.find(name.clone(), vec![Sequence(sequence)], 1 << 20).await.unwrap().items;
         let [PeekedMessage { message, sub_queue, .. }] = &found[..] else {
