@@ -1,6 +1,6 @@
 //! The connections that carry Raft messages between nodes.
 //!
-//! A node opens two connections to each peer, one for messages with entries and one for the rest, so that a
+//! A node opens two connections to each peer, one for appends and one for the other messages, so that a
 //! large append cannot delay a heartbeat. Each connection starts with a [`Hello`] frame. Messages are dropped
 //! when a queue is full or a connection breaks; Raft retransmits them.
 //!
@@ -25,9 +25,10 @@ use crate::raft::{Node, RaftMessage, ReplicationLimits, Transport};
 use crate::telemetry::audit::AuditLog;
 use crate::transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 
-/// The capacity, in messages, of each outbound queue and of the inbox. The bytes in the inbox are bounded by
-/// the leader's window for this node.
+/// The capacity, in messages, of each outbound queue and of the inbox.
 const QUEUE_CAPACITY: usize = 256;
+/// After a connection has put this many bytes into the inbox, it is not read until the inbox has been empty.
+const INBOX_BYTES: usize = 2 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for a peer's `Hello`.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +41,7 @@ struct Hello {
     wants_snapshot: bool,
 }
 
-/// Identifies an outbound connection: the peer's id, and whether the connection carries log entries.
+/// Identifies an outbound connection: the peer's id, and whether the connection carries appends.
 type ConnectionKey = (u64, bool);
 
 /// The sending end of the queue for one connection.
@@ -58,9 +59,9 @@ struct QueuedMessage {
 }
 
 impl OutboundQueue {
-    /// Queues `message`, or drops it if the queue is full or holds `bytes_max` already.
+    /// Queues `message`, or drops it if the queue is full or holds `bytes_max` of entries already.
     fn push(&self, message: RaftMessage, bytes_max: usize) {
-        if self.bytes.load(Ordering::Relaxed) < bytes_max {
+        if !message.has_entries() || self.bytes.load(Ordering::Relaxed) < bytes_max {
             self.bytes.fetch_add(message.entry_bytes(), Ordering::Relaxed);
             _ = self.messages.try_send(QueuedMessage { message, queue_bytes: Arc::clone(&self.bytes) });
         }
@@ -114,10 +115,16 @@ impl PeerConnections {
             return Some(connection);
         }
         let own_id = self.members.membership()?.node;
+        let mut inbox_bytes = 0;
         while let Some(frame) = receive_frame(&mut connection).await {
+            inbox_bytes += frame.len();
             let problem = match RaftMessage::decode(frame) {
                 Some(message) if (message.from(), message.to()) == (from, own_id) => {
                     self.deliver_to_inbox(message).await;
+                    if inbox_bytes >= INBOX_BYTES {
+                        inbox_bytes = 0;
+                        self.wait_for_empty_inbox().await;
+                    }
                     continue;
                 }
                 Some(_) => format!("node {from} sent a Raft message from or to another node"),
@@ -138,6 +145,13 @@ impl PeerConnections {
         if let Some(inbox) = inbox {
             // If the node is restarting from a snapshot, the send fails and the message is dropped.
             _ = inbox.send(message).await;
+        }
+    }
+
+    async fn wait_for_empty_inbox(&self) {
+        let inbox = lock(&self.inbox).clone();
+        if let Some(inbox) = inbox {
+            _ = inbox.reserve_many(QUEUE_CAPACITY).await;
         }
     }
 
@@ -213,7 +227,7 @@ pub(super) struct PeerTransport {
 
 impl Transport for PeerTransport {
     fn send(&self, message: RaftMessage) {
-        let queue = self.peers.outbound_queue((message.to(), message.has_entries()));
+        let queue = self.peers.outbound_queue((message.to(), message.is_append()));
         queue.push(message, self.limits.queue_bytes);
     }
 }

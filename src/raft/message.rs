@@ -207,6 +207,13 @@ impl RaftMessage {
         !self.message.entries.is_empty()
     }
 
+    /// Whether the message is an append, with or without entries. Appends must not overtake each other, or the
+    /// follower rejects them and the leader sends the entries again.
+    #[must_use]
+    pub fn is_append(&self) -> bool {
+        self.probe.is_none() && self.message.get_msg_type() == MessageType::MsgAppend
+    }
+
     /// The total size of the message's log entries.
     #[must_use]
     pub fn entry_bytes(&self) -> usize {

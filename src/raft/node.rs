@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::abstention::{Abstention, PROBE_TICKS};
 use super::config_store::ConfigStore;
 use super::election::{self, ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
-use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows};
+use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
 use super::log::{self, Log};
 use super::logger;
 use super::message::{NodeReport, Probe, RaftMessage, Version};
@@ -583,6 +583,7 @@ impl RaftNode {
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         self.fatal_error.take().map_or(Ok(()), Err)?;
         self.state_writer.collect()?;
+        self.send_windows.adjust(&mut self.raft.raft, self.peers.ticks());
         if self.raft.store().collect_reads()? {
             self.send_old_entries();
         }
@@ -623,15 +624,8 @@ impl RaftNode {
 
     /// Sends followers the entries that have been read from the journal, and starts reading the next ones.
     fn send_old_entries(&mut self) {
-        for (node, mut next_index) in self.next_indexes() {
-            let raft = &mut self.raft.raft;
-            while raft.store().is_uncached(next_index) {
-                raft.send_append(node);
-                match raft.prs().get(node) {
-                    Some(progress) if progress.next_idx > next_index => next_index = progress.next_idx,
-                    Some(_) | None => break,
-                }
-            }
+        for (node, _) in self.next_indexes() {
+            send_appends(&mut self.raft.raft, node, |raft, next_index| raft.store().is_uncached(next_index));
         }
     }
 
@@ -713,8 +707,8 @@ impl RaftNode {
             // Otherwise the leader would go on as if the entries had been sent, and read ever more of them.
             self.raft.report_unreachable(message.to());
         }
-        messages.iter().for_each(|message| self.send_windows.record_sent(message));
-        self.send_windows.adjust(&mut self.raft.raft);
+        let mut messages = self.send_windows.pass(&self.raft.raft, messages, self.peers.ticks());
+        self.send_windows.adjust(&mut self.raft.raft, self.peers.ticks());
         // Requests for a term that `raise_term` has skipped would only cost the voters a write.
         messages.retain(|it| !it.is_vote_request() || it.message.term >= self.raft.raft.term);
         if self.abstention.is_some() && !self.may_elect(self.last_id()) {
