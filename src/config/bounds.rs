@@ -22,6 +22,7 @@ const BOUNDS: &[Bound] = &[
     ("drain_timeout_ms", 0, 600_000),
     ("auth.token_ttl_max_ms", 0, 100 * 365 * 24 * HOUR_MS),
     ("jwt.leeway_ms", 0, HOUR_MS),
+    ("jwt.lifetime_max_ms", 0, 100 * 365 * 24 * HOUR_MS),
     ("limits.message_bytes", KIB, 128 * MIB),
     ("limits.request_bytes", 64 * KIB, 256 * MIB),
     ("limits.upload_idle_ms", 100, HOUR_MS),

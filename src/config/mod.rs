@@ -133,9 +133,9 @@ pub struct AuthSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quotas {
-    /// Keyed by namespace, the part of a queue name before `/`.
+    /// Limits on `queues`, `messages` and `bytes`, by namespace: the part of a queue name before `/`.
     pub namespaces: NamespaceQuotas,
-    /// Keyed by token name.
+    /// Limits on open `calls` and `streams`, by token name.
     pub tokens: TokenQuotas,
 }
 

@@ -59,7 +59,7 @@ fn unit(Field { name, type_name, .. }: &Field) -> &'static str {
     let by_name = [("_ms", "milliseconds"), ("_bytes", "bytes"), ("_bytes_per_second", "bytes a second")];
     let by_type = [
         ("Vec<", "list"),
-        ("Map<", "table"),
+        ("Quotas", "table"),
         ("PathBuf", "path"),
         ("Addr", "address"),
         ("Memory", "size"),

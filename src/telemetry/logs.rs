@@ -30,7 +30,7 @@ use super::lines::{FlushGuard, LineQueue, Priority, Sink};
 pub struct LogSettings {
     /// A level, or directives such as `info,bbq_store=debug`. Default: `info`. `debug` logs every call.
     pub level: String,
-    /// Default: `auto`.
+    /// `human`, `json`, or `auto`, the default, which is `human` on a terminal and `json` elsewhere.
     pub format: Format,
 }
 
