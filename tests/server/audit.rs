@@ -190,7 +190,7 @@ async fn strangers_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_
     let mut audited = Audited::start().await;
     for number in 0..CALLS / 10 {
         let channel = channel(&audited.server).await;
-        for timeout in ["x", "0n", "1n", "1H", "999999999S"].repeat(2) {
+        for timeout in ["x", "1h", "-1S", "1H", "999999999S"].repeat(2) {
             let request = http::Request::post("/bbq.v1.AdminService/DeleteQueue")
                 .header("content-type", "application/grpc")
                 .header("grpc-timeout", timeout);
