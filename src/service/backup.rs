@@ -32,7 +32,7 @@ impl Services {
         let mut sent_bytes = 0;
         Ok(backup_chunks(backup, record_completion).map_ok(move |data| {
             sent_bytes += data.len();
-            audit.set_result(&format!("sent {sent_bytes} of {total_bytes} bytes"));
+            audit.set_result(&format!("sent {sent_bytes} bytes of about {total_bytes}"));
             proto::BackupResponse { data, total_bytes }
         }))
     }
