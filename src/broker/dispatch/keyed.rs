@@ -70,7 +70,7 @@ impl<S: MessageSource> KeyedPass<'_, S> {
         let QueueConsumers { ring, read_ahead, .. } = queue_consumers;
         walk_untracked(self.store, self.queue, Priority::default(), read_ahead, |item| match item {
             WalkItem::Ready(_, message) => self.visit_untracked(ring, message),
-            WalkItem::Cold => {
+            WalkItem::Cold | WalkItem::Paged => {
                 self.pass.record_cold(ReadyClass::New);
                 WalkControl::Stop
             }

@@ -23,8 +23,7 @@ use bbq_engine::{GrantedLease, Outcome, Queue, ReadyClass};
 use bbq_store::{Lookup, Pressure, Store};
 use bbq_types::{
     Attempt, Command, DeliveryState, Epoch, Lane, LeaseCandidate, LeaseOwnerId, LeaseTerms, MessageRef,
-    OrderingKey, Position, Priority, QueueId, Receipt, Sequence, StoredMessage, SubQueue, SubQueueId,
-    Timestamp,
+    OrderingKey, Priority, QueueId, Receipt, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 
 use self::consumers::QueueConsumers;
@@ -503,8 +502,7 @@ pub fn plan_pass(
         queue.ready_priorities().flat_map(|priority| queue.class_order().map(|class| (priority, class)));
     for (priority, class) in classes {
         let lane = Lane { priority, class };
-        let page_barrier = queue.page_barrier(lane);
-        if let Some(last) = page_barrier {
+        if queue.page_barrier(lane).is_some() {
             if !selector.has_credit(ring) {
                 break;
             }
@@ -512,35 +510,28 @@ pub fn plan_pass(
                 continue;
             }
             pass.paged_lanes.push(lane);
-            // With so few resident messages, the page is likely to hold earlier ones.
-            if queue.ready_through(lane, last).nth(SLICE_MIN - 1).is_none() {
-                pass.awaits_page = true;
-                break;
-            }
         }
-        let is_behind_page = |sequence| {
-            let position = || queue.delivery_state(sequence).map(|state| Position::of(sequence, state));
-            page_barrier.is_some() && position() > page_barrier
-        };
-        let flow = walk_class(store, queue, (priority, class), read_ahead, |item| {
+        let flow = walk_lane(store, queue, lane, read_ahead, |item| {
             if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return WalkControl::Stop;
             }
             let (sub_queue, message) = match item {
                 WalkItem::Ready(sub_queue, message) => (sub_queue, message),
-                WalkItem::Cold if class == ReadyClass::Suspect && !selector.can_assign_suspect(ring, 0) => {
+                WalkItem::Cold | WalkItem::Paged
+                    if class == ReadyClass::Suspect && !selector.can_assign_suspect(ring, 0) =>
+                {
                     return WalkControl::SkipClass;
                 }
                 WalkItem::Cold => {
                     pass.record_cold(class);
                     return WalkControl::Stop;
                 }
+                WalkItem::Paged => {
+                    pass.awaits_page = true;
+                    return WalkControl::Stop;
+                }
             };
             if barrier.is_some_and(|barrier| message.sequence >= barrier) {
-                return WalkControl::Stop;
-            }
-            if is_behind_page(message.sequence) {
-                pass.awaits_page = true;
                 return WalkControl::Stop;
             }
             let size = message.content.size();
@@ -566,8 +557,7 @@ pub fn plan_pass(
             pass.add(Some(lease_owner), sub_queue, None, message);
             WalkControl::Continue
         });
-        pass.awaits_page |= page_barrier.is_some() && flow == WalkControl::Continue;
-        if pass.awaits_page || !pass.continues_after(class, flow) {
+        if !pass.continues_after(class, flow) {
             break;
         }
     }
@@ -579,6 +569,8 @@ enum WalkItem {
     Ready(SubQueue, StoredMessage),
     /// A message that has not been read from disk yet.
     Cold,
+    /// A message whose page has not been read yet.
+    Paged,
 }
 
 /// The visitor's instruction to the walk.
@@ -597,19 +589,26 @@ impl WalkControl {
     }
 }
 
-/// Visits the ready messages of one priority and class in delivery order.
-fn walk_class(
+/// Visits the ready messages of one lane in delivery order.
+fn walk_lane(
     store: &impl MessageSource,
     queue: &Queue,
-    (priority, class): (Priority, ReadyClass),
+    lane: Lane,
     read_ahead: &mut ReadAhead,
     mut visit: impl FnMut(WalkItem) -> WalkControl,
 ) -> WalkControl {
+    let Lane { priority, class } = lane;
     if class == ReadyClass::New {
         return walk_untracked(store, queue, priority, read_ahead, visit);
     }
-    let id = queue.record().id;
-    for sequence in queue.ready_of(priority, class) {
+    let (id, page_barrier) = (queue.record().id, queue.page_barrier(lane));
+    // With only a few resident messages before the barrier, the page is likely to hold earlier ones.
+    let resident = page_barrier.map_or(usize::MAX, |last| {
+        let count = queue.ready_through(lane, last).take(PASS_MESSAGES_MAX).count();
+        if count < SLICE_MIN { 0 } else { count }
+    });
+    let mut gap = page_barrier.map(|_| WalkItem::Paged);
+    for sequence in queue.ready_of(priority, class).take(resident) {
         let sub_queue = queue
             .delivery_state(sequence)
             .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
@@ -618,14 +617,36 @@ fn walk_class(
             Lookup::Cold => read_ahead.get(sub_queue, sequence).cloned(),
             Lookup::Gone => unreachable!("a ready message must be in the store"),
         };
-        let Some(message) = in_memory else { return visit(WalkItem::Cold) };
+        let Some(message) = in_memory else {
+            gap = Some(WalkItem::Cold);
+            break;
+        };
         let flow = visit(WalkItem::Ready(sub_queue, message));
         if flow != WalkControl::Continue {
             return flow;
         }
         read_ahead.take(sub_queue, sequence);
     }
-    WalkControl::Continue
+    let Some(gap) = gap else { return WalkControl::Continue };
+    // Messages whose delays end in random order keep joining this lane at its front. If those that have been
+    // read waited for each newcomer, a read would yield almost nothing, and the backlog would only grow.
+    let sub_queue = SubQueue::delayed(priority);
+    let is_in_lane = |state: &DeliveryState| state.is_ready() && ReadyClass::of(state) == class;
+    let mut from = Sequence(0);
+    while class == ReadyClass::Requeued
+        && let Some(message) = read_ahead.first_from(sub_queue, from)
+    {
+        let sequence = message.sequence;
+        from = sequence.next();
+        if queue.delivery_state(sequence).is_some_and(is_in_lane) {
+            let flow = visit(WalkItem::Ready(sub_queue, message.clone()));
+            if flow != WalkControl::Continue {
+                return flow;
+            }
+            read_ahead.take(sub_queue, sequence);
+        }
+    }
+    visit(gap)
 }
 
 /// Visits the untracked messages of one priority: first those on disk, then the newer ones in the memtable.

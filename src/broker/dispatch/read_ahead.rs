@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bbq_engine::{Queue, ReadyClass};
 use bbq_store::{Lookup, Store};
-use bbq_types::{Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{Lane, Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 
 use super::consumers::QueueConsumers;
 use crate::broker::events::{ReadKind, ReadRequest};
@@ -178,6 +178,12 @@ impl ReadAhead {
         self.buffer.get(&(sub_queue, sequence))
     }
 
+    /// The sub-queue's first buffered message at or after `from`.
+    pub(crate) fn first_from(&self, sub_queue: SubQueue, from: Sequence) -> Option<&StoredMessage> {
+        let mut later = self.buffer.range((sub_queue, from)..=(sub_queue, Sequence(u64::MAX)));
+        later.next().map(|(_, message)| message)
+    }
+
     /// The sub-queue's first untracked message at or after `from`, if it is buffered.
     pub(crate) fn first_untracked_from(&self, sub_queue: SubQueue, from: Sequence) -> Option<&StoredMessage> {
         let run = self.runs.get(&sub_queue).filter(|run| run.contains(&from))?;
@@ -292,6 +298,8 @@ pub(super) const FOLLOWERS_MAX: usize = 64;
 pub(super) const COLD_HEADS_MAX: usize = 256;
 /// The maximum number of requeued messages that one read fetches.
 const REQUEUED_READ_MAX: usize = 256;
+/// How far into a lane messages are read ahead. Every dispatch looks at that many.
+const REQUEUED_SCAN_MAX: usize = 2 * REQUEUED_READ_MAX;
 /// The maximum number of untracked messages that one read fetches. The byte limit applies as well.
 const UNTRACKED_READ_MAX: usize = 4096;
 
@@ -366,8 +374,13 @@ fn plan_requeued_read(
     bytes: usize,
 ) -> Option<ReadRequest> {
     let id = queue.record().id;
+    let lane = Lane { priority, class };
+    let count = queue
+        .page_barrier(lane)
+        .map_or(REQUEUED_SCAN_MAX, |last| queue.ready_through(lane, last).take(REQUEUED_SCAN_MAX).count());
     let requeued = queue
         .ready_of(priority, class)
+        .take(count)
         .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)));
     let mut unread = requeued
         .filter(|&(sequence, delivery_state)| {
