@@ -7,6 +7,7 @@ use std::time::Duration;
 use bbq::transport::h2::H2Settings;
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
 use bbq_types::MemoryBudget;
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -124,29 +125,30 @@ async fn unfinished_uploads_are_limited_to_a_share_of_memory() {
         let (_, secret) = token(server, "greedy", Permission::Publish, "").await;
         let begin = begin_publish(&secret);
         let chunk = vec![0; LARGE - 1];
-        let (mut held, mut refused) = (Vec::new(), 0);
+        let mut connections = Vec::new();
         for _ in 0..4 * scale() {
-            let raw = wire_h3::Raw::connect(server).await;
-            for _ in 0..10 {
-                let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
-                send.write_all(&begin).await.unwrap();
-                let sent = within("the server reads or refuses", send.write_all(&chunk)).await;
-                if sent.is_err() {
-                    refused += 1;
-                    let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
-                    assert!(!response.is_empty(), "a rejected upload gets a status");
-                } else {
-                    held.push((send, recv));
-                }
-            }
-            // Keep the connection open for the held streams.
-            std::mem::forget(raw);
+            connections.push(wire_h3::Raw::connect(server).await);
         }
+        // All at once, because an upload that does not fit waits before it is refused.
+        let upload = async |raw: &wire_h3::Raw| {
+            let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
+            let sent = async { send.write_all(&begin).await.and(send.write_all(&chunk).await) };
+            if within("the server reads or refuses", sent).await.is_ok() {
+                return Some((send, recv));
+            }
+            let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
+            assert!(!response.is_empty(), "a rejected upload gets a status");
+            None
+        };
+        let outcomes = join_all(connections.iter().cycle().take(10 * connections.len()).map(upload)).await;
+        let refused = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        let held: Vec<_> = outcomes.into_iter().flatten().collect();
         assert!(
             held.len() <= 18 && refused > 0,
             "{} uploads are in memory, {refused} were refused",
             held.len()
         );
+        (connections, held)
     })
     .await;
 }

@@ -354,7 +354,9 @@ async fn only_idle_strangers_are_closed_at_the_deadline_and_their_clients_reconn
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_may_begin_with_500_calls_or_with_12_mb() {
     let server = Server::start_with(&["--set", "memory=256MiB"]).await;
-    server.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
+    for queue in ["jobs", "empty"] {
+        server.client().await.create_queue(queue, QueueSettings::default()).await.unwrap();
+    }
     // This client does not retry.
     let raw = Raw::connect(&server).await;
     let list =
@@ -362,7 +364,7 @@ async fn a_connection_may_begin_with_500_calls_or_with_12_mb() {
     within("500 calls", join_all((0..500).map(list))).await;
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
-        within("500 calls", join_all((0..500).map(async |_| client.get_queue("jobs").await.unwrap()))).await;
+        within("500 calls", join_all((0..500).map(async |_| client.get_queue("empty").await.unwrap()))).await;
         let client = server.client_over(transport).await;
         let messages = vec![Message::new(vec![b'x'; 4_000_000]); 3];
         within("12 MB", client.publish_all("jobs", messages)).await.unwrap();
