@@ -192,7 +192,7 @@ impl Queue {
             let first_tracked = self.tracked().next().map(|(&sequence, _)| sequence);
             let first_blocked = self.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
             let mut firsts = [sub_queues.min_cursor(), first_tracked, first_blocked].into_iter().flatten();
-            firsts.any(|first| first < *message_ttl_end)
+            self.page_count() > 0 || firsts.any(|first| first < *message_ttl_end)
         };
         settings.time_to_live > Duration::default()
             || self.deleted_count() > 0

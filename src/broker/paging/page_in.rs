@@ -324,9 +324,15 @@ impl Loader {
                 continue;
             }
             let reach = reach(state, queue, page.lane(), now, consumed);
-            // Entries that are ready already wait for their turn in the backlog.
+            // What exceeds the ceiling would be paged out again at once, and so on until it is due.
+            let mut room = Limits::of(state).ceiling.checked_sub(pageable_bytes(state));
             let is_selected = |entry: &PageEntry| {
-                reach.is_some_and(|reach| (page.summary.next_due..=reach).contains(&entry.due()))
+                // Entries that are ready already wait for their turn in the backlog.
+                if !reach.is_some_and(|reach| (page.summary.next_due..=reach).contains(&entry.due())) {
+                    return false;
+                }
+                room = room.and_then(|room| room.checked_sub(queue.footprint_of(&entry.state).pageable));
+                room.is_some()
             };
             let command = page.page_in(*id, entries, now, is_selected);
             messages += command.entries.len() as u64;
@@ -334,7 +340,8 @@ impl Loader {
                 state.apply(batch, Command::PageIn(command));
             }
             if let Some((_, page)) = find_page(state, *id, page.id).filter(|(_, it)| it.delayed_count() > 0) {
-                self.visits.insert((first_visit(&page).max(now.after(self.visit_pause())), *id, page.id));
+                let at = if room.is_some() { first_visit(&page) } else { page.summary.next_due };
+                self.visits.insert((at.max(now.after(self.visit_pause())), *id, page.id));
             }
         }
     }

@@ -512,6 +512,17 @@ impl Run<'_> {
     }
 
     async fn inject_fault(&mut self, handle: &Handle) {
+        // Queues have pages only now and then, so the operator looks out for that.
+        match self
+            .books
+            .iter()
+            .position(|books| books.queue.has_pages)
+            .map(|it| (it, self.rng.random_range(0..6)))
+        {
+            Some((queue, 0)) => return self.books[queue].purge(handle, self.log).await,
+            Some((queue, 1 | 2)) => return self.change_one_message(handle, queue).await,
+            _ => {}
+        }
         let (now, index) = (self.log.now, self.rng.random_range(0..self.workers.len()));
         let worker = &mut self.workers[index];
         let queue = worker.options.queue;
