@@ -79,6 +79,12 @@ impl Batch {
         Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, parts }
     }
 
+    /// Changes the time of a batch that [has no commands](Self::is_empty).
+    pub(crate) fn set_time(&mut self, now: Timestamp) {
+        debug_assert!(self.is_empty(), "the entry's commands were applied at its old time");
+        (self.now, self.parts.entry) = (now, EntryBuilder::new(now));
+    }
+
     /// Sends `outgoing` once the entry is committed.
     pub(crate) fn send_after_commit(&mut self, outgoing: Outgoing) {
         self.parts.after_commit.push(outgoing);

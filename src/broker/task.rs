@@ -193,21 +193,32 @@ impl Broker {
             }
             let is_pending_work = matches!(wake, WakeReason::PendingWork);
             let mut started = Instant::now();
-            let batch = self.begin_step(wake)?;
+            let mut batch = self.begin_step(wake)?;
             if self.is_deposed() {
                 break;
             }
-            if last_step >= LONG_STEP || self.coordinator.has_long_work() {
+            let is_long = last_step >= LONG_STEP || self.coordinator.has_long_work();
+            // Calls that arrive during a pause must not get a time from before it, or their delays and leases
+            // would end early. An entry's time is fixed by its first command.
+            let pauses_first = (is_long || is_pending_work) && batch.is_empty();
+            if pauses_first {
                 let paused = Instant::now();
-                self.send_committed();
-                let_others_run().await;
+                if is_long {
+                    self.send_committed();
+                    let_others_run().await;
+                } else {
+                    tokio::task::yield_now().await;
+                }
                 started += paused.elapsed();
-            } else if is_pending_work {
-                tokio::task::yield_now().await;
+                batch.set_time(self.clock.now());
+                self.driver.set_leader_time(batch.now);
             }
             self.finish_step(batch)?;
             last_step = started.elapsed();
             gauges::record_step(last_step);
+            if is_long && !pauses_first {
+                let_others_run().await;
+            }
         }
         Ok(())
     }
