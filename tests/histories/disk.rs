@@ -360,6 +360,12 @@ impl ScriptStore for Disk {
 
     fn restart(&mut self) -> Engine {
         self.append();
+        // Pages are short-lived, so few would be in a checkpoint by chance.
+        if self.shadow.paged().count() % 4 > 0 {
+            self.handle_events(|_, store| !store.checkpoint_running());
+            self.checkpoint(self.shadow.restored_without_pages().record());
+            self.handle_events(|_, store| !store.checkpoint_running());
+        }
         if self.rng.random_bool(0.5) {
             self.crash();
             COVERAGE.crashes.fetch_add(1, Ordering::Relaxed);

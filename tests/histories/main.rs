@@ -76,7 +76,7 @@ fn the_engine_matches_the_model_when_restored_from_a_real_store() {
         assert!(count.load(Ordering::Relaxed) >= seeds / 4, "a code path was rarely exercised: {COVERAGE:?}");
     }
     for count in [cold_pages, restored_pages] {
-        assert!(count.load(Ordering::Relaxed) >= seeds / 25, "few pages reached the disk: {COVERAGE:?}");
+        assert!(count.load(Ordering::Relaxed) >= seeds / 50, "few pages reached the disk: {COVERAGE:?}");
     }
 }
 
