@@ -88,7 +88,8 @@ impl Schedule {
         self.parked_at_blocked_limit.park(queue, now)
     }
 
-    /// Records that `queue` may now have fewer tracked messages. Unparks it, and returns whether it was parked.
+    /// Records that `queue` may now have fewer tracked messages. Unparks it, and returns whether it was
+    /// parked.
     pub(crate) fn on_tracked_capacity_freed(&mut self, queue: QueueId) -> bool {
         self.parked_at_tracked_limit.unpark(queue)
     }

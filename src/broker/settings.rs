@@ -54,8 +54,8 @@ pub struct BrokerSettings {
     /// out that is not needed within seconds. Default: 32 MiB, or 100,000 messages.
     #[serde(skip)]
     pub paging_threshold_bytes: u64,
-    /// The least memory, in bytes, that messages keep which are needed within seconds, whatever the threshold.
-    /// Tests lower it to page those out too. Default: 1 MiB.
+    /// The least memory, in bytes, that messages keep which are needed within seconds, whatever the
+    /// threshold. Tests lower it to page those out too. Default: 1 MiB.
     #[serde(skip)]
     pub paging_target_bytes_min: u64,
     /// The most messages that one command pages out. Tests lower it to get small pages. Default: 2048.

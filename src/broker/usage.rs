@@ -2,10 +2,9 @@
 //!
 //! Callers are identified by the name of their access token. Each caller is limited to a *fair share*: it may
 //! not hold more of a resource than remains free, so a lone caller can use half of the limit; see
-//! [`StateShare`]. The counts exist only on the leader and are updated from each command's effects, so nothing
-//! scans all queues.
-//! Resources that existed before this node became leader are charged to the next caller that uses their
-//! queue.
+//! [`StateShare`]. The counts exist only on the leader and are updated from each command's effects, so
+//! nothing scans all queues. Resources that existed before this node became leader are charged to the next
+//! caller that uses their queue.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -166,12 +166,6 @@ impl Engine {
         self.tracked_count
     }
 
-    /// The number of topics plus the number of bindings.
-    #[must_use]
-    pub fn topic_and_binding_count(&self) -> usize {
-        self.topics.len()
-    }
-
     #[must_use]
     pub fn queue_count(&self) -> usize {
         self.queues.len()

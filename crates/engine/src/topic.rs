@@ -64,8 +64,6 @@ pub(super) struct Topics {
     by_name: BTreeMap<TopicName, Topic>,
     /// The bindings that refer to each queue.
     bindings_by_queue: BTreeMap<QueueId, BTreeSet<BindingKey>>,
-    /// The total number of bindings.
-    binding_count: usize,
     /// The sum of [`Topic::memory_bytes`].
     memory_bytes: u64,
     dirty_topics: BTreeSet<TopicName>,
@@ -211,11 +209,6 @@ impl Topics {
         self.memory_bytes
     }
 
-    /// The number of topics plus the number of bindings.
-    pub(super) fn len(&self) -> usize {
-        self.by_name.len() + self.binding_count
-    }
-
     /// The first binding that refers to `queue`, if any.
     pub(super) fn first_binding_to_queue(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
         let (topic, binding_id) = self.bindings_by_queue.get(&queue)?.first()?;
@@ -228,7 +221,6 @@ impl Topics {
         self.memory_bytes -= target.memory_bytes();
         target.insert(binding_id, binding);
         self.memory_bytes += target.memory_bytes();
-        self.binding_count += 1;
         self.bindings_by_queue.entry(queue).or_default().insert((topic, binding_id));
     }
 
@@ -238,7 +230,6 @@ impl Topics {
         self.memory_bytes -= topic.memory_bytes();
         topic.remove(key.1);
         self.memory_bytes += topic.memory_bytes();
-        self.binding_count -= 1;
         if let Some(keys) = self.bindings_by_queue.get_mut(&queue) {
             keys.remove(key);
             if keys.is_empty() {
@@ -331,11 +322,6 @@ impl Topics {
         assert_eq!(
             self.bindings_by_queue, bindings_by_queue,
             "the index of bindings by queue is out of date"
-        );
-        assert_eq!(
-            self.binding_count,
-            bindings_by_queue.values().map(BTreeSet::len).sum::<usize>(),
-            "wrong binding count"
         );
     }
 }
