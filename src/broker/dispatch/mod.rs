@@ -604,7 +604,8 @@ fn walk_lane(
     let (id, page_barrier) = (queue.record().id, queue.page_barrier(lane));
     // With only a few resident messages before the barrier, the page is likely to hold earlier ones.
     let resident = page_barrier.map_or(usize::MAX, |last| {
-        let count = queue.ready_through(lane, last).take(PASS_MESSAGES_MAX).count();
+        // No pass gets further than this, even if it expires as many messages as it leases.
+        let count = queue.ready_through(lane, last).take(2 * PASS_MESSAGES_MAX + 1).count();
         if count < SLICE_MIN { 0 } else { count }
     });
     let mut gap = page_barrier.map(|_| WalkItem::Paged);
@@ -694,4 +695,63 @@ fn walk_untracked(
     }
     assert!(remaining == 0, "{remaining} messages of {id:?} are neither in memory nor in a state file");
     WalkControl::Continue
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bbq_engine::{Effects, Engine};
+    use bbq_types::{Content, Credit, Duration, Envelope, Publication, QueueSettings};
+
+    use super::ring::NewConsumer;
+    use super::*;
+    use crate::broker::events::ReadKind;
+
+    /// A store that has every message only on disk.
+    struct ColdStore;
+
+    impl MessageSource for ColdStore {
+        fn lookup(&self, _: SubQueueId, _: Sequence) -> Lookup {
+            Lookup::Cold
+        }
+
+        fn cold_end(&self, _: SubQueueId) -> Sequence {
+            Sequence(u64::MAX)
+        }
+
+        fn hot_from(&self, _: SubQueueId, _: Sequence) -> impl Iterator<Item = StoredMessage> {
+            std::iter::empty()
+        }
+    }
+
+    #[test]
+    fn delayed_messages_that_have_been_read_do_not_wait_for_one_that_fell_due_meanwhile() {
+        let (mut engine, effects, now) = (Engine::default(), &mut Effects::default(), Timestamp(1));
+        let content = Content::new(&Envelope { delay: Duration(1), ..Envelope::default() }, b"m");
+        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        let publication = Publication::to(QueueId(0), vec![content.clone(); 3]);
+        engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
+        engine.apply(Timestamp(0), Command::Publish(publication), effects);
+        engine.apply(now, Command::FireTimers { limit: 3 }, effects);
+
+        let mut consumers = QueueConsumers::default();
+        let consumer = NewConsumer::new(Credit { messages: 10, bytes: 1000 }, 0);
+        consumers.ring.join(LeaseOwnerId(1), consumer, Arc::default());
+        let message = |sequence| StoredMessage { sequence, published_at: now, content: content.clone() };
+        let (sub_queue, read) = (SubQueue::delayed(Priority::default()), [Sequence(2), Sequence(3)]);
+        consumers.read_ahead.on_read_finished(
+            sub_queue,
+            read[0],
+            ReadKind::Tracked,
+            read.map(message).into(),
+        );
+
+        let capacity = RemainingCapacity { tracked_messages: 10, blocked_messages: 0 };
+        let queue = engine.queue(QueueId(0)).unwrap();
+        let input = PassInput { store: &ColdStore, queue, epoch: Epoch(0), now, capacity };
+        let pass = plan_pass(&input, &mut consumers);
+        assert_eq!(pass.candidates.iter().map(|candidate| candidate.sequence).collect::<Vec<_>>(), read);
+        assert_eq!(pass.cold, ColdMessages::Ordinary, "the first message is read next");
+    }
 }
