@@ -1,7 +1,7 @@
 //! The outermost service of a node: handles a call locally on the leader, and forwards it on a follower.
 //!
-//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. Health and
-//! reflection are always answered locally.
+//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. Health
+//! and reflection are always answered locally.
 //!
 //! Invariant: the limits on a connection that has not authenticated end at its first call with a valid token,
 //! also on a follower, and also if the token is in the request's body.

@@ -46,8 +46,8 @@ pub struct RequestLimits {
     /// few KiB.
     #[serde(skip)]
     pub calls: usize,
-    /// The number of health calls in flight, and that of KEDA's calls. Reflection gets a sixteenth of it. At the
-    /// limit, a new call evicts the oldest call of the IP address that has the most calls.
+    /// The number of health calls in flight, and that of KEDA's calls. Reflection gets a sixteenth of it.
+    /// At the limit, a new call evicts the oldest call of the IP address that has the most calls.
     #[serde(skip)]
     pub unauthenticated_calls: usize,
     /// Extra capacity for admins' `AdminService` calls once `calls` is exhausted (shared). Default: 16.

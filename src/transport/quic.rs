@@ -33,7 +33,7 @@ const STRANGER_WINDOW: u32 = 8 << 10;
 /// The number of concurrent calls of a stranger. A client's further calls wait for MAX_STREAMS.
 pub(super) const STRANGER_STREAMS: u32 = 8;
 
-/// The bytes that quinn keeps for each connection attempt that has not been accepted, beyond its first packet.
+/// The bytes that quinn keeps for each waiting connection attempt, beyond its first packet.
 const INCOMING_BUFFER_BYTES: u64 = 4 << 10;
 
 const CONNECTION_ID_BYTES: usize = 8;
@@ -133,7 +133,7 @@ impl QuicSettings {
 /// The stream limit to give to quinn for `calls` concurrent calls.
 ///
 /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without headroom, a
-/// client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would then block forever.
+/// client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and then block forever.
 pub(super) fn quinn_stream_limit(calls: u32) -> VarInt {
     VarInt::from_u32(calls.saturating_add(calls / 7))
 }

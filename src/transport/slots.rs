@@ -86,8 +86,8 @@ impl ConnectionSlots {
         self.acquire_with(address, CancellationToken::new()).await
     }
 
-    /// Like [`Self::acquire`], but first waits for one of `strangers`, so that a flood evicts strangers rather
-    /// than other connections.
+    /// Like [`Self::acquire`], but first waits for one of `strangers`, so that a flood evicts strangers
+    /// rather than other connections.
     pub(super) async fn acquire_for_stranger(
         &self,
         address: Option<SocketAddr>,

@@ -1,6 +1,6 @@
 //! The connection preface of HTTP/2.
 //!
-//! [`read_preface`] reads the client's connection preface (RFC 9113 §3.4) as a part of the handshake, so that
+//! [`read_preface`] reads the client's connection preface (RFC 9113 §3.4) as part of the handshake, so that
 //! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays it to h2.
 
 use std::io;
