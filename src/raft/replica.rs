@@ -168,8 +168,10 @@ impl Replica {
         // This budget is not known to suffice before the replay has ended, so the previous one stays on record.
         let memory_use = self.store.memory_use().map(|previous| MemoryUse { state_bytes, ..previous });
         if let Some(memory_use) = memory_use.filter(|memory_use| !memory_use.fits(budget)) {
-            // The rest of the journal may add more, so only the previous budget is certain.
-            return Err(OpenError::Memory { state_bytes, budget, needed: memory_use.budget }.into());
+            // The rest of the journal may add more. `needed` allows for four times the present state,
+            // and a checkpoint was due whenever the state had grown by half.
+            let needed = MemoryBudget::for_state(2 * state_bytes).min(memory_use.budget);
+            return Err(OpenError::Memory { state_bytes, budget, needed }.into());
         }
         if self.store.memtable_bytes() <= budget.memtable() || !self.journal.commit_replayed(id.index) {
             return Ok(());
@@ -532,8 +534,10 @@ mod tests {
             Err(RecoveryError::Store(OpenError::Memory { needed, .. })) => needed,
             other => panic!("{other:?}"),
         };
-        assert_eq!(needed(), previous, "the checkpoint alone fits");
-        Running::start(directory.path(), previous).unwrap().checkpoint();
+        // At first the checkpoint fits, and only the replay finds that the state does not.
+        let needed_for_replay = needed();
+        assert!(needed_for_replay < MemoryBudget::new(512 << 20));
+        Running::start(directory.path(), needed_for_replay).unwrap().checkpoint();
         let needed = needed();
         assert!(needed < MemoryBudget::new(256 << 20));
         assert_eq!(Running::start(directory.path(), needed).unwrap().digest(), digest);
