@@ -335,7 +335,7 @@ impl Model {
             }
         }
         assert_eq!(view.activity.dropped, self.dropped, "the counters of {name}");
-        self.check_limits(amount, &dropped, &departed, now);
+        self.check_limits(amount, &dropped, &departed, delivered, now);
         self.entries.values_mut().for_each(|entry| entry.is_new = false);
         (self.incoming, self.has_pages) = (Amount::default(), view.footprint.pages > 0);
         departed
@@ -343,17 +343,26 @@ impl Model {
 
     /// Checks that the queue, which holds `amount`, is within its limits, or has dropped what it could and no
     /// more.
-    fn check_limits(&self, amount: Amount, dropped: &[Entry], departed: &BTreeMap<u64, Entry>, now: u64) {
+    fn check_limits(
+        &self,
+        amount: Amount,
+        dropped: &[Entry],
+        departed: &BTreeMap<u64, Entry>,
+        delivered: &BTreeSet<u64>,
+        now: u64,
+    ) {
         let Self { name, settings, incoming, .. } = self;
         let has_grown = self.entries.values().any(|entry| entry.is_new);
         if settings.overflow == Overflow::Reject || has_grown && incoming.messages == 0 {
             assert!(!amount.exceeds(settings), "{name} holds {amount:?}, which exceeds its limit");
         }
         let sum = Amount::of(dropped.iter().map(|entry| entry.size));
-        let kept = || self.ready(now).map(|(_, entry)| entry).filter(|entry| !entry.is_new);
+        // Deliveries go on while the server reads the page whose messages it has to drop.
+        let ready =
+            || self.ready(now).filter(|(sequence, _)| !self.has_pages || !delivered.contains(sequence));
+        let kept = || ready().map(|(_, entry)| entry).filter(|entry| !entry.is_new);
         // The only ready message is never dropped.
-        let may_drop =
-            sum.messages < incoming.messages && sum.bytes < incoming.bytes && self.ready(now).count() > 1;
+        let may_drop = sum.messages < incoming.messages && sum.bytes < incoming.bytes && ready().count() > 1;
         if amount.exceeds(settings) && may_drop {
             assert!(
                 kept().next().is_none(),
