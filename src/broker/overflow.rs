@@ -281,7 +281,8 @@ impl Trimmer {
         }
     }
 
-    /// Pages in the messages of a page that are due, and continues the trim before they can be paged out again.
+    /// Pages in the messages of a page that are due, and continues the trim before they can be paged out
+    /// again.
     pub(crate) fn on_page_read(
         &mut self,
         state: &mut State,

@@ -70,7 +70,8 @@ pub(super) fn check(config: &Config) -> Result<(), InvalidSetting> {
     if !fits(config.budget) {
         let enough_mib = (0..).step_by(32).find(|mib| fits(MemoryBudget::new(mib << 20))).unwrap_or(u64::MAX);
         let reason = format!(
-            "is {}, which is too much for {} MiB of memory; use at most {}, or raise memory to {enough_mib}MiB",
+            "is {}, which is too much for {} MiB of memory; use at most {}, or raise memory to \
+             {enough_mib}MiB",
             limits.request_bytes,
             config.budget.total() >> 20,
             RequestLimits::request_bytes_max(config.budget),

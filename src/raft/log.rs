@@ -221,8 +221,8 @@ impl Log {
         self.fetcher.borrow_mut().collect(|id| self.log_id(id.index).is_ok_and(|known| known == id))
     }
 
-    /// Drops the old entries that were read and are not needed any more. `next_indexes` returns the next entry
-    /// for each follower.
+    /// Drops the old entries that were read and are not needed any more. `next_indexes` returns the next
+    /// entry for each follower.
     pub(super) fn release_reads(&self, next_indexes: impl FnOnce() -> Vec<u64>) {
         let mut fetcher = self.fetcher.borrow_mut();
         if fetcher.has_batches() {

@@ -207,8 +207,8 @@ impl RaftMessage {
         !self.message.entries.is_empty()
     }
 
-    /// Whether the message is an append, with or without entries. Appends must not overtake each other, or the
-    /// follower rejects them and the leader sends the entries again.
+    /// Whether the message is an append, with or without entries. Appends must not overtake each other, or
+    /// the follower rejects them and the leader sends the entries again.
     #[must_use]
     pub fn is_append(&self) -> bool {
         self.probe.is_none() && self.message.get_msg_type() == MessageType::MsgAppend

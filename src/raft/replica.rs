@@ -120,7 +120,8 @@ impl Replica {
     /// call block on `events`, which rules out an async task.
     ///
     /// # Errors
-    /// If the journal is damaged, the state is too large for the budget, or the state hash file cannot be written.
+    /// If the journal is damaged, the state is too large for the budget, or the state hash file cannot be
+    /// written.
     pub fn recover(
         journal: Journal,
         store: Store,
@@ -165,7 +166,8 @@ impl Replica {
         events: &mut UnboundedReceiver<StoreEvent>,
     ) -> Result<(), RecoveryError> {
         let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
-        // This budget is not known to suffice before the replay has ended, so the previous one stays on record.
+        // This budget is not known to suffice before the replay has ended, so the previous one stays on
+        // record.
         let memory_use = self.store.memory_use().map(|previous| MemoryUse { state_bytes, ..previous });
         if let Some(memory_use) = memory_use.filter(|memory_use| !memory_use.fits(budget)) {
             // The rest of the journal may add more. `needed` allows for four times the present state,
@@ -200,7 +202,8 @@ impl Replica {
         self.checkpointed_index
     }
 
-    /// Warns once when the state outgrows its share, as it does on a follower with less memory than the leader.
+    /// Warns once when the state outgrows its share, as it does on a follower with less memory than the
+    /// leader.
     fn warn_if_over_budget(&mut self) {
         let (budget, state_bytes) = (self.store.options().budget, self.engine.memory_bytes());
         if state_bytes <= budget.state() {
@@ -209,9 +212,9 @@ impl Replica {
             && !std::mem::replace(&mut self.is_over_budget, true)
         {
             tracing::warn!(
-                "queues, leases and deduplication ids take {} MiB, more than their share of `memory` ({} MiB), \
-                 so this node may run out of memory. Give it at least memory={}MiB, and in a cluster as much \
-                 as the other nodes",
+                "queues, leases and deduplication ids take {} MiB, more than their share of `memory` ({} \
+                 MiB), so this node may run out of memory. Give it at least memory={}MiB, and in a cluster \
+                 as much as the other nodes",
                 state_bytes >> 20,
                 budget.total() >> 20,
                 MemoryBudget::for_state(state_bytes).total() >> 20
@@ -364,8 +367,8 @@ impl Replica {
     }
 
     /// Whether a checkpoint should start now. Besides the store's reasons, that is so before the changed
-    /// records outgrow the memory for one transaction. It is also so when the state has grown by half, because
-    /// a start judges by the last checkpoint how much memory it needs.
+    /// records outgrow the memory for one transaction. It is also so when the state has grown by half,
+    /// because a start judges by the last checkpoint how much memory it needs.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let recorded = self.store.memory_use().map_or(0, |memory_use| memory_use.state_bytes);

@@ -56,7 +56,8 @@ pub(super) async fn monitor(pressure: MemoryPressure) {
         if let Some(low) = low.filter(|_| samples_until_warning == 0) {
             samples_until_warning = SAMPLES_PER_WARNING;
             tracing::warn!(
-                "refusing publishes, because {} of {} MiB of memory are in use; if this lasts, raise `memory`",
+                "refusing publishes, because {} of {} MiB of memory are in use; if this lasts, raise \
+                 `memory`",
                 low.used >> 20,
                 low.budget >> 20
             );

@@ -214,7 +214,8 @@ fn ensure_no_gap(root: &Path) -> Result<(), OpenError> {
     gap.map_or(Ok(()), |pair| Err(missing(pair[0].clone())))
 }
 
-/// Fails if the directory contains anything except `lost+found` and the leftovers of an interrupted first start.
+/// Fails if the directory contains anything except `lost+found` and the leftovers of an interrupted first
+/// start.
 fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     if has_lost_format(root) {
         return Err(missing(root.join("FORMAT")));

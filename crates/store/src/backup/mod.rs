@@ -40,7 +40,8 @@ pub type PinGuard = Arc<()>;
 /// A request for a backup, handled by the checkpoint thread.
 #[derive(Debug)]
 pub struct BackupRequest {
-    /// Keeps the rows of `chunks`, `parts` and `pages` from being removed. The `Backup` takes over this guard.
+    /// Keeps the rows of `chunks`, `parts` and `pages` from being removed. The `Backup` takes over this
+    /// guard.
     pub data_pin: PinGuard,
     /// Pins the journal after the last entry in the backup, for a follower that catches up from there.
     pub journal_pin: Option<PinGuard>,

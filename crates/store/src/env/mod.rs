@@ -94,8 +94,8 @@ pub trait DiskFile: Debug + Send {
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 }
 
-/// How many bytes a long sequential writer leaves unsynced. Dirty pages count towards a cgroup's memory limit,
-/// and cannot be reclaimed before they are written.
+/// How many bytes a long sequential writer leaves unsynced. Dirty pages count towards a cgroup's memory
+/// limit, and cannot be reclaimed before they are written.
 pub const UNSYNCED_BYTES_MAX: usize = 8 << 20;
 
 /// Writes a file from its start, and syncs it after every [`UNSYNCED_BYTES_MAX`]. The caller syncs the rest.

@@ -56,7 +56,8 @@ impl Bitmaps {
         if self.covering(*range.start()).is_some_and(|bitmap| *range.end() <= bitmap.last()) {
             return Ok(());
         }
-        let keys = bitmap::key(sub_queue, *range.start()).encode()..=bitmap::key(sub_queue, *range.end()).encode();
+        let key = |&sequence| bitmap::key(sub_queue, sequence).encode();
+        let keys = key(range.start())..=key(range.end());
         for row in state.paged.range(keys) {
             let (key, value) = row?;
             let key = chunk_key(&key)?;
