@@ -148,6 +148,8 @@ impl Dispatcher {
         }
         for (lease_owner, _) in completed {
             state.consumers_mut().deliver(batch, lease_owner, Vec::new());
+            // A single active consumer may have been waiting to give up its role to this call.
+            state.reschedule_if_single_consumer(id);
         }
     }
 
