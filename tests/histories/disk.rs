@@ -361,7 +361,7 @@ impl ScriptStore for Disk {
     fn restart(&mut self) -> Engine {
         self.append();
         // Pages are short-lived, so few would be in a checkpoint by chance.
-        if self.shadow.paged().count() % 4 > 0 {
+        if !self.shadow.paged().count().is_multiple_of(4) {
             self.handle_events(|_, store| !store.checkpoint_running());
             self.checkpoint(self.shadow.restored_without_pages().record());
             self.handle_events(|_, store| !store.checkpoint_running());
