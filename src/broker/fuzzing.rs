@@ -50,6 +50,7 @@ pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
     let inbox = SharedInbox::new(1, 64 << 20);
     let handle = Handle::new(HandleState {
         unsent_shares: super::dispatch::unsent::UnsentShares::new(1 << 30),
+        oldest_reads: crate::limits::Coalescer::default(),
         read_permits: crate::limits::FairSemaphore::new(bbq_types::FairShare::new(32)),
         queue_metrics: QueueMetrics::channel(ClockView::default()).1,
         watch: StatsPublisher::new(Arc::default()).1,

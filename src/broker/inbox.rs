@@ -34,7 +34,7 @@ use super::types::{
     PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition, PublishCall, QueueView, Reply,
     RunMode, SelectedMessage, Settlement, Submission, Target, TargetRange, TopicView, UpdatedQueue, Waiting,
 };
-use crate::limits::{CallerName, Closed, FairSemaphore, Permit};
+use crate::limits::{CallerName, Closed, Coalescer, FairSemaphore, Permit};
 
 /// A handle for sending requests to the broker. Cheap to clone; the broker stops when the last one is
 /// dropped.
@@ -56,6 +56,8 @@ pub(super) struct HandleState {
     pub(super) unsent_shares: Arc<UnsentShares>,
     /// One permit per request that reads messages from disk.
     pub(super) read_permits: FairSemaphore<CallerName>,
+    /// Finding the oldest message may read large bodies, so concurrent requests of a caller share the work.
+    pub(super) oldest_reads: Coalescer<(CallerName, QueueName, Waiting), Option<Timestamp>>,
     pub(super) queue_metrics: QueueMetrics,
     pub(super) watch: Watch,
     pub(super) inbox: Arc<SharedInbox>,
@@ -338,8 +340,12 @@ impl Handle {
 
     /// When the oldest waiting message first became ready: its publish time, or the end of its delay.
     pub async fn oldest(&self, queue: QueueName, among: Waiting) -> Result<Option<Timestamp>, BrokerError> {
-        let (page, now) = (self.peek_oldest(queue, among).await?, self.clock().now());
-        Ok(page.items.iter().map(|peeked| first_ready_at(&peeked.message, peeked.delay, now)).min())
+        let key = (Arc::clone(&self.caller), queue.clone(), among);
+        let read = async {
+            let (page, now) = (self.peek_oldest(queue, among).await?, self.clock().now());
+            Ok(page.items.iter().map(|peeked| first_ready_at(&peeked.message, peeked.delay, now)).min())
+        };
+        if self.preconditions.is_empty() { self.shared.oldest_reads.run(key, read).await } else { read.await }
     }
 
     /// Opens a watch on the statistics of all queues.

@@ -99,6 +99,7 @@ impl Broker {
         let unsent_shares = UnsentShares::new(settings.unsent_bytes_max);
         let handle = Handle::new(HandleState {
             unsent_shares: Arc::clone(&unsent_shares),
+            oldest_reads: crate::limits::Coalescer::default(),
             read_permits: FairSemaphore::new(FairShare::new(settings.concurrent_peeks)),
             tokens: replica.committed_tokens().subscribe(),
             queue_metrics,

@@ -112,7 +112,7 @@ pub struct PeekedMessage {
 
 /// The messages among which to find the oldest. Those that are leased or dead, or whose delay from the
 /// publish has not ended, never count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Waiting {
     All,
     /// Without those that wait for a retry backoff or a snooze, which more consumers would not help.

@@ -108,6 +108,10 @@ impl Forwarder {
                 if let Ok(address) = HeaderValue::from_str(&self.leader.address) {
                     response.headers_mut().insert(LEADER_HEADER, address);
                 }
+                // A status in the headers must end the stream, even if the leader has reset it since.
+                if response.headers().contains_key("grpc-status") {
+                    return response.map(|_| Body::empty());
+                }
                 response.map(|body| relay_body(Body::new(body), reporter, self.abort_signal.clone()))
             }
             Err(error) => retry_elsewhere_response(&connection_lost_status(&self.leader.address, &error)),

@@ -50,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
+use crate::limits::MemoryPressure;
 use crate::middleware::auth::Authenticator;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
@@ -138,8 +139,8 @@ impl Cluster {
 
     /// The service that receives every call to this node. It gives health and reflection to `public`.
     #[must_use]
-    pub fn router(self: &Arc<Self>, public: Stack) -> Router {
-        Router::new(Arc::clone(self), public)
+    pub fn router(self: &Arc<Self>, public: Stack, pressure: MemoryPressure) -> Router {
+        Router::new(Arc::clone(self), public, pressure)
     }
 
     /// The error message for calls while there is no leader.

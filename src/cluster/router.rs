@@ -26,7 +26,9 @@ use tower_service::Service;
 use super::disconnects::ForwardedStreams;
 use super::forward::{Forwarder, retry_elsewhere_response};
 use super::{Cause, Cluster};
-use crate::body::Guarded;
+use crate::body::{Guarded, guard_until_end};
+use crate::limits::MemoryPressure;
+use crate::middleware::consumers::{self, ConsumersLayer};
 use crate::middleware::identity::Identity;
 use crate::middleware::rejection::{Rejection, SharedLimit};
 use crate::service::status::no_leader;
@@ -37,6 +39,9 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
+
+/// The number of connections to each listener that a caller may have however low memory is.
+const CONNECTIONS_GUARANTEED: u64 = 8;
 
 /// The path prefix of health and reflection.
 const PUBLIC_PREFIX: &str = "/grpc.";
@@ -73,16 +78,21 @@ pub struct Router {
     /// The value of [`NODES_HEADER`].
     nodes_header: watch::Receiver<Option<HeaderValue>>,
     forwarded_streams: ForwardedStreams,
+    /// Counts the consumers that this node forwards, each of which may fill a flow-control window here.
+    forwarded_consumers: ConsumersLayer,
+    pressure: MemoryPressure,
     public: Arc<Stack>,
     cluster: Arc<Cluster>,
 }
 
 impl Router {
-    pub(super) fn new(cluster: Arc<Cluster>, public: Stack) -> Self {
+    pub(super) fn new(cluster: Arc<Cluster>, public: Stack, pressure: MemoryPressure) -> Self {
         Self {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
             forwarded_streams: ForwardedStreams::default(),
+            forwarded_consumers: consumers::layer(pressure.clone()),
+            pressure,
             public: Arc::new(public),
             cluster,
         }
@@ -101,7 +111,7 @@ impl Router {
         let identity = if is_forwarded { None } else { self.identify(&head).await };
         let mut request = Request::from_parts(head, body);
         if let Some(identity) = &identity
-            && let Err(rejection) = claim_connection(&mut request, identity)
+            && let Err(rejection) = claim_connection(&mut request, identity, &self.pressure)
             && !identity.is_admin()
         {
             return rejection.response();
@@ -116,7 +126,15 @@ impl Router {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
                 Route::Forward(forwarder) if !is_forwarded => {
-                    return forwarder.send(identity.map(|identity| identity.owner.clone()), request).await;
+                    let owner = identity.map(|identity| identity.owner.clone());
+                    let admit = |owner| self.forwarded_consumers.admit(request.uri().path(), owner);
+                    let permit = match owner.as_ref().map_or(Ok(None), admit) {
+                        Ok(permit) => permit,
+                        Err(rejection) => return rejection.response(),
+                    };
+                    let response = forwarder.send(owner, request).await;
+                    let Some(permit) = permit else { return response };
+                    return response.map(|body| guard_until_end(body, permit));
                 }
                 Route::Repairing(cause) => {
                     return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
@@ -139,10 +157,24 @@ impl Router {
 /// be evicted while the caller's token is valid.
 ///
 /// # Errors
-/// If the caller already holds its share. An admin's connection counts as authenticated nevertheless.
-pub fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
+/// If memory is low and the caller has several connections. Also if it already holds its share, in which case
+/// an admin's connection counts as authenticated nevertheless.
+pub fn claim_connection(
+    request: &mut Request<Body>,
+    identity: &Identity,
+    pressure: &MemoryPressure,
+) -> Result<(), Rejection> {
     // The extension is present only until the connection is pinned.
     let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
+    if let Err(low) = pressure.check()
+        && slot.other_pins_of(&identity.owner) >= CONNECTIONS_GUARANTEED
+    {
+        return Err(Rejection::NoMemoryForMore {
+            resource: "connections",
+            owner: identity.owner.clone(),
+            low,
+        });
+    }
     if identity.is_admin() {
         slot.authenticate(&identity.owner);
     }

@@ -11,6 +11,7 @@
 //! - `pressure` compares the memory that the process really uses with its budget.
 //! - `quotas` enforces the limits that an operator sets for a namespace.
 
+mod coalesce;
 mod pressure;
 mod quotas;
 mod semaphore;
@@ -18,6 +19,7 @@ mod slots;
 mod usage;
 mod windows;
 
+pub(crate) use coalesce::Coalescer;
 pub use pressure::{MemoryLow, MemoryPressure};
 pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded, quota_namespace_for};
 pub(crate) use semaphore::Closed;

@@ -1,7 +1,8 @@
 //! The process's real memory use, compared with its budget.
 //!
 //! The shares of the budget rest on estimates. This is the check of last resort: while the measured use is
-//! close to the budget, the server refuses publishes, so that consumers can free memory.
+//! close to the budget, the server refuses publishes, so that consumers can free memory. It also refuses
+//! further connections and consumers to the callers that have many.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

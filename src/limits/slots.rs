@@ -187,6 +187,12 @@ impl<K: Eq + Hash + Clone, T> Slot<K, T> {
         admission
     }
 
+    /// How many slots of this slot's table `owner` has pinned.
+    #[must_use]
+    pub fn pins_of(&self, owner: &K) -> u64 {
+        self.slots.lock().pinned.count_of(owner)
+    }
+
     /// Makes the slot evictable again.
     pub fn unpin(&self) {
         let mut state = self.lock();

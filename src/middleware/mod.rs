@@ -1,8 +1,8 @@
 //! The tower layers that every call passes through before it reaches a service.
 //!
 //! The order, outermost first, is [`peer`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
-//! [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`], [`shed`] and [`upload`]. The layers
-//! know nothing about queues or transports.
+//! [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`], [`shed`], [`consumers`] and
+//! [`upload`]. The layers know nothing about queues or transports.
 //!
 //! Invariants: a layer rejects a call by responding with a [`rejection::Rejection`], never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
@@ -11,6 +11,7 @@
 pub mod abort;
 pub mod auth;
 pub mod connection;
+pub mod consumers;
 pub mod deadline;
 pub mod identity;
 pub mod jwt;

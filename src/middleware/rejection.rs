@@ -42,6 +42,8 @@ pub enum Rejection {
     Evicted { owner: Owner },
     /// The process uses nearly all of its memory budget.
     MemoryLow(MemoryLow),
+    /// Memory is low, and the caller already holds several of `resource`, such as "connections".
+    NoMemoryForMore { resource: &'static str, owner: Owner, low: MemoryLow },
     /// No request data arrived for `idle`.
     UploadStalled { idle: Duration },
     /// The token does not have the required permission on any queue.
@@ -135,7 +137,7 @@ impl Rejection {
             Self::DeadlineExceeded { .. } => Reason::DeadlineExceeded,
             Self::ShareExceeded { limit, .. } => limit.reason,
             Self::Evicted { .. } | Self::OverQuota { .. } => Reason::TooManyCalls,
-            Self::MemoryLow(_) => Reason::MemoryLow,
+            Self::MemoryLow(_) | Self::NoMemoryForMore { .. } => Reason::MemoryLow,
             Self::UploadStalled { .. } => Reason::UploadStalled,
             Self::NoPermission { .. } => Reason::PermissionMissing,
             Self::NoToken | Self::UnknownCertificate(_) => Reason::NoToken,
@@ -171,6 +173,12 @@ impl Rejection {
                  retry later, or raise `memory`",
                 used >> 20,
                 budget >> 20
+            ),
+            Self::NoMemoryForMore { resource, owner, low } => format!(
+                "{owner} gets no further {resource}, because the server uses {} of {} MiB of memory; close \
+                 some, retry later, or raise `memory`",
+                low.used >> 20,
+                low.budget >> 20
             ),
             Self::UploadStalled { idle } => {
                 format!("no request data arrived for {idle:?} (limits.upload_idle_ms); send it again")
@@ -225,7 +233,9 @@ impl Rejection {
                 .with("caller", owner)
                 .with("held", usage.held)
                 .with("limit", usage.limit),
-            Self::MemoryLow(low) => error.with("used_bytes", low.used).with("limit", low.budget),
+            Self::MemoryLow(low) | Self::NoMemoryForMore { low, .. } => {
+                error.with("used_bytes", low.used).with("limit", low.budget)
+            }
             Self::OverQuota { limit, .. } => error.with("key", "quotas.tokens").with("limit", limit),
             Self::NoPermission { any_of, .. } => {
                 error.with("permission", any_of.first().map_or("", |permission| permission.as_str()))

@@ -99,6 +99,14 @@ pub fn layer(limits: UploadLimits, pressure: MemoryPressure) -> UploadLayer {
     }))
 }
 
+impl UploadLayer {
+    /// The measurement by which publishes are refused.
+    #[must_use]
+    pub fn pressure(&self) -> &MemoryPressure {
+        &self.0.pressure
+    }
+}
+
 impl<S> Layer<S> for UploadLayer {
     type Service = Upload<S>;
 

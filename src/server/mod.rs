@@ -164,7 +164,7 @@ pub async fn run(
     let tokens = Arc::new(TokenTable::default());
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
-    let uploads = stack::upload_layer(&config, pressure);
+    let uploads = stack::upload_layer(&config, pressure.clone());
     let public = public::build(&config, &readiness, observers.clone(), uploads.clone())?;
     // The other services and their middleware are built each time this node becomes leader.
     let hooks = Hooks {
@@ -186,7 +186,7 @@ pub async fn run(
     let on_peer_connection = cluster.peer_connection_handler();
     let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
-    let router = IssueCodes::new(cluster.router(public), Arc::clone(&logins));
+    let router = IssueCodes::new(cluster.router(public, pressure), Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {

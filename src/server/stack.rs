@@ -24,10 +24,9 @@ use crate::middleware::auth::Authenticator;
 use crate::middleware::identity::Identity;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::peer::Peer;
-use crate::middleware::rejection::Rejection;
 use crate::middleware::{
-    auth, connection, deadline, metrics, peer, permission, quota, revocation, shed, unauthenticated_calls,
-    upload,
+    auth, connection, consumers, deadline, metrics, peer, permission, quota, revocation, shed,
+    unauthenticated_calls, upload,
 };
 use crate::service::{Caller, ClusterServer, Services, attach_guards, status};
 use crate::telemetry::audit::AuditLog;
@@ -53,6 +52,11 @@ pub(super) fn build(
 ) -> Stack {
     let limits = &config.limits;
     let request_bytes = limits.request_bytes;
+    let pressure = uploads.pressure().clone();
+    let claim_connection = move |request: &mut Request<Body>, identity: &Identity| {
+        audit::record_identity(request);
+        cluster::claim_connection(request, identity, &pressure)
+    };
     let stack = ServiceBuilder::new()
         // First, so that all other layers have the peer and the span.
         .layer(peer::layer(peer_of))
@@ -74,6 +78,7 @@ pub(super) fn build(
             shed::layer(limits.calls, CALLS_GUARANTEED)
                 .with_admin_reserve(ADMIN_SERVICE_PREFIX, limits.admin_calls),
         )
+        .layer(consumers::layer(uploads.pressure().clone()))
         .layer(uploads)
         .map_response(attach_guards)
         .map_request(attach_caller)
@@ -135,12 +140,6 @@ pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
         owner: Owner::from_address(info.address),
         certificate: info.certificate.clone(),
     })
-}
-
-/// Runs for every authenticated call.
-fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
-    audit::record_identity(request);
-    cluster::claim_connection(request, identity)
 }
 
 /// Adds the service's [`Caller`] to an authenticated request.

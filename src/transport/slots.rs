@@ -221,6 +221,12 @@ impl ConnectionSlot {
         self.pin.is_pinned.load(Ordering::Relaxed)
     }
 
+    /// How many of the listener's slots `owner` has pinned, or 0 if this one is pinned already.
+    #[must_use]
+    pub fn other_pins_of(&self, owner: &Owner) -> u64 {
+        if self.is_pinned() { 0 } else { self.slot.pins_of(owner) }
+    }
+
     /// Adds the slot to a request's extensions, so that the auth layer can pin it. Skipped if already pinned.
     pub(super) fn insert_into(self: &Arc<Self>, extensions: &mut http::Extensions) {
         if !self.is_pinned() {

@@ -94,8 +94,7 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_at_its_call_limit_can_still_administer() {
     let server = Server::start_with(&SMALLEST).await;
-    let admin = server.client().await;
-    admin.create_queue("empty", QueueSettings::default()).await.unwrap();
+    server.client().await.create_queue("empty", QueueSettings::default()).await.unwrap();
     let clients = [server.client().await, server.client().await];
     let waiting: Vec<_> = (0..calls_share() + 20)
         .map(|number| {
@@ -103,7 +102,13 @@ async fn admin_at_its_call_limit_can_still_administer() {
             tokio::spawn(async move { client.receive("empty", 1, Duration::from_secs(60), None).await })
         })
         .collect();
-    eventually("its share is taken", async || admin.ack("empty", &["none"]).await.err()).await;
+    // This client does not retry.
+    let mut raw = Raw::connect(&server).await;
+    eventually("its share is taken", async || {
+        let refused = raw.queues.ack(proto::AckRequest::default()).await.err();
+        refused.filter(|status| status.code() == Code::ResourceExhausted)
+    })
+    .await;
     let (_, secret) = token(&server, "other", Permission::Publish, "").await;
     assert!(!secret.is_empty());
     waiting.iter().for_each(tokio::task::JoinHandle::abort);

@@ -13,6 +13,8 @@ use crate::wire_h3;
 const WARM_UP_CALLS: usize = 10_000;
 /// The total over both transports.
 const TOTAL_CALLS: usize = 100_000;
+/// The calls of one HTTP/3 connection, which may cancel only 1,024 in a burst.
+const CALLS_PER_CONNECTION: usize = 1000;
 const CONCURRENCY: usize = 50;
 /// The limit on resident memory, as a percentage of its value after the warm-up.
 const GROWTH_PERCENT: u64 = 110;
@@ -44,7 +46,7 @@ async fn wait_until_idle(server: &Server) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_subscriptions_leave_nothing_behind() {
-    let limits = ["--set", "http3.early_cancels_burst=1000000", "--set", "store.checkpoint_interval_ms=500"];
+    let limits = ["--set", "store.checkpoint_interval_ms=500"];
     let mut server = Server::start_with(&limits).await;
     let admin = server.client().await;
     // Every cancel counts as an attempt.
@@ -52,10 +54,10 @@ async fn cancelled_subscriptions_leave_nothing_behind() {
     admin.create_queue("jobs", settings).await.expect("a queue");
     let messages: Vec<_> = (0..10).map(|n: u32| bbq_client::Message::new(n.to_string())).collect();
     admin.publish_all("jobs", messages).await.expect("published");
-    let (h3, h2) = (wire_h3::Raw::connect(&server).await, Raw::connect(&server).await);
+    let h2 = Raw::connect(&server).await;
     let request =
         proto::SubscribeRequest { queue: "jobs".to_owned(), max_in_flight: 1, ..Default::default() };
-    let over_h3 = async || {
+    let over_h3 = async |h3: &wire_h3::Raw| {
         let (_, mut response) = h3.subscribe(&request).await;
         response.read_exact(&mut [0]).await.expect("response headers");
         response
@@ -63,8 +65,12 @@ async fn cancelled_subscriptions_leave_nothing_behind() {
     let over_h2 = async || h2.queues.clone().subscribe(request.clone()).await.expect("a stream");
 
     let both = async |calls: usize| {
-        tokio::join!(storm(calls / 2, &over_h3), storm(calls / 2, &over_h2));
-        wait_until_idle(&server).await;
+        for _ in 0..calls / 2 / CALLS_PER_CONNECTION {
+            let h3 = wire_h3::Raw::connect(&server).await;
+            let over_h3 = async || over_h3(&h3).await;
+            tokio::join!(storm(CALLS_PER_CONNECTION, &over_h3), storm(CALLS_PER_CONNECTION, &over_h2));
+            wait_until_idle(&server).await;
+        }
         resident_kib(&server)
     };
     let warm = both(WARM_UP_CALLS).await;

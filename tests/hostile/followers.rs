@@ -5,7 +5,7 @@ use bbq_client::proto::{self, QueueSettings};
 
 use super::tenant;
 use crate::support::bulk::message;
-use crate::support::raw::{Raw, channel_at};
+use crate::support::raw::{Raw, channel_at, endpoint};
 use crate::support::{Server, Setup, within};
 
 fn publish(queue: &str, body: Vec<u8>) -> proto::PublishRequest {
@@ -17,25 +17,30 @@ fn publish(queue: &str, body: Vec<u8>) -> proto::PublishRequest {
 /// share that connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_that_never_read_do_not_block_other_callers_on_a_follower() {
-    const LARGE: usize = 2 << 20;
-    const STREAMS: usize = 30;
-    let leader = Server::start().await;
-    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    /// More than the follower buffers for one stream.
+    const LARGE: usize = 256 << 10;
+    /// The window of a connection is that of 64 streams.
+    const STREAMS: usize = 80;
+    // The leader has memory for all the messages, so it resets no call. The follower has small windows.
+    let leader = Server::start_with(&["--set", "memory=2GiB"]).await;
+    let args = ["--join", &leader.join_token().await, "--set", "memory=256MiB"];
+    let follower = Setup::new().args(&args).start().await;
     let (raw_client, secret) = tenant(&leader, "unread").await;
-    for _ in 0..STREAMS * 3 {
+    for _ in 0..STREAMS {
         raw_client.queues.clone().publish(publish("unread", vec![b'x'; LARGE])).await.unwrap();
     }
-    let greedy = Raw::over(&channel_at(&leader, follower.address).await, &secret);
+    let small_windows = endpoint(&leader, follower.address).initial_stream_window_size(1024);
+    let greedy = Raw::over(&small_windows.connect().await.unwrap(), &secret);
     let mut unread = Vec::new();
     for _ in 0..STREAMS {
         let request = proto::SubscribeRequest {
             queue: "unread".to_owned(),
-            max_in_flight: 3,
+            max_in_flight: 1,
             ..proto::SubscribeRequest::default()
         };
         unread.push(within("a stream", greedy.queues.clone().subscribe(request)).await.unwrap());
     }
-    leader.until_counts("unread", 0, 3 * STREAMS as u64).await;
+    leader.until_counts("unread", 0, STREAMS as u64).await;
 
     leader.client().await.create_queue("honest", QueueSettings::default()).await.unwrap();
     let token = leader.profile().token.unwrap();

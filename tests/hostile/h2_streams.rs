@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_rustls::client::TlsStream;
 
 use super::h2::{CONTINUATION, DATA, END_HEADERS, HEADERS, PING, connect, frame, goaway, hpack};
-use super::h3_streams::{PUBLISH, publish_to};
+use super::h3_streams::{PUBLISH, STALLED_CALLS, publish_to};
 use super::{attack, scale};
 use crate::support::{Server, eventually, within};
 use crate::{frames, wire_h3};
@@ -80,9 +80,13 @@ async fn http_2_peers_that_never_read_do_not_block_other_clients() {
     attack("readers that never read, HTTP/2", &SHORT_KEEP_ALIVE, async |server: &Server| {
         let client = server.client_over(Transport::Http3).await;
         client.create_queue("large", QueueSettings::default()).await.unwrap();
-        for _ in 0..64 {
-            client.publish("large", Message::new(vec![b'x'; 1 << 20])).await.unwrap();
-        }
+        let publish = async |count: u64| {
+            for _ in 0..count {
+                client.publish("large", Message::new(vec![b'x'; 1 << 20])).await.unwrap();
+            }
+        };
+        // So few fit into memory, and no call is reset.
+        publish(3).await;
         let request = proto::SubscribeRequest { queue: "large".to_owned(), ..Default::default() };
         let (block, body) = (call(server, "/bbq.v1.QueueService/Subscribe"), wire_h3::message(&request));
         let each = 16 * scale();
@@ -109,10 +113,15 @@ async fn http_2_peers_that_never_read_do_not_block_other_clients() {
         };
         // The peers that don't ack PINGs are disconnected, and their messages go to the others.
         consumers(2 * each).await;
-        server.until_counts("large", 0, 64).await;
+        server.until_counts("large", 0, 3).await;
+        publish(29).await;
+        eventually("calls are reset", async || {
+            server.metric(STALLED_CALLS).await.filter(|calls| *calls > 0.0)
+        })
+        .await;
         drop(responsive);
         consumers(0).await;
-        server.until_counts("large", 64, 0).await;
+        server.until_counts("large", 32, 0).await;
         drop(silent);
     })
     .await;

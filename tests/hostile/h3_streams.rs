@@ -7,13 +7,14 @@ use proto::QueueSettings;
 
 use super::{attack, scale};
 use crate::frames::{self, HEADERS, head};
-use crate::support::{Server, within};
+use crate::support::{Server, eventually, within};
 use crate::wire_h3::{Raw, message as message_frame};
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 const REQUEST_REJECTED: u64 = 0x10b;
 const REQUEST_CANCELLED: quinn::VarInt = quinn::VarInt::from_u32(0x10c);
 pub const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
+pub const STALLED_CALLS: &str = "bbq_stalled_calls_reset_total";
 
 /// The HEADERS frame of an authenticated Publish call.
 fn publish(server: &Server) -> Vec<u8> {
@@ -91,7 +92,13 @@ async fn http_3_peers_that_never_read_do_not_block_other_clients() {
             // Keep the connection open for the held streams.
             std::mem::forget(raw);
         }
-        server.until_counts("large", 0, 64).await;
+        // The peers' own buffers may take the messages faster than the server's memory fills.
+        eventually("all messages are leased, or calls are reset", async || {
+            let leased = client.get_queue("large").await.unwrap().stats.unwrap().leased;
+            (leased == 64 || server.metric(STALLED_CALLS).await.is_some_and(|calls| calls > 0.0))
+                .then_some(())
+        })
+        .await;
         drop(held);
         server.until_counts("large", 64, 0).await;
     })

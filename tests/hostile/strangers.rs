@@ -59,6 +59,10 @@ async fn health(channel: Channel) -> ServingStatus {
     within("a health check", client.check(HealthCheckRequest::default())).await.unwrap().into_inner().status()
 }
 
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// A QUIC client that loses the packets it chooses. After its handshake it reads nothing and runs no timers,
 /// so it never retransmits them.
 struct LossyQuic {
@@ -77,11 +81,11 @@ impl LossyQuic {
         transport.congestion_controller_factory(Arc::new(cubic)).send_window(64 << 20);
         let config = wire_h3::client_config(&server.profile(), transport);
         let mut endpoint = quinn_proto::Endpoint::new(Arc::default(), None, false, None);
-        let (_, connection) = endpoint.connect(Instant::now(), config, server.address, "localhost").unwrap();
-        let mut this = Self { socket, connection, now: Instant::now() };
+        let (_, connection) = endpoint.connect(now(), config, server.address, "localhost").unwrap();
+        let mut this = Self { socket, connection, now: now() };
         let handshake = async {
             while this.connection.is_handshaking() {
-                this.now = Instant::now();
+                this.now = now();
                 this.connection.handle_timeout(this.now);
                 this.send().await;
                 let mut packet = BytesMut::with_capacity(1 << 16);
@@ -370,6 +374,9 @@ async fn a_connection_may_begin_with_500_calls_or_with_12_mb() {
         within("12 MB", client.publish_all("jobs", messages)).await.unwrap();
     }
     server.until_counts("jobs", 6, 0).await;
+    // Each of these needs the time of the oldest message, which is stored with its large body.
+    let client = server.client().await;
+    within("500 calls", join_all((0..500).map(async |_| client.get_queue("jobs").await.unwrap()))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

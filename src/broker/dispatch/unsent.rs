@@ -25,9 +25,13 @@ const DELIVERY_BYTES: u64 = 128;
 const TINY_BYTES: u64 = 1 << 10;
 /// A first message of up to this size needs no fair share, only room.
 const SMALL_BYTES: u64 = 64 << 10;
-/// How long a transport may take nothing before its call can be evicted.
-const STALL_TIME: Duration = Duration::seconds(2);
-/// The same for a call that last waited for the broker, which may be waiting for the disk.
+/// The bounds of how long a transport may take nothing before its call can be evicted.
+const STALL_SECONDS_MIN: u64 = 2;
+const STALL_SECONDS_MAX: u64 = 10;
+/// Each such part of the limit allows a second. A larger budget has larger flow-control windows, and a slow
+/// reader's progress shows only once for each half of a window.
+const BYTES_PER_STALL_SECOND: u64 = 6 << 20;
+/// The time for a call that last waited for the broker, which may be waiting for the disk.
 const IDLE_STALL_TIME: Duration = Duration::seconds(30);
 /// How often the longest waiter gets its message regardless of fair shares.
 const TURN_INTERVAL: Duration = Duration::seconds(5);
@@ -249,7 +253,9 @@ impl Holder {
         let progress = counters.progress.load(Relaxed);
         let since = seen.filter(|&(before, _)| before == progress).map_or(now, |(_, since)| since);
         self.seen = Some((progress, since));
-        let time = if counters.is_idle.load(Relaxed) { IDLE_STALL_TIME } else { STALL_TIME };
+        let seconds = (counters.caller.shares.limit / BYTES_PER_STALL_SECOND)
+            .clamp(STALL_SECONDS_MIN, STALL_SECONDS_MAX);
+        let time = if counters.is_idle.load(Relaxed) { IDLE_STALL_TIME } else { Duration::seconds(seconds) };
         (since.after(time) <= now).then_some(counters)
     }
 }

@@ -6,21 +6,26 @@
 //! - An incomplete request body fails with ABORTED, whatever code the client reset it with.
 //! - A panic before the response becomes an INTERNAL status.
 //! - The next frame of a response is polled only when flow control has let the previous one through.
+//! - A response that is complete before its request is followed by `RST_STREAM` with `NO_ERROR` (RFC 9113
+//!   §8.1). Some versions of curl then drop the response, so a request with a `content-length`, which gRPC
+//!   libraries do not send, first gets some time to finish.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
-use http::header::ALT_SVC;
+use http::header::{ALT_SVC, CONTENT_LENGTH};
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -33,6 +38,9 @@ use crate::transport::observer::{OpenStreamGuard, TransportObserver};
 use crate::transport::peer::PeerInfo;
 use crate::transport::slots::ConnectionSlot;
 use crate::transport::{BoxError, grpc};
+
+/// How long the rest of a request is read and discarded after its response.
+const LINGER_TIME: Duration = Duration::from_secs(3);
 
 /// The state that the calls of one connection share.
 pub(super) struct CallContext {
@@ -58,7 +66,10 @@ pub(super) async fn run<S>(
 {
     let opened_at = Instant::now();
     let _stream_guard = OpenStreamGuard::open(&context.observer, context.peer.transport);
-    let mut request = request.map(|stream| Body::new(RequestBody { stream, meter: context.window.meter() }));
+    let (on_unread, unread) = request.headers().contains_key(CONTENT_LENGTH).then(oneshot::channel).unzip();
+    let mut request = request.map(|stream| {
+        Body::new(RequestBody { stream: Some(stream), meter: context.window.meter(), on_unread })
+    });
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
     request.extensions_mut().insert(Arc::clone(&context.window));
@@ -82,12 +93,25 @@ pub(super) async fn run<S>(
     }
     let reset_signal = head.extensions.remove::<ResetSignal>();
     let is_complete = http_body::Body::is_end_stream(&body);
+    // Only a refusal lingers. Unread data would block the connection's window during a longer response.
+    let unread = unread.filter(|_| is_complete);
     if let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete)
         && !is_complete
     {
         // Dropping an unfinished stream resets it.
         let write = pin!(write_body(stream, body, context.send_buffer_bytes));
         ResetSignal::race(reset_signal, write).await;
+    }
+    if let Some(unread) = unread {
+        _ = Box::pin(timeout(LINGER_TIME, discard(unread))).await;
+    }
+}
+
+/// Reads a request to its end, if the handler has left a part of it unread.
+async fn discard(unread: oneshot::Receiver<RecvStream>) {
+    let Ok(mut stream) = unread.await else { return };
+    while let Some(Ok(data)) = stream.data().await {
+        _ = stream.flow_control().release_capacity(data.len());
     }
 }
 
@@ -120,27 +144,40 @@ async fn write_body(mut stream: SendStream<Bytes>, mut body: Body, buffer_bytes:
 
 /// The body for the handler. It returns flow-control credit as it is read, and skips trailers.
 struct RequestBody {
-    stream: RecvStream,
+    /// `None` only during the drop.
+    stream: Option<RecvStream>,
     meter: RequestMeter,
+    /// Takes the stream if the body is dropped before its end.
+    on_unread: Option<oneshot::Sender<RecvStream>>,
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let unread = self.stream.take().filter(|stream| !stream.is_end_stream());
+        if let Some((on_unread, stream)) = self.on_unread.take().zip(unread) {
+            _ = on_unread.send(stream);
+        }
+    }
 }
 
 impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
-        Poll::Ready(ready!(self.stream.poll_data(cx)).map(|data| {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
+        let Self { stream: Some(stream), meter, .. } = self.get_mut() else { return Poll::Ready(None) };
+        Poll::Ready(ready!(stream.poll_data(cx)).map(|data| {
             // tonic would treat CANCELLED as a clean end of the body.
             let data =
                 data.map_err(|error| Status::aborted(format!("the request body is incomplete: {error}")))?;
             // First, so that credit which the window gives up is not announced again.
-            self.meter.record(&data);
-            _ = self.stream.flow_control().release_capacity(data.len());
+            meter.record(&data);
+            _ = stream.flow_control().release_capacity(data.len());
             Ok(Frame::data(data))
         }))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.stream.is_end_stream()
+        self.stream.as_ref().is_none_or(RecvStream::is_end_stream)
     }
 }
