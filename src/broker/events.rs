@@ -154,6 +154,8 @@ impl BackgroundReader {
     ) {
         let hot: Vec<_> = pages.iter().map(|&(queue, page)| store.hot_page(queue, page)).collect();
         let read = move |reader: &Reader| {
+            let cold = pages.iter().zip(&hot).filter(|(_, hot)| hot.is_none());
+            cold.skip(1).for_each(|(&(queue, page), _)| reader.prefetch_page(queue, page));
             let entries = pages.into_iter().zip(hot).map(|((queue, page), hot)| match hot {
                 Some(entries) => Ok(Some(entries)),
                 None => reader.read_page(queue, page),

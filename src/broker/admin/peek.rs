@@ -8,7 +8,7 @@
 //! unless they are *paged*; see `page_search`. All other messages are *untracked*, and are found by scanning
 //! the store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bbq_engine::{OldestWaiting, Queue};
@@ -364,6 +364,27 @@ impl PeekJob {
         self.hits.truncate(end);
         Ok((next < SEQUENCE_END).then_some(next))
     }
+
+    /// Loads the first matches together, as far as their sizes are known to fit the page. Loading them one by
+    /// one would read a chunk again for each of its messages.
+    fn preload(&mut self, reader: &Reader) -> Result<(), ReadError> {
+        let (mut unread, mut room) = (BTreeMap::<SubQueue, Vec<&mut PeekHit>>::new(), self.bytes_max as u64);
+        for hit in &mut self.hits {
+            let size = hit.message.as_ref().map(|message| message.content.size());
+            let size = size.or(hit.delivery_state.as_ref().map(|state| state.size));
+            let Some(rest) = size.and_then(|size| room.checked_sub(size.into())) else { break };
+            room = rest;
+            if hit.message.is_none() {
+                unread.entry(hit.sub_queue).or_default().push(hit);
+            }
+        }
+        for (sub_queue, hits) in unread {
+            let sequences: Vec<_> = hits.iter().map(|hit| hit.sequence).collect();
+            let messages = reader.get_many(SubQueueId::new(self.queue, sub_queue), &sequences)?;
+            hits.into_iter().zip(messages).for_each(|(hit, message)| hit.message = message);
+        }
+        Ok(())
+    }
 }
 
 /// Loads matches until the job's byte limit is reached, but at least `count_min` of them. Skips
@@ -373,6 +394,7 @@ fn load_page(
     job: &mut PeekJob,
     next: Option<Sequence>,
 ) -> Result<Page<PeekedMessage, Sequence>, ReadError> {
+    job.preload(reader)?;
     let (mut items, mut bytes) = (Vec::new(), 0);
     for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.hits {
         let message = match message.take() {

@@ -28,7 +28,7 @@ use bbq_types::{
 
 use self::consumers::QueueConsumers;
 use self::delivery::Delivery;
-use self::read_ahead::{MESSAGE_BYTES, ReadAhead, ReadNeed};
+use self::read_ahead::{MESSAGE_BYTES, ReadAhead, ReadNeed, plan_tracked_read};
 use self::ring::ConsumerSelector;
 use super::batch::Batch;
 use super::error::Stopped;
@@ -285,24 +285,18 @@ fn refill_read_ahead(
     let Some(queue) = replica.engine.queue(id) else { return };
     let Some(queue_consumers) = consumers.of_queue_mut(id) else { return };
     queue_consumers.read_ahead.on_pass_finished();
-    if queue_consumers.read_ahead.bytes() > 0 {
-        let is_within_limit = queue_consumers.read_ahead.bytes() <= queue_bytes_max;
-        let keep_from = |sub_queue: SubQueue| match sub_queue.is_delayed() {
-            true => Sequence(u64::MAX),
-            false => queue.sub_queue(sub_queue.priority()).cursor,
-        };
-        // The head of a key stays even above the limit. The next read would fetch it again, without end.
-        queue_consumers.read_ahead.drop_stale(keep_from, |sequence| {
-            queue.delivery_state(sequence).is_some_and(DeliveryState::is_ready)
-                || queue.is_blocked(sequence) && (is_within_limit || !queue.waits_for_key(sequence))
-        });
-    }
+    queue_consumers.read_ahead.drop_stale(queue, batch.now, queue_bytes_max);
     if queue_consumers.read_ahead.is_read_in_flight() {
         return;
     }
     let buffered = queue_consumers.read_ahead.bytes();
+    // A buffer outlasts the wait for a due time only if a stream keeps it.
+    let due_soon = match !needs_read && queue_consumers.stream_count > 0 {
+        true => queue_consumers.read_ahead.scan_due_soon(&replica.store, queue, batch.now),
+        false => Vec::new(),
+    };
     let (readers, queues) = consumers.readers_and_queues();
-    if !needs_read && buffered == 0 {
+    if !needs_read && buffered == 0 && due_soon.is_empty() {
         return readers.remove(id);
     }
     let share = readers.join(id, total_bytes_max);
@@ -321,14 +315,8 @@ fn refill_read_ahead(
             queue_consumers.ring.unused_message_credit().min(messages_max)
         }
     };
-    let request = queue_consumers.read_ahead.plan_next_read(
-        &replica.store,
-        queue,
-        cold == ColdMessages::WithSuspect,
-        bytes,
-        messages,
-    );
-    let Some(request) = request else { return };
+    let request = queue_consumers.read_ahead.plan_next_read(&replica.store, queue, cold, bytes, messages);
+    let Some(request) = request.or_else(|| plan_tracked_read(due_soon, bytes, messages)) else { return };
     queue_consumers.read_ahead.on_read_started(bytes);
     consumers.readers.on_read_started();
     batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ReadAhead });
@@ -631,17 +619,24 @@ fn walk_lane(
         read_ahead.take(sub_queue, sequence);
     }
     let Some(gap) = gap else { return WalkControl::Continue };
+    if class != ReadyClass::Requeued {
+        return visit(gap);
+    }
     // Messages whose delays end in random order keep joining this lane at its front. If those that have been
     // read waited for each newcomer, a read would yield almost nothing, and the backlog would only grow.
     let sub_queue = SubQueue::delayed(priority);
     let is_in_lane = |state: &DeliveryState| state.is_ready() && ReadyClass::of(state) == class;
-    let mut from = Sequence(0);
-    while class == ReadyClass::Requeued
-        && let Some(message) = read_ahead.first_from(sub_queue, from)
-    {
-        let sequence = message.sequence;
+    // The buffer also holds messages that are not due yet, so search whichever of the two is shorter.
+    let is_lane_shorter = queue.ready_of(priority, class).nth(read_ahead.message_count()).is_none();
+    let (mut ready, mut from) = (queue.ready_of(priority, class), Sequence(0));
+    while let Some(sequence) = match is_lane_shorter {
+        true => ready.next(),
+        false => read_ahead.first_from(sub_queue, from).map(|message| message.sequence),
+    } {
         from = sequence.next();
-        if queue.delivery_state(sequence).is_some_and(is_in_lane) {
+        if let Some(message) = read_ahead.get(sub_queue, sequence)
+            && queue.delivery_state(sequence).is_some_and(is_in_lane)
+        {
             let flow = visit(WalkItem::Ready(sub_queue, message.clone()));
             if flow != WalkControl::Continue {
                 return flow;
@@ -708,7 +703,7 @@ mod tests {
 
     use super::ring::NewConsumer;
     use super::*;
-    use crate::broker::events::ReadKind;
+    use crate::broker::events::{ReadKind, ReadRequest};
 
     /// A store that has every message only on disk.
     struct ColdStore;
@@ -755,5 +750,31 @@ mod tests {
         let pass = plan_pass(&input, &mut consumers);
         assert_eq!(pass.candidates.iter().map(|candidate| candidate.sequence).collect::<Vec<_>>(), read);
         assert_eq!(pass.cold, ColdMessages::Ordinary, "the first message is read next");
+    }
+
+    #[test]
+    fn delayed_messages_are_read_once_shortly_before_they_are_due() {
+        let (mut engine, effects) = (Engine::default(), &mut Effects::default());
+        let content = |delay| Content::new(&Envelope { delay: Duration(delay), ..Envelope::default() }, b"m");
+        let (name, settings) = ("q".parse().unwrap(), QueueSettings::default());
+        let publication = Publication::to(QueueId(0), [5200, 9000, 5100].map(content).into());
+        engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
+        engine.apply(Timestamp(0), Command::Publish(publication), effects);
+        let (queue, mut read_ahead) = (engine.queue(QueueId(0)).unwrap(), ReadAhead::default());
+        let plan = |read_ahead: &mut ReadAhead, now| {
+            read_ahead.drop_stale(queue, Timestamp(now), 1000);
+            plan_tracked_read(read_ahead.scan_due_soon(&ColdStore, queue, Timestamp(now)), 1000, || 10)
+        };
+
+        assert_eq!(plan(&mut read_ahead, 1000), None);
+        let (sub_queue, read) = (SubQueue::delayed(Priority::default()), [Sequence(1), Sequence(3)]);
+        assert_eq!(
+            plan(&mut read_ahead, 4600),
+            Some(ReadRequest::Tracked { sub_queue, sequences: read.into() })
+        );
+        let message = |sequence| StoredMessage { sequence, published_at: Timestamp(0), content: content(1) };
+        read_ahead.on_read_finished(sub_queue, read[0], ReadKind::Tracked, read.map(message).into());
+        assert_eq!(plan(&mut read_ahead, 4900), None);
+        assert_eq!(read_ahead.message_count(), 2);
     }
 }

@@ -1,5 +1,8 @@
 //! Read-ahead: buffers the messages that a queue's consumers need next and that are only on disk.
 //!
+//! Delayed messages are read shortly before they are due. With due times in random order each is in another
+//! chunk, and the head start keeps a slow read from making them late.
+//!
 //! Invariants:
 //! - A queue has at most one read in flight.
 //! - The untracked (never yet dispatched) messages of one priority are buffered as a *run*: a range of
@@ -15,9 +18,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bbq_engine::{Queue, ReadyClass};
 use bbq_store::{Lookup, Store};
-use bbq_types::{Lane, Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{
+    DeliveryState, DeliveryStatus, Duration, Lane, Priority, QueueId, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
+};
 
 use super::consumers::QueueConsumers;
+use super::{ColdMessages, MessageSource};
 use crate::broker::events::{ReadKind, ReadRequest};
 
 /// The bytes that all queues together have buffered or reserved.
@@ -27,6 +34,9 @@ type TotalReadAheadBytes = Arc<AtomicUsize>;
 pub(super) const MESSAGE_BYTES: usize = 96;
 /// The part of the limit that allows one more read in flight: the default size of the largest message.
 const BYTES_PER_READ: usize = 4 << 20;
+/// How many buffered messages may be checked for staleness for each dispatch, and for each message read.
+const CHECKS_PER_DISPATCH: usize = 16;
+const CHECKS_PER_MESSAGE: usize = 4;
 
 /// Divides the memory for read-ahead between the queues that read from disk.
 #[derive(Default)]
@@ -143,6 +153,10 @@ pub(crate) struct ReadAhead {
     is_waiting: bool,
     /// Whether no pass has seen the result of the last read yet.
     is_fresh: bool,
+    /// How many buffered messages may be checked for staleness now.
+    check_credit: usize,
+    /// When to look again for messages that are due soon.
+    next_due_scan: Timestamp,
 }
 
 impl ReadAhead {
@@ -157,6 +171,8 @@ impl ReadAhead {
             memory: 0,
             is_waiting: false,
             is_fresh: false,
+            check_credit: 0,
+            next_due_scan: Timestamp(0),
         }
     }
 
@@ -194,6 +210,10 @@ impl ReadAhead {
         self.bytes
     }
 
+    pub(super) fn message_count(&self) -> usize {
+        self.buffer.len()
+    }
+
     pub(crate) fn is_read_in_flight(&self) -> bool {
         self.reserved_bytes.is_some()
     }
@@ -205,6 +225,7 @@ impl ReadAhead {
 
     pub(super) fn on_pass_finished(&mut self) {
         self.is_fresh = false;
+        self.check_credit = self.check_credit.saturating_add(CHECKS_PER_DISPATCH);
     }
 
     /// Empties a buffer that takes more than `memory` bytes, unless its consumers have had no chance at it.
@@ -242,6 +263,7 @@ impl ReadAhead {
     ) {
         self.release_reservation();
         self.is_fresh = true;
+        self.check_credit = self.check_credit.saturating_add(CHECKS_PER_MESSAGE * messages.len());
         if let (ReadKind::Untracked, Some(last)) = (kind, messages.last()) {
             let end = last.sequence.next();
             match self.runs.get_mut(&sub_queue) {
@@ -256,14 +278,30 @@ impl ReadAhead {
         }
     }
 
-    /// Drops the messages before `keep_from(sub_queue)` in each sub-queue, except those that `keep` accepts.
-    pub(crate) fn drop_stale(
-        &mut self,
-        keep_from: impl Fn(SubQueue) -> Sequence,
-        keep: impl Fn(Sequence) -> bool,
-    ) {
+    /// Drops the messages that `queue` will not deliver soon, and above `bytes_max` those that wait for their
+    /// key. That takes a lookup for each tracked message, so an unordered queue does it only now and then.
+    pub(super) fn drop_stale(&mut self, queue: &Queue, now: Timestamp, bytes_max: usize) {
+        let has_surplus = || queue.depth().messages() < self.buffer.len() as u64;
+        if self.buffer.is_empty()
+            || self.check_credit < self.buffer.len() && !queue.is_ordered() && !has_surplus()
+        {
+            return;
+        }
+        self.check_credit = 0;
+        let is_within_limit = self.bytes <= bytes_max;
+        let is_wanted = |state: &DeliveryState| match state.status {
+            DeliveryStatus::Delayed { until } => !queue.is_ordered() && until <= now.after(DUE_SOON),
+            _ => state.is_ready(),
+        };
+        // The head of a key stays even above the limit. The next read would fetch it again, without end.
+        let keep = |sequence| {
+            queue.delivery_state(sequence).is_some_and(is_wanted)
+                || queue.is_blocked(sequence) && (is_within_limit || !queue.waits_for_key(sequence))
+        };
         for sub_queue in SubQueue::all() {
-            let range = (sub_queue, Sequence(0))..(sub_queue, keep_from(sub_queue));
+            let cursor = queue.sub_queue(sub_queue.priority()).cursor;
+            let tracked_end = if sub_queue.is_delayed() { Sequence(u64::MAX) } else { cursor };
+            let range = (sub_queue, Sequence(0))..(sub_queue, tracked_end);
             let stale = self.buffer.range(range).map(|(&(_, sequence), _)| sequence);
             let stale: Vec<_> = stale.filter(|&sequence| !keep(sequence)).collect();
             for sequence in stale {
@@ -297,25 +335,84 @@ pub(super) const FOLLOWERS_MAX: usize = 64;
 /// The maximum number of on-disk heads that one pass considers, which is enough to fill the next read.
 pub(super) const COLD_HEADS_MAX: usize = 256;
 /// The maximum number of requeued messages that one read fetches.
-const REQUEUED_READ_MAX: usize = 256;
-/// How far into a lane messages are read ahead. Every dispatch looks at that many.
+const REQUEUED_READ_MAX: usize = 512;
+/// The number of requeued messages that a read may fetch even for a smaller Receive call. Some may have
+/// expired.
+const REQUEUED_READ_MIN: usize = 32;
+/// How far into a lane messages are read ahead.
 const REQUEUED_SCAN_MAX: usize = 2 * REQUEUED_READ_MAX;
+/// A lane is not read ahead while the message at this index is in memory. That keeps reads large, and spares
+/// most dispatches the scan.
+const REQUEUED_LOW_WATER: usize = REQUEUED_READ_MAX / 2;
+/// A delayed message is read this long before it is due. The pager has brought it back by then.
+const DUE_SOON: Duration = Duration(750);
+/// The pause between two scans for messages that are due soon.
+const DUE_SCAN_PAUSE: Duration = Duration(25);
+/// The maximum number of messages that such a scan looks at.
+const DUE_SCAN_MAX: usize = 8192;
 /// The maximum number of untracked messages that one read fetches. The byte limit applies as well.
 const UNTRACKED_READ_MAX: usize = 4096;
 
+/// A tracked message that is only on disk.
+pub(super) struct Unread {
+    sub_queue: SubQueue,
+    sequence: Sequence,
+    size: u32,
+}
+
 impl ReadAhead {
-    /// Chooses the next read, if any, in the order of a dispatch pass. Suspects are read only if
-    /// `wants_suspects`. The read is limited to about `bytes`, and to `messages()` untracked messages.
+    /// Describes a tracked message, unless it is in memory.
+    fn unread(&self, store: &impl MessageSource, queue: &Queue, sequence: Sequence) -> Option<Unread> {
+        let &DeliveryState { sub_queue, size, .. } = queue.delivery_state(sequence)?;
+        let is_unread = self.get(sub_queue, sequence).is_none()
+            && matches!(store.lookup(SubQueueId::new(queue.record().id, sub_queue), sequence), Lookup::Cold);
+        is_unread.then_some(Unread { sub_queue, sequence, size })
+    }
+
+    /// The unread messages that are due soon, by priority and due time. Empty between two scans, and if the
+    /// queue has a backlog, which needs the buffer more.
+    pub(super) fn scan_due_soon(
+        &mut self,
+        store: &impl MessageSource,
+        queue: &Queue,
+        now: Timestamp,
+    ) -> Vec<Unread> {
+        if now < self.next_due_scan
+            || queue.delayed().next().is_none()
+            || queue.is_ordered()
+            || queue.settings().paused
+            || queue.depth().ready > REQUEUED_SCAN_MAX as u64
+        {
+            return Vec::new();
+        }
+        self.next_due_scan = now.after(DUE_SCAN_PAUSE);
+        let id = queue.record().id;
+        let cold_end =
+            SubQueue::all().map(|it| store.cold_end(SubQueueId::new(id, it))).max().unwrap_or_default();
+        let due_soon = |priority| {
+            queue.delayed_from(priority, Timestamp(0)).take_while(move |&(due, _)| due <= now.after(DUE_SOON))
+        };
+        Priority::descending()
+            .flat_map(due_soon)
+            .take(DUE_SCAN_MAX)
+            .filter(|&(_, sequence)| sequence < cold_end)
+            .filter_map(|(_, sequence)| self.unread(store, queue, sequence))
+            .take(REQUEUED_READ_MAX)
+            .collect()
+    }
+
+    /// Chooses the next read of ready messages, if any, in the order of a dispatch pass. `cold` is what the
+    /// last pass has met. The read is limited to about `bytes` and `messages()`.
     pub(super) fn plan_next_read(
         &self,
         store: &Store,
         queue: &Queue,
-        wants_suspects: bool,
+        cold: ColdMessages,
         bytes: usize,
         messages: impl Fn() -> usize,
     ) -> Option<ReadRequest> {
         let plan = |priority, class| match class {
-            ReadyClass::Suspect if !wants_suspects => None,
+            ReadyClass::Suspect if cold != ColdMessages::WithSuspect => None,
             ReadyClass::New => {
                 let from = untracked_read_start(store, queue, priority, self)?;
                 let sub_queue = SubQueue::of(priority);
@@ -324,7 +421,23 @@ impl ReadAhead {
                 Some(ReadRequest::Untracked { sub_queue, from, until, messages, bytes })
             }
             _ if queue.is_by_key() => plan_heads_read(store, queue, self, class, bytes),
-            _ => plan_requeued_read(store, queue, self, (priority, class), bytes),
+            _ => {
+                let low_water = || queue.ready_of(priority, class).nth(REQUEUED_LOW_WATER);
+                let is_in_memory = |sequence| self.unread(store, queue, sequence).is_none();
+                if cold == ColdMessages::None && low_water().is_some_and(is_in_memory) {
+                    return None;
+                }
+                let lane = Lane { priority, class };
+                let count = queue.page_barrier(lane).map_or(REQUEUED_SCAN_MAX, |last| {
+                    queue.ready_through(lane, last).take(REQUEUED_SCAN_MAX).count()
+                });
+                let ready = queue.ready_of(priority, class).take(count);
+                plan_tracked_read(
+                    ready.filter_map(|sequence| self.unread(store, queue, sequence)),
+                    bytes,
+                    &messages,
+                )
+            }
         };
         queue
             .ready_priorities()
@@ -364,42 +477,24 @@ fn plan_heads_read(
     (!sequences.is_empty()).then_some(ReadRequest::Tracked { sub_queue, sequences })
 }
 
-/// Plans a read of the first on-disk message of a priority and class, and of those after it in the same
-/// sub-queue.
-fn plan_requeued_read(
-    store: &Store,
-    queue: &Queue,
-    read_ahead: &ReadAhead,
-    (priority, class): (Priority, ReadyClass),
+/// Plans a read of the first of `unread`, and of the others in its sub-queue. The read is limited to about
+/// `bytes` and `messages()`.
+pub(super) fn plan_tracked_read(
+    unread: impl IntoIterator<Item = Unread>,
     bytes: usize,
+    messages: impl Fn() -> usize,
 ) -> Option<ReadRequest> {
-    let id = queue.record().id;
-    let lane = Lane { priority, class };
-    let count = queue
-        .page_barrier(lane)
-        .map_or(REQUEUED_SCAN_MAX, |last| queue.ready_through(lane, last).take(REQUEUED_SCAN_MAX).count());
-    let requeued = queue
-        .ready_of(priority, class)
-        .take(count)
-        .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)));
-    let mut unread = requeued
-        .filter(|&(sequence, delivery_state)| {
-            matches!(store.lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence), Lookup::Cold)
-                && read_ahead.get(delivery_state.sub_queue, sequence).is_none()
-        })
-        .peekable();
-    let sub_queue = unread.peek()?.1.sub_queue;
-    let mut size = 0;
-    let mut sequences = Vec::new();
-    for (sequence, delivery_state) in
-        unread.take_while(|(_, delivery_state)| delivery_state.sub_queue == sub_queue).take(REQUEUED_READ_MAX)
-    {
-        size += usize::try_from(delivery_state.size).unwrap_or(usize::MAX);
+    let mut unread = unread.into_iter().peekable();
+    let sub_queue = unread.peek()?.sub_queue;
+    let count = messages().clamp(REQUEUED_READ_MIN, REQUEUED_READ_MAX);
+    let (mut size, mut sequences) = (0, Vec::new());
+    for message in unread.filter(|message| message.sub_queue == sub_queue).take(count) {
+        size += usize::try_from(message.size).unwrap_or(usize::MAX);
         // Always read at least one message, however large.
         if size > bytes && !sequences.is_empty() {
             break;
         }
-        sequences.push(sequence);
+        sequences.push(message.sequence);
     }
     sequences.sort_unstable();
     Some(ReadRequest::Tracked { sub_queue, sequences })

@@ -106,6 +106,18 @@ impl Reader {
         self.read(|transaction| transaction.get_many(sub_queue, sequences))
     }
 
+    /// Starts to fetch a page from the disk, so that the disk can work on several before they are read.
+    pub fn prefetch_page(&self, queue: QueueId, id: PageId) {
+        let key = PageKey { queue, id }.encode();
+        // The read that follows reports any error.
+        _ = self.read(|ReadTransaction { state }| {
+            if let Some(row) = state.pages.get(key)? {
+                state.blobs.prefetch(&key, &row);
+            }
+            Ok(())
+        });
+    }
+
     /// Reads all entries of a page that [`Store::hot_page`](crate::Store::hot_page) did not have, live or
     /// not. Returns `None` if the page has been deleted meanwhile, but may also still return its entries.
     ///
