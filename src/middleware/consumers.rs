@@ -1,8 +1,8 @@
 //! Keeps consumers from multiplying while memory is low.
 //!
-//! A consumer's call lasts, and so does its memory. While [`MemoryPressure`] says that memory is low, a caller
-//! that already has a few such calls gets no more. Acks and all other calls pass, so that the existing
-//! consumers can free memory.
+//! A consumer's call lasts, and so does its memory. While [`MemoryPressure`] says that memory is low, a
+//! caller that already has a few such calls gets no more. Acks and all other calls pass, so that the
+//! existing consumers can free memory.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

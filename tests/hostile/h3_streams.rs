@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bbq_client::{Message, Transport, proto};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use proto::QueueSettings;
 
 use super::{attack, scale};
@@ -150,16 +152,21 @@ async fn unfinished_headers_of_one_caller_are_limited_to_a_share_of_memory() {
         for _ in 0..2 * scale() {
             let raw = Raw::connect(server).await;
             let _authenticated = raw.subscribe(&proto::SubscribeRequest::default()).await;
-            for _ in 0..900 {
-                let (mut send, recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
-                _ = within("the server reads or rejects", send.write_all(&unfinished)).await;
-                held.push((send, recv));
-            }
-            // Keep the connection open for the held streams.
-            std::mem::forget(raw);
+            let mut resets = FuturesUnordered::new();
+            let first_reset = loop {
+                tokio::select! {
+                    biased;
+                    Some((code, _send)) = resets.next() => break code,
+                    opened = within("a stream", raw.connection.open_bi()), if resets.len() < 900 => {
+                        let (mut send, mut recv) = opened.unwrap();
+                        _ = within("the server reads or rejects", send.write_all(&unfinished)).await;
+                        resets.push(async move { (reset(&mut recv).await, send) });
+                    }
+                }
+            };
+            assert_eq!(first_reset, REQUEST_REJECTED);
+            held.push((raw, resets));
         }
-        let resets = held.iter_mut().map(|(_, recv)| Box::pin(reset(recv)));
-        assert_eq!(futures_util::future::select_all(resets).await.0, REQUEST_REJECTED);
         held
     })
     .await;
