@@ -151,8 +151,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of {{ $labels.setting }} is used."
-          description: "Beyond it the server refuses calls. Raise it in bbq.toml and restart the server, or find out who uses so much."
+          summary: "A token name has used {{ $value | humanizePercentage }} of its share of {{ $labels.setting }}."
+          description: "At 100% its new queues, deduplication ids or delayed messages are refused, or its consumers get no more messages. Raise `memory` or the container's limit, and restart the server."
 
       - alert: BbqCertificateExpiring
         expr: bbq_certificate_expiry_timestamp_seconds - time() < 14 * 86400

@@ -171,11 +171,20 @@ pub enum BrokerError {
          (delay); raise the time_to_live, or shorten the queue's delay"
     )]
     TimeToLiveTooShort { queue: QueueName, time_to_live: Duration, delay: Duration },
+    /// The amounts in `pages` are those of page records. A queue's records are charged to one caller.
     #[error(
-        "queue {queue}: your fair share has no room for more delayed messages: {share}; publish without a \
-         delay, wait until some are consumed, or raise `memory`"
+        "queue {queue} has no room for more delayed messages: the index of those on disk takes {} of the {} \
+         that the setting `memory` leaves for it, and {} count for the token name that first delayed a \
+         message in this queue; publish without a delay, delete delayed messages or wait until they are \
+         consumed, or raise `memory`",
+        format_mebibytes(.pages.held), format_mebibytes(.pages.limit), format_mebibytes(.pages.own)
     )]
-    TooManyDelayed { queue: QueueName, share: StateExhausted },
+    TooManyDelayed { queue: QueueName, pages: StateExhausted },
+    #[error(
+        "queue {queue} has a delay, for which each publish needs a little memory, and none is left: {share}; \
+         wait until earlier delays have ended, or raise `memory`"
+    )]
+    TooManyDelayedRuns { queue: QueueName, share: StateExhausted },
     #[error(
         "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
          with ordering BY_KEY"
@@ -240,6 +249,13 @@ pub enum BrokerError {
          per call, or raise `memory`, which sets the limit up to 256 MiB"
     )]
     TooManyRoutedBytes { bytes: u64, limit: u64 },
+    /// `count` and `limit` leave out one sub-queue of each queue.
+    #[error(
+        "the call mixes priorities, or messages with and without a delay, across too many queues: that makes \
+         {count} further sub-queues, and the limit is {limit}; publish one kind of message per call, or \
+         raise `memory`"
+    )]
+    TooManySubQueues { count: usize, limit: usize },
     /// A transaction's receipt is no longer valid. `ack` and `receipt` are its indexes in the request.
     #[error(
         "acks[{ack}].receipts[{receipt}] of queue {queue} cannot be acked ({}); the transaction was not \

@@ -27,21 +27,19 @@ pub(crate) fn set_totals(state: &State) {
         ("bbq_journal_bytes", store.journal_bytes()),
         ("bbq_memtable_bytes", store.memtable_bytes()),
     ]);
-    let share = state.share();
-    set_state_memory(share.held(), share.limit());
+    set_state_memory(state.usage().sample_used_ratio(engine));
 }
 
 /// Resets the leader-only gauges after losing leadership.
 pub(crate) fn clear_leader_gauges() {
     set_queue_gauges(Depth::default(), 0, 0);
     set_gauges([("bbq_publishes_refused", 0)]);
-    set_state_memory(0, 1);
+    set_state_memory(0.0);
 }
 
-/// Reports the used fraction of the memory for state.
-#[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-fn set_state_memory(used: u64, limit: u64) {
-    metrics::gauge!("bbq_limit_used_ratio", "setting" => "memory").set(used as f64 / limit.max(1) as f64);
+/// Reports how near any caller is to the end of its share of the memory for state.
+fn set_state_memory(used_ratio: f64) {
+    metrics::gauge!("bbq_limit_used_ratio", "setting" => "memory").set(used_ratio);
 }
 
 fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {

@@ -30,6 +30,10 @@ pub struct BrokerSettings {
     /// copy separately. Default: 256 MiB.
     #[serde(skip)]
     pub routed_bytes: u64,
+    /// The maximum number of sub-queues that one call may write to, beyond one of each queue. Each takes
+    /// several KiB until a checkpoint has saved it. Default: no limit.
+    #[serde(skip)]
+    pub routed_sub_queues: usize,
     /// The maximum number of log entries that may await their commit at the same time. A larger value hides
     /// disk latency but makes entries smaller. Default: 3.
     #[serde(skip)]
@@ -94,6 +98,7 @@ impl Default for BrokerSettings {
             entry_bytes: 1 << 20,
             routed_messages: 20_000,
             routed_bytes: 256 << 20,
+            routed_sub_queues: usize::MAX,
             entries_in_flight: 3,
             read_ahead_bytes: 1 << 20,
             read_ahead_total_bytes: 64 << 20,
@@ -120,6 +125,7 @@ impl BrokerSettings {
 
         // The copies share their memory, but other publishers wait until a checkpoint has written them all.
         cap(&mut self.routed_bytes, budget.memtable().saturating_mul(4));
+        cap(&mut self.routed_sub_queues, budget.memtable() / (8 << 10));
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);
         cap(&mut self.unsent_bytes_max, budget.deliveries() / 3 * 2);
         cap(&mut self.concurrent_peeks, (budget.deliveries() / (16 << 20)).max(2));

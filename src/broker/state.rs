@@ -274,14 +274,17 @@ impl State {
     pub(crate) fn park_at_tracked_limit(&mut self, id: QueueId, now: Timestamp) {
         let Some(queue) = self.replica.engine.queue(id) else { return };
         if self.schedule.park_at_tracked_limit(id, now) {
+            let token = self.usage.caller_charged_for_tracked(id).or_else(|| self.consumers.caller_of(id));
             tracing::warn!(
                 queue = %queue.record().name,
                 messages = queue.tracked_count(),
-                token = self.usage.caller_charged_for_tracked(id).map_or("", |name| &**name),
+                leased = queue.depth().leased,
+                token = token.map(|name| &**name),
                 state_bytes = self.share().held(),
                 limit = self.settings.state_bytes,
-                "delivery of new messages is paused: this token name has used up its share of the memory \
-                 for leased, requeued and dead messages; settle leased messages, or raise `memory`"
+                "delivery of new messages is paused: the queue's consumer has used up its share of the \
+                 memory for leased and dead messages and the retries of ordered queues; settle or delete \
+                 such messages, or raise `memory`"
             );
         }
     }

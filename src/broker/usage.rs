@@ -7,6 +7,7 @@
 //! caller that uses their queue.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_engine::{
     BLOCKED_BYTES, DEDUPLICATION_ID_BYTES, Deduplicated, Depth, Effects, Engine, Footprint,
@@ -30,6 +31,8 @@ pub(crate) struct Usage {
     callers: CallerUsage,
     /// The number of connected consumers.
     consumers: usize,
+    /// Whether a call was refused for lack of memory since [`Self::sample_used_ratio`] last ran.
+    has_refused: AtomicBool,
     namespaces: NamespaceUsage,
     totals: DepthTotals,
     /// The message counters of each queue. Queues without any activity have no entry.
@@ -67,6 +70,7 @@ impl Usage {
             settings,
             callers: CallerUsage::default(),
             consumers: 0,
+            has_refused: AtomicBool::new(false),
             totals: DepthTotals::default(),
             activity: HashMap::new(),
         }
@@ -141,6 +145,21 @@ impl Usage {
         StateShare::new(&self.settings, engine.memory(), self.consumers)
     }
 
+    /// How near any caller is to the end of its share, from 0 to 1. It is 1 after a refusal, because a large
+    /// call is refused before the share is full.
+    pub(crate) fn sample_used_ratio(&self, engine: &Engine) -> f64 {
+        if self.has_refused.swap(false, Ordering::Relaxed) {
+            return 1.0;
+        }
+        self.share(engine).used_ratio(self.callers.largest_holdings(engine))
+    }
+
+    /// Notes that a call is refused with `error`.
+    fn refuse(&self, error: StateExhausted) -> StateExhausted {
+        self.has_refused.store(true, Ordering::Relaxed);
+        error
+    }
+
     /// The delivery state of the caller that a queue is charged to, or of `consumer` if the queue is not
     /// charged to anyone yet.
     fn delivery_state_of(&self, queue: &Queue, consumer: Option<&CallerName>) -> u64 {
@@ -183,7 +202,7 @@ impl Usage {
         let (share, own) = (self.share(engine), self.delivery_state_of(queue, consumer));
         let Footprint { tracked, blocked, .. } = queue.footprint();
         match share.delivery_remaining(own, tracked + blocked) {
-            0 => Err(share.exhausted(own)),
+            0 => Err(self.refuse(share.exhausted(own))),
             bytes => Ok(bytes.div_ceil(TRACKED_BYTES)),
         }
     }
@@ -195,36 +214,40 @@ impl Usage {
         caller: &CallerName,
         publishes: impl IntoIterator<Item = (&'a Queue, &'a Deduplicated)>,
     ) -> Result<(), BrokerError> {
-        let (share, mut added) = (self.share(engine), 0);
-        // Adds `bytes` to a queue that has `in_queue` of their kind, for a caller that held `own` before.
-        let mut try_add = |own: u64, in_queue: u64, bytes: u64| {
-            let remaining = share.with_standing(added).standing_remaining(own + added);
-            // Only an upper bound is known for the caller's usage within this queue.
-            let fits = bytes <= remaining_queue_share(remaining, own.min(in_queue));
-            added += bytes;
-            if fits { Ok(()) } else { Err(share.exhausted(own)) }
-        };
+        let share = self.share(engine);
+        // What the call adds to the queues before the current one.
+        let (mut added_ids, mut added_pages) = (0, 0);
         for (queue, Deduplicated { new_ids, delays, messages, .. }) in publishes {
             let (id, name) = (queue.record().id, || queue.record().name.clone());
             let Footprint { deduplication_ids, pages, .. } = queue.footprint();
             if !new_ids.is_empty() {
                 // The ids from before this node became leader count as the publisher's.
                 let uncharged = deduplication_ids.saturating_sub(self.callers.deduplication_ids.held_in(id));
+                let own = self.callers.standing(caller) + uncharged;
+                let remaining = share.with_standing(added_ids).standing_remaining(own + added_ids);
                 let bytes = new_ids.len() as u64 * DEDUPLICATION_ID_BYTES;
-                try_add(self.callers.standing(caller) + uncharged, deduplication_ids, bytes)
-                    .map_err(|share| BrokerError::TooManyDeduplicationIds { queue: name(), share })?;
+                // Only an upper bound is known for the caller's usage within this queue.
+                if bytes > remaining_queue_share(remaining, own.min(deduplication_ids)) {
+                    let share = self.refuse(share.exhausted(own));
+                    return Err(BrokerError::TooManyDeduplicationIds { queue: name(), share });
+                }
+                added_ids += bytes;
             }
             if !delays.is_empty() {
                 // The messages are resident only until the pager has collected enough of them.
-                let own = self.callers.standing(self.callers.pages.caller_of(&id).unwrap_or(caller));
+                let charged = self.callers.pages.caller_of(&id).unwrap_or(caller);
+                let own = self.callers.pages.held_by(charged).max(pages);
+                let remaining = share.with_pages(added_pages).pages_remaining(own + added_pages);
                 let bytes = delays.len().div_ceil(PAGE_ENTRIES_MAX) as u64 * PAGE_RECORD_BYTES;
-                try_add(own.max(pages), pages, bytes)
-                    .map_err(|share| BrokerError::TooManyDelayed { queue: name(), share })?;
+                if bytes > remaining_queue_share(remaining, pages) {
+                    let pages = self.refuse(share.pages_exhausted(own));
+                    return Err(BrokerError::TooManyDelayed { queue: name(), pages });
+                }
+                added_pages += bytes;
             }
-            // A queue's `delay` takes a little memory for each publish.
-            if *messages > 0 && queue.settings().delay.0 > 0 && share.standing_free() == 0 {
-                let share = share.exhausted(self.callers.standing(caller));
-                return Err(BrokerError::TooManyDelayed { queue: name(), share });
+            if *messages > 0 && queue.settings().delay.0 > 0 && !share.has_room_for_delayed_runs() {
+                let share = self.refuse(share.exhausted(self.callers.standing(caller)));
+                return Err(BrokerError::TooManyDelayedRuns { queue: name(), share });
             }
         }
         Ok(())
@@ -238,7 +261,7 @@ impl Usage {
         bytes: u64,
     ) -> Result<(), StateExhausted> {
         let (share, own) = (self.share(engine), self.callers.standing(caller));
-        if bytes <= share.standing_remaining(own) { Ok(()) } else { Err(share.exhausted(own)) }
+        if bytes <= share.standing_remaining(own) { Ok(()) } else { Err(self.refuse(share.exhausted(own))) }
     }
 
     /// Like [`Self::check_standing`], but regardless of the caller's fair share.
@@ -252,7 +275,7 @@ impl Usage {
         if bytes <= share.standing_free() {
             Ok(())
         } else {
-            Err(share.exhausted(self.callers.standing(caller)))
+            Err(self.refuse(share.exhausted(self.callers.standing(caller))))
         }
     }
 
@@ -292,9 +315,10 @@ impl Usage {
         Ok(self.namespaces.check(change)?)
     }
 
-    /// The caller that a queue's tracked messages are charged to.
+    /// The caller that a queue's tracked messages are charged to. `None` if that is not known, as for
+    /// leases from before this node became leader.
     pub(crate) fn caller_charged_for_tracked(&self, queue: QueueId) -> Option<&CallerName> {
-        self.callers.tracked.caller_of(&queue)
+        self.callers.tracked.caller_of(&queue).filter(|name| !name.is_empty())
     }
 
     pub(crate) fn is_consistent_with(&self, engine: &Engine) -> bool {

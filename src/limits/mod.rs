@@ -25,7 +25,7 @@ pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded, quota_na
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
-pub(crate) use usage::{CallerUsage, MemtableUsage};
+pub(crate) use usage::{CallerUsage, LargestHoldings, MemtableUsage};
 pub use windows::{
     ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, WindowBounds, WindowOwner, WindowPool,
 };

@@ -30,14 +30,33 @@ pub(crate) struct CallerUsage {
     pub(crate) topics: ResourceUsage<TopicName>,
 }
 
+/// For each kind of state, the most bytes that one caller holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LargestHoldings {
+    pub(crate) standing: u64,
+    pub(crate) pages: u64,
+    pub(crate) tracked: u64,
+}
+
 impl CallerUsage {
-    /// Everything that is charged to `caller`, except `tracked`.
+    /// The queues, topics and deduplication ids that are charged to `caller`.
     pub(crate) fn standing(&self, caller: &CallerName) -> u64 {
-        let Self { pages, deduplication_ids, queues, topics, .. } = self;
-        pages.held_by(caller)
-            + deduplication_ids.held_by(caller)
-            + queues.held_by(caller)
-            + topics.held_by(caller)
+        self.deduplication_ids.held_by(caller) + self.queues.held_by(caller) + self.topics.held_by(caller)
+    }
+
+    /// Visits every caller. Ids and messages that are charged to nobody count as those of one further caller.
+    pub(crate) fn largest_holdings(&self, engine: &Engine) -> LargestHoldings {
+        let Footprint { deduplication_ids, pages, tracked, blocked, .. } = engine.memory().queues;
+        let largest = |callers: &FairShare<CallerName>, total: u64| {
+            callers.owners().map(|(_, held)| held).fold(total.saturating_sub(callers.held()), u64::max)
+        };
+        let standing = [&self.deduplication_ids.callers, &self.queues.callers, &self.topics.callers];
+        let standing = standing.into_iter().flat_map(FairShare::owners).map(|(name, _)| self.standing(name));
+        LargestHoldings {
+            standing: standing.fold(largest(&self.deduplication_ids.callers, deduplication_ids), u64::max),
+            pages: largest(&self.pages.callers, pages),
+            tracked: largest(&self.tracked.callers, tracked + blocked),
+        }
     }
 
     /// Recounts the messages of a queue. `publisher` is empty unless the command was a publish.

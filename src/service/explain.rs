@@ -247,9 +247,11 @@ impl Subject<'_> {
                 proto::BlockedReason::Limit,
                 format!(
                     "{subject_text} is blocked because its consumer has used up its share of the memory for \
-                     leased, requeued and dead messages."
+                     leased and dead messages and the retries of ordered queues."
                 ),
-                "Have consumers settle their messages, or raise the server's `memory`.".to_owned(),
+                "Have consumers settle their messages, wait for the retries or delete them, or raise the \
+                 server's `memory`. More workers do not help."
+                    .to_owned(),
             ),
             BlockedReason::WaitingForCheckpoint => (
                 proto::BlockedReason::Limit,

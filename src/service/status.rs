@@ -113,7 +113,8 @@ impl From<BrokerError> for Status {
                 .with("field", "time_to_live")
                 .violation("time_to_live", &message)
                 .with("queue", queue),
-            BrokerError::TooManyDelayed { queue, share } => {
+            BrokerError::TooManyDelayed { queue, pages: share }
+            | BrokerError::TooManyDelayedRuns { queue, share } => {
                 over_share(Reason::TooManyDelayedMessages).with("queue", queue).with("limit", share.limit)
             }
             BrokerError::TooManyDeduplicationIds { queue, share } => {
@@ -150,6 +151,7 @@ impl From<BrokerError> for Status {
             }
             BrokerError::TooManyRoutedMessages { .. }
             | BrokerError::TooManyRoutedBytes { .. }
+            | BrokerError::TooManySubQueues { .. }
             | BrokerError::TooManyComparisons(_) => {
                 return InvalidField::over_limit("messages", message).into();
             }
@@ -230,7 +232,14 @@ pub fn is_oversize(code: Code, message: &str, limit: usize) -> bool {
 
 #[must_use]
 pub fn oversize(limit: usize) -> Status {
-    let message = format!("the request is larger than {limit} bytes (limits.request_bytes); split it");
+    let message = if limit < super::RequestLimits::default().request_bytes {
+        format!(
+            "the request is larger than {limit} bytes; split it, or raise the server's `memory`, which sets \
+             this limit unless limits.request_bytes is given"
+        )
+    } else {
+        format!("the request is larger than {limit} bytes (limits.request_bytes); split it")
+    };
     Reason::RequestTooLarge.status(message)
 }
 

@@ -39,6 +39,7 @@ use tower::ServiceExt as _;
 use tower_service::Service;
 
 use super::response::GrpcResponseReader;
+use crate::middleware::tokens::token_id_of;
 use crate::reason::Reason;
 use crate::service::proto;
 use crate::service::status::leader_lost;
@@ -77,6 +78,26 @@ struct Login {
     authorization: HeaderValue,
     expires_at: Instant,
     ended: CancellationToken,
+}
+
+impl Login {
+    fn credentials(&self) -> Credentials<'_> {
+        Credentials { token_name: &self.token_name, authorization: &self.authorization }
+    }
+}
+
+/// An authenticated token, as the audit log names it.
+#[derive(Clone, Copy)]
+struct Credentials<'a> {
+    token_name: &'a str,
+    authorization: &'a HeaderValue,
+}
+
+impl<'a> Credentials<'a> {
+    /// `None` for a JWT.
+    fn token_id(self) -> Option<&'a str> {
+        token_id_of(self.authorization.to_str().ok()?.rsplit(' ').next()?)
+    }
 }
 
 impl Drop for Login {
@@ -143,14 +164,14 @@ impl Logins {
             return Err(Reason::BadToken.status(problem));
         };
         if logins[index].session.is_some() {
-            self.record(Class::Denied, "WebLogin", Some(&logins.remove(index).token_name), peer);
+            self.record(Class::Denied, "WebLogin", Some(logins.remove(index).credentials()), peer);
             let problem =
                 "the login code was used before, so its session has been ended; run `bbq web` again";
             return Err(Reason::BadToken.status(problem));
         }
         let (login, secret) = (&mut logins[index], generate(SESSION_PREFIX));
         (login.session, login.expires_at) = (Some(hash(&secret)), Instant::now() + SESSION_LIFETIME);
-        self.record(Class::Read, "WebLogin", Some(&login.token_name), peer);
+        self.record(Class::Read, "WebLogin", Some(login.credentials()), peer);
         Ok(secret)
     }
 
@@ -172,7 +193,7 @@ impl Logins {
         };
         if let Some(path) = self.forbidden.iter().find(|path| **path == request.uri().path()) {
             let call = path.rsplit('/').next().unwrap_or_default();
-            self.record(Class::Denied, call, Some(&login.token_name), peer);
+            self.record(Class::Denied, call, Some(login.credentials()), peer);
             let problem = format!("a session of the web page cannot call {call}; use an admin token");
             return Err(Reason::PermissionMissing.error(problem).with("permission", "admin").into());
         }
@@ -203,7 +224,8 @@ impl Logins {
         };
         // A client certificate proves an identity only on its own connection, so it gets no code.
         let code = authorization.map(|authorization| {
-            self.record(Class::Read, "CreateWebLogin", Some(&token_name), peer);
+            let credentials = Credentials { token_name: &token_name, authorization: &authorization };
+            self.record(Class::Read, "CreateWebLogin", Some(credentials), peer);
             self.create_code(token_name, authorization)
         });
         Ok(WebLogin {
@@ -213,7 +235,13 @@ impl Logins {
         })
     }
 
-    fn record(&self, class: Class, call: &str, token: Option<&str>, peer: Option<SocketAddr>) {
+    fn record(
+        &self,
+        class: Class,
+        call: &str,
+        credentials: Option<Credentials<'_>>,
+        peer: Option<SocketAddr>,
+    ) {
         let Some(audit) = &self.audit else { return };
         let outcome = match class {
             Class::Change | Class::Read => "OK",
@@ -221,7 +249,12 @@ impl Logins {
             Class::Denied | Class::RefusedNode => "PERMISSION_DENIED",
         };
         let peer = peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string());
-        audit.write(class, AuditEntry { token, peer: &peer, ..AuditEntry::new(audit.now(), call, outcome) });
+        let (token, token_id) =
+            (credentials.map(|it| it.token_name), credentials.and_then(Credentials::token_id));
+        audit.write(
+            class,
+            AuditEntry { token, token_id, peer: &peer, ..AuditEntry::new(audit.now(), call, outcome) },
+        );
     }
 }
 

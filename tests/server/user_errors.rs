@@ -101,6 +101,17 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_limit_that_the_budget_has_lowered_names_memory() {
+    let server = Server::start_with(&["--set", "memory=128MiB"]).await;
+    let mut raw = Raw::connect(&server).await;
+    let messages = vec![proto::Message { body: vec![0; 9 << 20].into(), ..Default::default() }];
+    let target = Some(Target::Queue("q".to_owned()));
+    let outcome = raw.queues.publish(proto::PublishRequest { target, messages, ..Default::default() }).await;
+    let (_, _, _, message) = expect_status(outcome);
+    assert_mentions(&message, &["8388608", "raise the server's `memory`"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_request_over_the_limit_is_refused_with_the_limit() {
     let server = server_with_message().await;
     let near_limit = || bbq_client::Message::new(vec![b'x'; (4 << 20) - 100]);

@@ -283,6 +283,22 @@ impl Page {
 const GET_SERVER: &str = "/bbq.v1.AdminService/GetServer";
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_audit_lines_of_a_login_identify_the_token() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let page = Page::start(&[&format!("--set=audit.file={}", file.path().display())]).await;
+    page.redeem(&login_code(&page, &page.server, &page.token).await).await;
+    for call in ["CreateWebLogin", "WebLogin"] {
+        let line = eventually("the audit line", async || {
+            let text = std::fs::read_to_string(&file).unwrap();
+            let mut lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            lines.find(|line| line["call"] == call)
+        })
+        .await;
+        assert!(line["token_id"].as_str().is_some_and(|id| page.token.contains(id)), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
     let page = Page::start(&[]).await;
     let code = login_code(&page, &page.server, &page.token).await;

@@ -271,6 +271,10 @@ fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
 /// Returns why no consumer can take the queue's next ready message, or `None` if one can.
 fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     let (id, store) = (queue.record().id, state.store());
+    // First, because a worker that polls is not a consumer between its calls, and a new one would not help.
+    if !queue.at_most_once() && state.remaining_capacity(id).tracked_messages == 0 {
+        return Some(BlockedReason::TrackingLimit);
+    }
     let consumers = state.consumers().count(id);
     if consumers == 0 {
         return Some(BlockedReason::NoConsumer {
@@ -279,9 +283,6 @@ fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
     }
     if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
         return Some(BlockedReason::WaitingForCheckpoint);
-    }
-    if !queue.at_most_once() && state.remaining_capacity(id).tracked_messages == 0 {
-        return Some(BlockedReason::TrackingLimit);
     }
     if has_consumer_with_credit(state, queue) {
         return None;

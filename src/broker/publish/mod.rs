@@ -356,6 +356,7 @@ fn check_limits(
     if bytes > limit && publication.fanouts.len() > 1 {
         return Err(BrokerError::TooManyRoutedBytes { bytes, limit });
     }
+    check_sub_queues(publication, state.settings().routed_sub_queues)?;
     let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
     let has_memory = state.share().standing_free() > 0;
     let copies = publication.fanouts.iter().map(|fanout| u64::from(fanout.count)).sum();
@@ -403,6 +404,30 @@ fn check_limits(
     }
     shares.check_change(publisher, disk)?;
     state.usage().check_quota(&change)
+}
+
+/// Rejects a call that writes to more than `limit` sub-queues beyond one of each queue. A call is atomic, so
+/// the memtable cannot slow it down halfway.
+fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), BrokerError> {
+    let Publication { messages, fanouts, .. } = publication;
+    if fanouts.len() <= 1 || messages.len() <= 1 {
+        return Ok(());
+    }
+    let kind_of = |content: &Content| {
+        content.envelope().map(|envelope| (envelope.priority, envelope.delay.0 > 0)).unwrap_or_default()
+    };
+    let kinds: Vec<_> = messages.iter().map(kind_of).collect();
+    if kinds.iter().all(|kind| *kind == kinds[0]) {
+        return Ok(());
+    }
+    let (mut queues, mut sub_queues) = (BTreeSet::new(), BTreeSet::new());
+    for fanout in fanouts {
+        queues.insert(fanout.queue);
+        let kinds = kinds.iter().skip(fanout.from as usize).take(fanout.count as usize);
+        sub_queues.extend(kinds.map(|kind| (fanout.queue, kind)));
+    }
+    let count = sub_queues.len().saturating_sub(queues.len());
+    if count > limit { Err(BrokerError::TooManySubQueues { count, limit }) } else { Ok(()) }
 }
 
 /// Rejects a transaction whose result is too large to be stored under its id.

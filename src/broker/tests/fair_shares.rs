@@ -1,6 +1,6 @@
 //! Fair shares: however many queues one caller uses, capacity remains for the others.
 
-use bbq_types::{Attributes, IdempotencyKey, Ordering, TopicName, TransactionId, TransactionName};
+use bbq_types::{Attributes, IdempotencyKey, Ordering, Priority, TopicName, TransactionId, TransactionName};
 
 use super::*;
 
@@ -159,28 +159,96 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
 
 /// Shares are per caller even within one queue.
 #[tokio::test]
-async fn deduplication_ids_and_delayed_messages_draw_on_the_callers_share() {
+async fn deduplication_ids_draw_on_the_callers_share() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queues = rig.queues(&window).await;
     let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
-    let delay = |_| Envelope { delay: Duration::seconds(3600), ..Envelope::default() };
     let id = |number: u128| Envelope { deduplication: Some(number.into()), ..Envelope::default() };
 
     let mut ids = 0;
     for queue in &queues {
         ids += fill(&greedy, queue, |number| id(1000 + number)).await.0;
     }
-    let (count, error) = fill(&greedy, &queues[0], delay).await;
-    assert!(count == 0 && error.to_string().contains("delayed messages"), "{count}: {error}");
     let (count, error) = fill(&honest, &queues[0], id).await;
-    assert!(count >= ids / 4 && count < ids / 2, "{count} after {ids}");
+    assert!(count >= ids / 5 && count < ids / 2, "{count} after {ids}");
     assert!(error.to_string().contains("deduplication ids") && error.to_string().contains("raise `memory`"));
 
     // Removing a caller's ids frees its share.
     rig.handle.delete(queues[0].clone()).await.unwrap();
     assert!(fill(&greedy, &queues[2], id).await.0 >= ids / 2);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn delayed_messages_are_refused_for_their_pages_and_never_for_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = BrokerSettings { paging_threshold_bytes: 0, ..with_room_for(20, 0) };
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
+    let queue = rig.create(window).await;
+    let held_back = QueueSettings { delay: Duration::seconds(3600), ..QueueSettings::default() };
+    let [other, late] = ["other", "late"].map(|name| name.parse::<QueueName>().unwrap());
+    rig.handle.create(other.clone(), QueueSettings::default()).await.unwrap();
+    rig.handle.create(late.clone(), held_back).await.unwrap();
+    let callers: Vec<_> = (0..10).map(|number| rig.handle.for_caller(&number.to_string())).collect();
+    for (number, caller) in (0_u128..).zip(&callers) {
+        let id = |count: u128| Envelope {
+            deduplication: Some((number << 32 | count).into()),
+            ..Envelope::default()
+        };
+        fill(caller, &queue, id).await;
+    }
+    callers[0].publish(late, vec![Content("m".into())]).await.unwrap();
+
+    let delayed = Content::new(&Envelope { delay: Duration::seconds(3600), ..Envelope::default() }, b"m");
+    let mut outcomes = Vec::new();
+    for _ in 0..50 {
+        outcomes.push(callers[0].publish(queue.clone(), vec![delayed.clone(); 512]).await);
+    }
+    assert!(outcomes[..5].iter().all(Result::is_ok), "{outcomes:?}");
+    let Some(Err(BrokerError::TooManyDelayed { pages, .. })) = outcomes.last() else {
+        panic!("{outcomes:?}")
+    };
+    assert_eq!(pages.own, rig.handle.show(queue).await.unwrap().footprint.pages, "no ids are blamed");
+    callers[1].publish(other, vec![delayed]).await.unwrap();
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_may_write_to_only_so_many_sub_queues_beyond_one_of_each_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = BrokerSettings { routed_sub_queues: QUEUES, ..BrokerSettings::default() };
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
+    let queues = rig.queues(&QueueSettings::default()).await;
+    let envelopes = [
+        Envelope::default(),
+        Envelope { delay: Duration::seconds(3600), ..Envelope::default() },
+        Envelope { priority: Priority::descending().next().unwrap(), ..Envelope::default() },
+    ];
+    let publish = async |envelopes: &[Envelope]| {
+        let part = |queue: &QueueName| Part {
+            target: Target::Queue(queue.clone()),
+            messages: envelopes.iter().map(|envelope| Content::new(envelope, b"m")).collect(),
+            attributes: Default::default(),
+        };
+        let parts = queues.iter().map(part).collect();
+        rig.handle.submit(Submission { id: None, acks: Vec::new(), parts }).await.map(drop)
+    };
+    assert_eq!(publish(&envelopes[..2]).await, Ok(()));
+    let refused = BrokerError::TooManySubQueues { count: 2 * QUEUES, limit: QUEUES };
+    assert_eq!(publish(&envelopes).await, Err(refused));
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn explain_names_the_memory_limit_also_between_two_receive_calls() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(8));
+    let queue = rig.queue_of_ten("jobs").await;
+    assert_eq!(rig.take("worker", &queue).await.len(), 4);
+    assert_eq!(rig.handle.explain(queue, None).await, Ok(BlockedReason::TrackingLimit));
     rig.stop().await;
 }
 

@@ -123,7 +123,7 @@ impl SecretHash {
 }
 
 /// Extracts the token ID from a well-formed secret.
-pub(super) fn token_id_of(secret: &str) -> Option<&str> {
+pub(crate) fn token_id_of(secret: &str) -> Option<&str> {
     let (id, random) = secret.strip_prefix(PREFIX)?.split_once('_')?;
     (is_id(id) && random.len() == RANDOM_CHARACTERS).then_some(id)
 }

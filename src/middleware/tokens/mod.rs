@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use bbq_types::{CertificateNames, CertificatePattern, TokenChange, TokenRows};
+pub(crate) use entry::token_id_of;
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
 use tokio::sync::{OwnedMutexGuard, watch};
 
@@ -136,7 +137,7 @@ impl TokenTable {
     /// Finds the identity for a secret, if its token is valid at `now`.
     #[must_use]
     pub fn authenticate(&self, secret: &str, now: SystemTime) -> Option<Arc<Identity>> {
-        let entry = Arc::clone(self.read().by_id.get(entry::token_id_of(secret)?)?);
+        let entry = Arc::clone(self.read().by_id.get(token_id_of(secret)?)?);
         (entry.hash.as_ref()?.verify(secret) && entry.is_valid(now)).then(|| entry.record_use(now))
     }
 

@@ -22,6 +22,10 @@ use crate::encoding::{bitmap, to_u64};
 const ROW_COST: u64 = 1280;
 /// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
 const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
+/// What a sub-queue adds if its new messages are delayed: the first node of its deltas, and their record.
+const DELAYED_SUB_QUEUE_COST: u64 = 1536 + ROW_COST;
+/// What a new page adds however few entries it has: the rows of its record and of a bitmap.
+const PAGE_COST: u64 = 2 * ROW_COST;
 /// The memory of a changed bitmap of paged messages: its row, the row in `paged_in`, and three copies of it.
 const BITMAP_COST: u64 = 2 * ROW_COST + 3 * bitmap::SPAN / 8;
 /// The most messages that are assumed to share a chunk.
@@ -76,6 +80,8 @@ pub(super) struct Overhead {
     unsettled: u64,
     /// The number of messages that were published with a delay.
     delayed: u64,
+    /// The sum of [`DELAYED_SUB_QUEUE_COST`] and [`PAGE_COST`].
+    waiting_bytes: u64,
     text_bytes: u64,
     /// The presumed chunks of older layers whose delivery records change, each by its first sequence.
     chunks: BTreeSet<(QueueId, u64)>,
@@ -153,6 +159,10 @@ impl Memtable {
                 let sub_queue = SubQueueId::new(*queue, delivery_state.sub_queue);
                 if !was_published_here(sub_queue, *sequence) {
                     overhead.record_row(sub_queue, *sequence, delivery_state.size);
+                } else if delivery_state.sub_queue.is_delayed()
+                    && changed.get(&sub_queue).is_some_and(|changes| changes.deltas.is_empty())
+                {
+                    overhead.waiting_bytes += DELAYED_SUB_QUEUE_COST;
                 }
             }
             Change::Settled { queue, sub_queue, sequence } => {
@@ -169,6 +179,7 @@ impl Memtable {
                         overhead.record_row(sub_queue, *sequence, state.size);
                     }
                 }
+                overhead.waiting_bytes += PAGE_COST;
                 overhead.record_page(*queue, page);
             }
             Change::PageUpdated { queue, page } => overhead.record_page(*queue, page),
@@ -186,7 +197,7 @@ impl Memtable {
             .min(*shared_bytes)
             .min(unsettled * to_u64(Content::SHARED_BUFFER_BYTES_MAX));
         let deltas = self.delta_count.saturating_sub(*delayed);
-        let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST;
+        let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST + self.overhead.waiting_bytes;
         let bitmap_bytes = to_u64(self.overhead.bitmaps.len()) * BITMAP_COST;
         Usage {
             publish_bytes: self.bytes() - deltas * DELTA_COST + pinned_bytes + sub_queue_bytes,

@@ -32,7 +32,8 @@ pub(crate) struct BlobWriter<'a> {
 }
 
 enum RowValue {
-    Small(Vec<u8>),
+    /// Without spare capacity, which `buffered_bytes` would not count.
+    Small(Box<[u8]>),
     /// A range of `values`.
     Large(Range<usize>),
 }
@@ -69,7 +70,7 @@ impl<'a> BlobWriter<'a> {
             self.values.extend_from_slice(&value);
             RowValue::Large(self.values.len() - value.len()..self.values.len())
         } else {
-            RowValue::Small(value)
+            RowValue::Small(value.into_boxed_slice())
         };
         self.rows.push((key.to_vec(), value));
         if self.buffered_bytes >= self.file_bytes { self.flush() } else { Ok(()) }
@@ -80,7 +81,7 @@ impl<'a> BlobWriter<'a> {
         let file = is_worth_a_file.then(|| self.write_file()).transpose()?;
         for (key, value) in self.rows.drain(..) {
             let row = match (value, file) {
-                (RowValue::Small(value), _) => value,
+                (RowValue::Small(value), _) => value.into_vec(),
                 (RowValue::Large(range), None) => self.values[range].to_vec(),
                 (RowValue::Large(range), Some((file, values_offset))) => Pointer {
                     file,
