@@ -131,7 +131,7 @@ async fn unfinished_uploads_are_limited_to_a_share_of_memory() {
         let begin = begin_publish(&secret);
         let chunk = vec![0; LARGE - 1];
         let mut connections = Vec::new();
-        for _ in 0..4 * scale() {
+        for _ in 0..10 * scale().min(4) {
             connections.push(wire_h3::Raw::connect(server).await);
         }
         // All at once, because an upload that does not fit waits before it is refused.
@@ -145,7 +145,7 @@ async fn unfinished_uploads_are_limited_to_a_share_of_memory() {
             assert!(!response.is_empty(), "a rejected upload gets a status");
             None
         };
-        let outcomes = join_all(connections.iter().cycle().take(10 * connections.len()).map(upload)).await;
+        let outcomes = join_all(connections.iter().cycle().take(4 * connections.len()).map(upload)).await;
         let refused = outcomes.iter().filter(|outcome| outcome.is_none()).count();
         let held: Vec<_> = outcomes.into_iter().flatten().collect();
         assert!(

@@ -148,26 +148,30 @@ async fn unfinished_headers_of_one_caller_are_limited_to_a_share_of_memory() {
     let args = ["--set", "limits.handshake_timeout_ms=120000"];
     attack("unfinished headers with a token", &args, async |server: &Server| {
         let unfinished = [head(HEADERS, 16_000), vec![0; 15_999]].concat();
-        let mut held = Vec::new();
-        for _ in 0..2 * scale() {
-            let raw = Raw::connect(server).await;
-            let _authenticated = raw.subscribe(&proto::SubscribeRequest::default()).await;
+        let (mut connections, mut held) = (Vec::new(), Vec::new());
+        for _ in 0..scale() {
             let mut resets = FuturesUnordered::new();
-            let first_reset = loop {
-                tokio::select! {
-                    biased;
-                    Some((code, _send)) = resets.next() => break code,
-                    opened = within("a stream", raw.connection.open_bi()), if resets.len() < 900 => {
-                        let (mut send, mut recv) = opened.unwrap();
-                        _ = within("the server reads or rejects", send.write_all(&unfinished)).await;
-                        resets.push(async move { (reset(&mut recv).await, send) });
-                    }
+            // A rejected stream counts against the stream limit until it is dropped, so stop at the first.
+            let first_reset = 'rejected: loop {
+                assert!(resets.len() < 3600, "the server buffers any number of headers");
+                let raw = Raw::connect(server).await;
+                let _authenticated = raw.subscribe(&proto::SubscribeRequest::default()).await;
+                let connection = raw.connection.clone();
+                connections.push(raw);
+                for _ in 0..900 {
+                    let (mut send, mut recv) = tokio::select! {
+                        biased;
+                        Some((code, _)) = resets.next() => break 'rejected code,
+                        opened = within("a stream", connection.open_bi()) => opened.unwrap(),
+                    };
+                    _ = within("the server reads or rejects", send.write_all(&unfinished)).await;
+                    resets.push(async move { (reset(&mut recv).await, send) });
                 }
             };
             assert_eq!(first_reset, REQUEST_REJECTED);
-            held.push((raw, resets));
+            held.push(resets);
         }
-        held
+        (connections, held)
     })
     .await;
 }
