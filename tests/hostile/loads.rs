@@ -2,12 +2,14 @@
 //!
 //! Each load ends with `kill -9`. The restart must fit into the same memory, and find every message.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use bbq_client::proto::QueueSettings;
+use bbq_client::proto::{Binding, QueueSettings};
 use bbq_client::{Client, Message, Transport};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 
 use super::{EXCLUSIVE, MEMORY_MIB, scale};
 use crate::cluster::Cluster;
@@ -98,6 +100,36 @@ async fn more_delayed_messages_than_memory_could_track_fit() {
     let reminder = |_| Message::new("reminder").delay(Duration::from_secs(rand::random_range(3600..86_400)));
     let batch: Vec<_> = (0..1000).map(reminder).collect();
     load_and_crash("delayed messages", &limit, 60 * scale(), &batch).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_messages_of_many_priorities_for_many_queues_fit() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let limit = MemoryLimit::new(128);
+    let mut server = limit.apply(Setup::new()).start().await;
+    let client = server.client().await.with_deadline(DEADLINE);
+    client.create_topic("events").await.unwrap();
+    let bind = async |queue: String| {
+        client.create_queue(&queue, QueueSettings::default()).await.unwrap();
+        let binding = Binding { queue, pattern: "#".to_owned(), ..Binding::default() };
+        client.create_binding("events", binding).await.unwrap();
+    };
+    let queues = (1..1000).map(|number| format!("queue-{number}")).chain([QUEUE.to_owned()]);
+    stream::iter(queues).for_each_concurrent(32, bind).await;
+    let publish = async |priorities: Range<u32>| {
+        let reminder = |priority| Message::new("x").priority(priority).delay(Duration::from_secs(3600));
+        client.publish_all_to_topic("events", "key", priorities.map(reminder).collect()).await
+    };
+    let error = publish(0..10).await.unwrap_err().to_string();
+    assert!(error.contains("sub-queues") && error.contains("raise `memory`"), "{error}");
+    for first in (0..10).step_by(2).cycle().take(10 * scale()) {
+        publish(first..first + 2).await.unwrap();
+    }
+    let peak = limit.check(&mut server);
+    server.kill().await;
+    let mut server = server.restart().await;
+    assert_eq!(message_count(&server.client().await).await, 20 * scale());
+    println!("many sub-queues: peak {peak} MiB, and {} MiB after a restart", limit.check(&mut server));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ use bbq_types::{MemoryBudget, cap};
 use crate::OpenError;
 use crate::encoding::to_usize;
 use crate::env::Disk;
+use crate::memtable::{PAGE_COST, SUB_QUEUE_COST};
 
 /// Memory and disk limits of the store.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -105,6 +106,16 @@ impl StoreOptions {
         if budget.store() < 128 << 20 {
             cap(&mut self.sled_segment_bytes, 4 << 20);
         }
+    }
+
+    /// The most new pages that the memtables hold. Each may have just one message, and a sub-queue to itself.
+    pub(crate) fn new_pages_max(&self) -> u64 {
+        self.memtable_lease_bytes_max / 4 / (SUB_QUEUE_COST + PAGE_COST)
+    }
+
+    /// The most rows in one sled transaction, where each takes up to 3 KiB.
+    pub(crate) fn transaction_rows_max(&self) -> usize {
+        to_usize(self.memtable_tracked_max / 8)
     }
 
     /// How many checkpointed segments to retain for followers, capped at a tenth of the free disk space.

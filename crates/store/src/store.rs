@@ -171,6 +171,7 @@ impl Store {
                 || !self.active.is_empty() && self.space.needs_checkpoint(self.unsaved_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
                 || active.deltas >= memtable_tracked_max
+                || active.new_pages > self.options.new_pages_max() / 2
                 || active.has_reached(memtable_publish_bytes_max / 4))
     }
 
@@ -331,6 +332,12 @@ impl Store {
         let queue_share = self.active.delta_count_of(queue)
             + self.frozen_memtable().map_or(0, |memtable| memtable.delta_count_of(queue));
         queue_share / 3 <= self.delta_count_limit().saturating_sub(delta_count)
+    }
+
+    /// Whether the memtables have room for further pages. If not, a checkpoint is running or due.
+    #[must_use]
+    pub fn may_page_out(&self) -> bool {
+        self.usage().new_pages <= self.options.new_pages_max()
     }
 
     /// The cost of both memtables.

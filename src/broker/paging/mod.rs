@@ -141,7 +141,7 @@ impl Pager {
 
     /// Whether publishers of delayed messages must wait. They never wait for a pager that has nothing to do.
     pub(crate) fn is_behind(&self, state: &State) -> bool {
-        is_over_ceiling(state) && self.evictor.has_work(state)
+        is_over_ceiling(state) && self.evictor.has_backlog(state)
     }
 
     pub(crate) fn on_read(

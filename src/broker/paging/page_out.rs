@@ -85,7 +85,13 @@ impl Evictor {
         bytes > threshold && bytes >= ceiling.min(self.floor.saturating_add(threshold / 2))
     }
 
+    /// Whether a step can do anything now.
     pub(super) fn has_work(&self, state: &State) -> bool {
+        self.has_backlog(state) && state.store().may_page_out()
+    }
+
+    /// Whether there are messages to page out, now or after a checkpoint.
+    pub(super) fn has_backlog(&self, state: &State) -> bool {
         let has_candidates = !self.candidates.is_empty() || state.schedule().has_pageable_changes();
         self.sweep.is_some() || has_candidates && self.is_over_threshold(state)
     }

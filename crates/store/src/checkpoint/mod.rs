@@ -3,7 +3,8 @@
 //! 1. New live messages are packed into chunks (runs of messages stored as one value), which are written
 //!    ahead of the sled transaction of step 3. So are new pages.
 //! 2. The thread waits until the checkpoint's last entry is durable and committed.
-//! 3. One sled transaction writes everything else, including the applied index, and is fsynced.
+//! 3. One sled transaction commits everything else, including the applied index, and is fsynced. If there are
+//!    too many rows, it commits a redo log of them; see `crate::state::commit`.
 //! 4. Only then are the journal segments that the checkpoint covers recycled.
 
 mod blob_gc;

@@ -3,7 +3,7 @@
 //! `pack_new_messages` writes chunks (runs of messages stored as one value) for new messages right away.
 //! Everything else is collected in a `Plan`. `merge_changes` adds the updated delivery records, which hold
 //! the delivery states of a chunk's messages, the bitmaps of paged messages, and the dead chunks, which have
-//! no live message left. `commit` applies the plan in one sled transaction.
+//! no live message left. `commit` applies the plan atomically.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,21 @@ use bbq_types::{
     DeliveryStatus, DirtyRecords, EngineRecord, LogId, Producer, ProducerName, QueueRecord, Sequence,
     StoredMessage, SubQueue, SubQueueId,
 };
-use sled::transaction::TransactionError;
 
 use super::CheckpointError;
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{bitmap, page, producer, to_u64, topic, transaction};
-use crate::env::tree::{self, TransactionResult, TransactionalTree};
+use crate::env::tree::{TransactionResult, TransactionalTree};
 use crate::memtable::{Delta, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
+use crate::state::commit::{self, RowWrites, Writes};
 use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
 use crate::{MemoryUse, ReadError};
-
-/// Writes to one tree. A `None` value deletes the key.
-pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The writes of a checkpoint's transaction.
 #[derive(Debug, Default)]
@@ -124,88 +121,40 @@ fn producer_writes(
     Ok(writes)
 }
 
-/// Writes `plan` and the applied index in one transaction.
+/// Writes `plan` and the applied index atomically. A sled transaction takes at most about `rows_max` rows.
 pub(super) fn commit(
     state: &StateDb,
     applied: LogId,
     engine: EngineRecord,
     plan: &Plan,
+    rows_max: usize,
 ) -> Result<(), CheckpointError> {
-    let meta = rows::encode_state(applied, engine);
-    let trees = [
-        &state.meta,
-        &state.chunks,
-        &state.parts,
-        &state.sweeps,
-        // These have checksums, and are in the order of `checksummed`.
-        &state.queues,
-        &state.topics,
-        &state.bindings,
-        &state.transactions,
-        &state.producers,
-        &state.tokens,
-        &state.records,
-        &state.page_records,
-        &state.paged,
-        &state.paged_in,
-    ];
-    let checksummed = [
-        ("queues", &plan.queues),
-        ("topics", &plan.topics),
-        ("bindings", &plan.bindings),
-        ("transactions", &plan.transactions),
-        ("producers", &plan.producers),
-        ("tokens", &plan.tokens),
-        ("records", &plan.records),
-        ("page_records", &plan.page_records),
-        ("paged", &plan.paged),
-        ("paged_in", &plan.paged_in),
-    ];
-    let result = tree::transaction(trees, |trees| {
-        let [meta_tree, chunks, parts, sweeps, checksummed_trees @ ..] = trees;
-        meta_tree.insert(rows::STATE_KEY, meta.clone())?;
+    let others = |[meta, chunks, parts]: [&TransactionalTree<'_>; 3]| -> TransactionResult {
+        meta.insert(rows::STATE_KEY, rows::encode_state(applied, engine))?;
         if let Some(index) = plan.config_index {
-            meta_tree.insert(rows::CONFIG_INDEX_KEY, index.to_be_bytes().to_vec())?;
+            meta.insert(rows::CONFIG_INDEX_KEY, index.to_be_bytes().to_vec())?;
         }
         if let Some(memory_use) = plan.memory_use {
-            meta_tree.insert(MemoryUse::KEY, memory_use.encode())?;
+            meta.insert(MemoryUse::KEY, memory_use.encode())?;
         }
-        let mut checksums = plan.checksums.clone();
-        for (tree, writes) in checksummed_trees.iter().zip(checksummed) {
-            apply_row_writes(tree, writes, &mut checksums)?;
-        }
-        checksums.write(&meta_tree)?;
-        for chunk in &plan.dead_chunks {
-            state.remove_chunk([&chunks, &parts], *chunk)?;
-        }
-        for sweep in &plan.sweeps {
-            let (key, until) = sweep.row();
-            sweeps.insert(key, until)?;
-        }
-        Ok(())
-    });
-    match result {
-        Ok(()) => Ok(()),
-        Err(TransactionError::Abort(())) => {
-            Err(CheckpointError::Failed("the sled transaction was aborted".to_owned()))
-        }
-        Err(TransactionError::Storage(error)) => Err(error.into()),
-    }
-}
-
-fn apply_row_writes(
-    tree: &TransactionalTree<'_>,
-    (name, rows): (&str, &RowWrites),
-    checksums: &mut Checksums,
-) -> TransactionResult {
-    for (key, value) in rows {
-        let old = match value {
-            Some(value) => tree.insert(key.clone(), value.clone())?,
-            None => tree.remove(key.clone())?,
-        };
-        checksums.record_row_change(name, key, old.as_deref(), value.as_deref());
-    }
-    Ok(())
+        plan.dead_chunks.iter().try_for_each(|chunk| state.remove_chunk([chunks, parts], *chunk))
+    };
+    let sweeps: RowWrites =
+        plan.sweeps.iter().map(Sweep::row).map(|(key, until)| (key, Some(until))).collect();
+    let rows = [
+        &sweeps,
+        &plan.topics,
+        &plan.bindings,
+        &plan.transactions,
+        &plan.producers,
+        &plan.tokens,
+        &plan.records,
+        &plan.page_records,
+        &plan.paged,
+        &plan.paged_in,
+        &plan.queues,
+    ];
+    Ok(commit::commit(state, &Writes { rows, checksums: &plan.checksums, others: &others }, rows_max)?)
 }
 
 /// Statistics for `StoreEvent::Checkpointed`.

@@ -362,7 +362,7 @@ impl CheckpointWorker {
         plan.sweeps.clone_from(&sweeps);
         self.state.flush()?;
         self.yield_point().await;
-        plan::commit(&self.state, applied, engine, &plan)?;
+        plan::commit(&self.state, applied, engine, &plan, self.options.transaction_rows_max())?;
         self.sweeps = sweeps;
         self.yield_point().await;
         let sled_blobs = self.state.persist()?;

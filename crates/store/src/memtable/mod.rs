@@ -21,7 +21,7 @@ use bbq_types::{
 };
 
 pub(crate) use self::pages::PageChanges;
-pub(crate) use usage::Usage;
+pub(crate) use usage::{PAGE_COST, SUB_QUEUE_COST, Usage};
 
 use crate::encoding::to_u64;
 

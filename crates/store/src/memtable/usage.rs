@@ -21,11 +21,11 @@ use crate::encoding::{bitmap, to_u64};
 /// The memory of one row of the checkpoint's transaction.
 const ROW_COST: u64 = 1280;
 /// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
-const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
+pub(crate) const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
 /// What a sub-queue adds if its new messages are delayed: the first node of its deltas, and their record.
 const DELAYED_SUB_QUEUE_COST: u64 = 1536 + ROW_COST;
 /// What a new page adds however few entries it has: the rows of its record and of a bitmap.
-const PAGE_COST: u64 = 2 * ROW_COST;
+pub(crate) const PAGE_COST: u64 = 2 * ROW_COST;
 /// The memory of a changed bitmap of paged messages: its row, the row in `paged_in`, and three copies of it.
 const BITMAP_COST: u64 = 2 * ROW_COST + 3 * bitmap::SPAN / 8;
 /// The most messages that are assumed to share a chunk.
@@ -42,6 +42,8 @@ pub(crate) struct Usage {
     pub(crate) bitmap_bytes: u64,
     /// The number of deltas, without those that came with a delayed publish.
     pub(crate) deltas: u64,
+    /// The number of pages that were written.
+    pub(crate) new_pages: u64,
 }
 
 impl Usage {
@@ -65,6 +67,7 @@ impl Add for Usage {
             delivery_bytes: self.delivery_bytes + other.delivery_bytes,
             bitmap_bytes: self.bitmap_bytes + other.bitmap_bytes,
             deltas: self.deltas + other.deltas,
+            new_pages: self.new_pages + other.new_pages,
         }
     }
 }
@@ -83,10 +86,11 @@ pub(super) struct Overhead {
     /// The sum of [`DELAYED_SUB_QUEUE_COST`] and [`PAGE_COST`].
     waiting_bytes: u64,
     text_bytes: u64,
+    new_pages: u64,
     /// The presumed chunks of older layers whose delivery records change, each by its first sequence.
-    chunks: BTreeSet<(QueueId, u64)>,
+    chunks: BTreeSet<(SubQueueId, u64)>,
     /// The latest addition to `chunks`. Most changes repeat it.
-    last_chunk: Option<(QueueId, u64)>,
+    last_chunk: Option<(SubQueueId, u64)>,
     /// For each sub-queue that is paged, the highest sequence seen in a page. The tracked messages up to
     /// there are presumed to have a bit in a bitmap. Each memtable inherits this from the previous one.
     last_paged: BTreeMap<SubQueueId, Sequence>,
@@ -100,7 +104,7 @@ impl Overhead {
         if self.last_paged.get(&sub_queue).is_some_and(|&last| sequence <= last) {
             self.bitmaps.insert(bitmap::key(sub_queue, sequence));
         } else {
-            self.record_chunk(sub_queue.queue, sequence, size);
+            self.record_chunk(sub_queue, sequence, size);
         }
     }
 
@@ -109,9 +113,9 @@ impl Overhead {
         *last = page.summary.last.max(*last);
     }
 
-    fn record_chunk(&mut self, queue: QueueId, sequence: Sequence, size: u32) {
+    fn record_chunk(&mut self, sub_queue: SubQueueId, sequence: Sequence, size: u32) {
         let messages = (to_u64(VALUE_BYTES_MAX) / u64::from(size).max(1)).clamp(1, CHUNK_MESSAGES_ASSUMED);
-        let chunk = (queue, sequence.0 >> messages.ilog2() << messages.ilog2());
+        let chunk = (sub_queue, sequence.0 >> messages.ilog2() << messages.ilog2());
         if self.last_chunk.replace(chunk) != Some(chunk) {
             self.chunks.insert(chunk);
         }
@@ -181,6 +185,7 @@ impl Memtable {
                 }
                 overhead.waiting_bytes += PAGE_COST;
                 overhead.record_page(*queue, page);
+                overhead.new_pages += 1;
             }
             Change::PageUpdated { queue, page } => overhead.record_page(*queue, page),
             Change::Deleted { queue } => {
@@ -204,6 +209,7 @@ impl Memtable {
             delivery_bytes: deltas * DELTA_COST + text_bytes + to_u64(chunks.len()) * ROW_COST + bitmap_bytes,
             bitmap_bytes,
             deltas,
+            new_pages: self.overhead.new_pages,
         }
     }
 }

@@ -8,6 +8,7 @@
 
 pub(crate) mod blob_writer;
 pub(crate) mod checksums;
+pub(crate) mod commit;
 pub(crate) mod compaction;
 mod database;
 pub(crate) mod deduplication;
@@ -37,6 +38,7 @@ use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{Input, Malformed, chunk};
 use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
 use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
+use crate::error::catch_panic;
 use crate::event::DamageReporter;
 use crate::{OpenError, ReadError, StoreOptions};
 
@@ -162,7 +164,7 @@ impl StateDb {
             Backend::Sled(database) => database.tree(name),
             Backend::Custom(kv_store) => Ok(Tree::Custom(name, Arc::clone(kv_store))),
         };
-        Ok(Self {
+        let state = Self {
             meta: tree("meta")?,
             queues: tree("queues")?,
             chunks: tree("chunks")?,
@@ -183,7 +185,9 @@ impl StateDb {
             threads,
             path,
             backend,
-        })
+        };
+        catch_panic(|| commit::recover(&state)).map_err(|error| state.open_error(&error))?;
+        Ok(state)
     }
 
     /// The data directory, or `None` in a custom environment.

@@ -19,7 +19,7 @@ use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corru
 use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, page, producer, to_u64, token, topic, transaction};
+use crate::encoding::{Malformed, page, producer, token, topic, transaction};
 use crate::env::tree::Tree;
 
 /// A deduplication id with its message's queue and sequence, and the time of publishing.
@@ -64,7 +64,7 @@ pub struct Recovered {
 pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadError> {
     let snapshot = load_snapshot(state)?;
     state.blobs.verify_complete(&state.meta)?;
-    let (_, sweeps) = remove_orphans(state, &snapshot.queues)?;
+    let sweeps = remove_orphans(state, &snapshot.queues)?;
     let cold_ends = load_cold_ends(state, &snapshot.queues)?;
     Ok((Recovered { snapshot, cold_ends }, sweeps))
 }
@@ -132,10 +132,10 @@ fn decode_rows<T>(
     tree.iter().map(row).collect()
 }
 
-/// Removes orphaned chunks and parts. Returns the number of rows removed and the pending sweeps.
-fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<Sweep>), ReadError> {
+/// Removes orphaned chunks and parts. Returns the pending sweeps.
+fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<Vec<Sweep>, ReadError> {
     let sweeps = load_sweeps(state)?;
-    let mut removed = 0;
+    let mut unflushed = 0;
     for tree in [&state.chunks, &state.parts] {
         let mut from = Vec::new();
         while let Some(row) = tree.range(from.clone()..).next() {
@@ -149,34 +149,38 @@ fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<S
                 Err(_) => Some(Sequence(0)),
             };
             if let Some(orphans_from) = orphans_from {
-                removed += remove_rows_from(state, tree, sub_queue, orphans_from)?;
+                remove_rows_from(state, tree, ChunkKey::new(sub_queue, orphans_from), &mut unflushed)?;
             }
             from = rows::end_key(sub_queue).to_vec();
         }
     }
-    Ok((removed, sweeps))
+    if unflushed > 0 {
+        state.flush()?;
+    }
+    Ok(sweeps)
 }
 
+/// Removes a sub-queue's rows from `first` on. `unflushed` counts the removals since the last flush, which
+/// many sub-queues share, because each flush is an fsync.
 fn remove_rows_from(
     state: &StateDb,
     tree: &Tree,
-    sub_queue: SubQueueId,
-    from: Sequence,
-) -> Result<u64, ReadError> {
-    let start = ChunkKey::new(sub_queue, from).encode().to_vec();
-    let end = ChunkKey::new(sub_queue, Sequence(u64::MAX)).part(u16::MAX).to_vec();
-    let mut removed = 0;
+    first: ChunkKey,
+    unflushed: &mut usize,
+) -> Result<(), ReadError> {
+    let start = first.encode().to_vec();
+    let end = ChunkKey::new(first.sub_queue, Sequence(u64::MAX)).part(u16::MAX).to_vec();
     loop {
         let range = (Bound::Included(start.clone()), Bound::Included(end.clone()));
-        let keys = tree.range(range).keys().take(REMOVALS_PER_FLUSH).collect::<Result<Vec<_>, _>>()?;
-        if keys.is_empty() {
-            return Ok(removed);
-        }
-        removed += to_u64(keys.len());
-        for key in keys {
-            state.remove(tree, &key)?;
+        let keys = tree.range(range).keys().take(REMOVALS_PER_FLUSH - *unflushed);
+        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        keys.iter().try_for_each(|key| state.remove(tree, key))?;
+        *unflushed += keys.len();
+        if *unflushed < REMOVALS_PER_FLUSH {
+            return Ok(());
         }
         state.flush()?;
+        *unflushed = 0;
     }
 }
 
