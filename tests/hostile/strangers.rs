@@ -363,9 +363,8 @@ async fn a_connection_may_begin_with_500_calls_or_with_12_mb() {
     }
     // This client does not retry.
     let raw = Raw::connect(&server).await;
-    let list =
-        async |_| raw.admin.clone().list_queues(proto::ListQueuesRequest::default()).await.map(drop).unwrap();
-    within("500 calls", join_all((0..500).map(list))).await;
+    let call = async |_| raw.admin.clone().get_server(proto::GetServerRequest {}).await.map(drop).unwrap();
+    within("500 calls", join_all((0..500).map(call))).await;
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
         within("500 calls", join_all((0..500).map(async |_| client.get_queue("empty").await.unwrap()))).await;

@@ -55,7 +55,8 @@ async fn an_unsent_delivery_is_requeued_once_without_counting_the_attempt() {
     // Withdrawn deliveries are skipped, which frees their credit.
     drop(honest);
     rig.publish(&queue, &["f"]).await;
-    assert_eq!(next(&mut stalled, 1).await, pairs(&["f"], 1));
+    // Its short lease may expire before it is read, so its number of deliveries varies.
+    assert_eq!(next(&mut stalled, 1).await[0].0, "f");
     rig.stop().await;
 }
 
