@@ -34,7 +34,7 @@ pub enum Origin {
     DefaultPath,
 }
 
-/// What a file holds.
+/// The kind of content in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// A configuration, a profile or certificates. The user's primary group may write it, because many

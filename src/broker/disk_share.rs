@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error::BrokerError;
 use crate::limits::CallerName;
 
-/// What a change does for the backlog that is already there.
+/// The effect of a change on the existing backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Growth {
     /// It only adds messages.

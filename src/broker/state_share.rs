@@ -1,4 +1,4 @@
-//! How the share of `memory` for the broker's state is divided, in bytes.
+//! The division of the share of `memory` for the broker's state. All amounts are in bytes.
 //!
 //! *Standing* state is what publishers and admins ask for: queues, topics, deduplication ids, resident
 //! delayed messages, retained results and tokens. *Delivery* state is what consuming needs: leases, the
@@ -16,7 +16,7 @@ use bbq_types::{RETAINED_BYTES_MAX, remaining_queue_share, remaining_share};
 use super::settings::BrokerSettings;
 use crate::limits::LargestHoldings;
 
-/// What the broker keeps for a connected consumer.
+/// The memory that the broker keeps for a connected consumer.
 const CONSUMER_BYTES: u64 = 1024;
 
 /// The use of the share at one moment.
@@ -39,9 +39,9 @@ pub(crate) struct StateShare {
 /// A caller has used up its part of the share. All amounts are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateExhausted {
-    /// What is charged to the caller.
+    /// The memory that is charged to the caller.
     pub own: u64,
-    /// What all callers hold.
+    /// The memory of all callers together.
     pub held: u64,
     /// The size of the share.
     pub limit: u64,

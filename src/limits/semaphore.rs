@@ -91,7 +91,7 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
             .then(|| self.new_permit(owner.clone(), amount))
     }
 
-    /// What `owner` holds, and the limit.
+    /// The amount that `owner` holds, and the limit.
     pub(crate) fn usage(&self, owner: &K) -> ShareExhausted {
         let shares = &self.lock().shares;
         ShareExhausted { held: shares.held_by(owner), limit: shares.limit() }

@@ -61,7 +61,7 @@ impl WindowPool {
 /// The bounds of a connection's window, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct WindowBounds {
-    /// What the connection has without the pool.
+    /// The size without the pool.
     pub base: u64,
     /// The size beyond which traffic does not grow the window.
     pub max: u64,

@@ -1,4 +1,4 @@
-//! What a handler tells the audit log about its call: the object, the request and the result.
+//! The details of a call that its handler gives to the audit log: the object, the request and the result.
 //!
 //! A handler describes the request before it acts, so that the line of a cancelled call is informative too.
 //!
@@ -34,14 +34,14 @@ fn is_secret(name: &str) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct AuditContext(Option<Arc<Mutex<AuditFields>>>);
 
-/// What a handler has reported so far.
+/// The details that a handler has reported so far.
 #[derive(Clone, Debug, Default)]
 pub struct AuditFields {
     /// The queue, topic, token or node that the call acts on.
     pub object: Option<String>,
-    /// What the caller asked for.
+    /// A description of the request.
     pub request: Option<String>,
-    /// What the call has read or changed.
+    /// A description of the data that the call has read or changed.
     pub result: Option<String>,
 }
 

@@ -64,7 +64,7 @@ pub use crate::limits::WindowPool;
 /// The error type of tower services.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What the gRPC listeners of a server share. Clones share all of it.
+/// The state that the gRPC listeners of a server share. Clones share all of it.
 #[derive(Clone)]
 pub struct ListenerEnv {
     pub drain: Drain,

@@ -32,7 +32,7 @@ const GRACE_MAX_MS: u64 = 1_000;
 
 /// The largest read from a stranger. HPACK can expand it to a hundred calls.
 const READ_BYTES_MAX: usize = 1 << 10;
-/// How fast a stranger is read.
+/// The rate at which a stranger's socket is read.
 const READ_BYTES_PER_SECOND: usize = 256 << 10;
 
 /// How many strangers a listener may have within `budget`.

@@ -1,4 +1,4 @@
-//! Who published the messages of a queue, so that each token name can be held to its share of the disk.
+//! The publishers of a queue's messages, kept so that each token name can be held to its share of the disk.
 //!
 //! A message does not record its publisher. Instead, a queue's [`Ledger`] divides the sequences into a few
 //! *runs*, and knows how many bytes of each run belong to whom. That is exact while each run has one
@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use super::{Sequence, SmallList, SubQueue};
 
-/// What a message is assumed to take on disk besides its content: its framing in a chunk, its part of the
-/// chunk's row, and its delivery state if it is delayed.
+/// The disk space that a message is assumed to take besides its content: its framing in a chunk, its part of
+/// the chunk's row, and its delivery state if it is delayed.
 const MESSAGE_OVERHEAD_BYTES: u64 = 64;
 
 /// The number of charges above which [`Runs`] are compacted. Keeps a ledger below 3 KiB in the store.

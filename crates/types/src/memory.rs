@@ -7,7 +7,7 @@
 
 const MIB: u64 = 1 << 20;
 
-/// What the process needs whatever its load: code, thread stacks and the runtime.
+/// The memory that the process needs whatever its load: code, thread stacks and the runtime.
 const FIXED_BYTES: u64 = 32 * MIB;
 
 /// The percentage of the divisible memory that goes to [`MemoryBudget::state`].

@@ -148,7 +148,7 @@ impl EntrySet {
     }
 }
 
-/// What the engine must know about a page's live entries, and cannot derive without reading them.
+/// The facts about a page's live entries that the engine needs, and cannot derive without a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PageSummary {
     /// The entries before this index are ready, whatever their stored status.

@@ -240,7 +240,7 @@ pub struct QueueRecord {
     pub forgotten_ids: SequenceSet,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
     pub delayed_runs: VecDeque<DelayedRun>,
-    /// Who published the messages.
+    /// The publishers of the messages.
     pub ledger: Ledger,
     /// The namespace whose quota the queue counts towards, unless its own namespace has a quota by name. Set
     /// if its namespace was first used under a grant that does not name it, such as `shop*`.

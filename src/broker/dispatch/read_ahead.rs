@@ -30,7 +30,7 @@ use crate::broker::events::{ReadKind, ReadRequest};
 /// The bytes that all queues together have buffered or reserved.
 type TotalReadAheadBytes = Arc<AtomicUsize>;
 
-/// What a buffered message takes in addition to its content.
+/// The memory of a buffered message in addition to its content.
 pub(super) const MESSAGE_BYTES: usize = 96;
 /// The part of the limit that allows one more read in flight: the default size of the largest message.
 const BYTES_PER_READ: usize = 4 << 20;

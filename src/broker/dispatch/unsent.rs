@@ -19,7 +19,7 @@ use bbq_types::{Credit, Duration, LeaseOwnerId, Timestamp, remaining_share};
 
 use crate::limits::CallerName;
 
-/// What an unsent delivery takes in addition to its message.
+/// The memory of an unsent delivery in addition to its message.
 const DELIVERY_BYTES: u64 = 128;
 /// A first message of up to this size always fits.
 const TINY_BYTES: u64 = 1 << 10;

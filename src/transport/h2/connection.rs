@@ -46,7 +46,7 @@ const HEADER_LIST_MAX: u32 = 16 * 1024;
 /// The receive window that every connection starts with (RFC 9113 §6.9.2).
 const BASE_WINDOW: u64 = 65_535;
 
-/// What h2 charges at most for a small DATA frame that has not been read yet, in bytes.
+/// The most that h2 charges for a small DATA frame that has not been read yet, in bytes.
 const DATA_FRAME_COST: usize = 256;
 
 /// The number of concurrent calls of a stranger.

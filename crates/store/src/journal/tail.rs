@@ -14,7 +14,7 @@ use crate::encoding::to_u64;
 /// The distance between the prefixes whose CRC-32 is kept. It divides `BLOCK_BYTES`.
 const CRC_STEP: usize = 4096;
 
-/// What a tail holds. Offsets count from its start.
+/// The contents of a tail. Offsets count from its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// Nothing was written there.

@@ -22,9 +22,10 @@ use crate::encoding::{bitmap, to_u64};
 const ROW_COST: u64 = 1280;
 /// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
 pub(crate) const SUB_QUEUE_COST: u64 = 1024 + ROW_COST;
-/// What a sub-queue adds if its new messages are delayed: the first node of its deltas, and their record.
+/// The extra memory of a sub-queue whose new messages are delayed: the first node of its deltas, and their
+/// record.
 const DELAYED_SUB_QUEUE_COST: u64 = 1536 + ROW_COST;
-/// What a new page adds however few entries it has: the rows of its record and of a bitmap.
+/// The fixed memory of a new page: the rows of its record and of a bitmap.
 pub(crate) const PAGE_COST: u64 = 2 * ROW_COST;
 /// The memory of a changed bitmap of paged messages: its row, the row in `paged_in`, and three copies of it.
 const BITMAP_COST: u64 = 2 * ROW_COST + 3 * bitmap::SPAN / 8;
@@ -72,7 +73,7 @@ impl Add for Usage {
     }
 }
 
-/// What [`Usage`] needs to know beyond the memtable's contents.
+/// The counters that [`Usage`] needs besides the memtable's contents.
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
     /// The cost of all messages that were published, including settled ones.
