@@ -34,7 +34,8 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut checker = RowChecker { state, file, report, progress, queues, sweeps: Vec::new(), paged: BTreeMap::new() };
+    let mut checker =
+        RowChecker { state, file, report, progress, queues, sweeps: Vec::new(), paged: BTreeMap::new() };
     checker.check_metadata()?;
     checker.check_chunks()?;
     checker.check_records()?;
