@@ -18,7 +18,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
     ("middleware", &["body", "limits", "reason"]),
     ("transport", &["body", "disconnect", "files", "limits"]),
     ("service", &["body", "broker", "disconnect", "limits", "reason"]),
-    ("web", &["reason", "service", "telemetry"]),
+    ("web", &["middleware", "reason", "service", "telemetry"]),
     ("config", &["broker", "files", "middleware", "service", "telemetry", "transport"]),
     (
         "cluster",
@@ -27,6 +27,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
             "broker",
             "config",
             "disconnect",
+            "limits",
             "middleware",
             "raft",
             "service",
