@@ -215,7 +215,7 @@ impl Usage {
         publishes: impl IntoIterator<Item = (&'a Queue, &'a Deduplicated)>,
     ) -> Result<(), BrokerError> {
         let share = self.share(engine);
-        // What the call adds to the queues before the current one.
+        // The amount that the call adds to the queues before the current one.
         let (mut added_ids, mut added_pages) = (0, 0);
         for (queue, Deduplicated { new_ids, delays, messages, .. }) in publishes {
             let (id, name) = (queue.record().id, || queue.record().name.clone());

@@ -324,7 +324,7 @@ impl Loader {
                 continue;
             }
             let reach = reach(state, queue, page.lane(), now, consumed);
-            // What exceeds the ceiling would be paged out again at once, and so on until it is due.
+            // Messages above the ceiling would be paged out again at once, and so on until they are due.
             let mut room = Limits::of(state).ceiling.checked_sub(pageable_bytes(state));
             let is_selected = |entry: &PageEntry| {
                 // Entries that are ready already wait for their turn in the backlog.

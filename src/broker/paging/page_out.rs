@@ -167,7 +167,7 @@ impl Evictor {
     fn finish_sweep(&mut self, state: &State, sweep: &Sweep) {
         let (id, bytes) = (sweep.queue, bytes_in(state, sweep.queue));
         if sweep.is_partial || self.gains.contains_key(&id) || bytes == 0 {
-            // What is resident now is not merely what the sweep has spared.
+            // The resident messages include more than those that the sweep has spared.
             self.remainders.remove(&id);
             self.update_candidate(id, bytes);
         } else {
