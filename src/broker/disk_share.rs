@@ -9,7 +9,7 @@
 //! headroom is measured, so the shares follow other programs' files and a disk that is enlarged.
 
 use bbq_engine::Queue;
-use bbq_types::{Backlogs, PublisherName};
+use bbq_types::{Backlogs, PAGE_BYTES_MAX, PublisherName};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::BrokerError;
@@ -100,6 +100,14 @@ impl DiskShares<'_> {
         let is_over = |publisher| self.check(publisher, 0, Growth::Processing).is_err();
         let over = charges().filter(|charge| is_over(&charge.publisher)).map(|charge| charge.bytes);
         over.sum::<u64>() <= charges().map(|charge| charge.bytes).sum::<u64>() / 2
+    }
+
+    /// Whether nacks may add error texts to the disk, where `retry_pages` pages hold retries already. No
+    /// backlog is charged for the texts, so together they may take only a quarter of the space that they
+    /// could use.
+    pub(crate) fn allows_error_texts(&self, retry_pages: u64) -> bool {
+        let held = retry_pages.saturating_mul(PAGE_BYTES_MAX as u64).min(self.stored);
+        held < held.saturating_add(self.headroom) / 4
     }
 
     /// The `count` largest backlogs, each with its name, size and share.

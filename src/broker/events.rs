@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use bbq_store::{ReadError, Reader, Store};
-use bbq_types::{LeaseOwnerId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{
+    LeaseOwnerId, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
@@ -51,9 +53,28 @@ pub(crate) enum DiskRead {
     /// Completes a window of the expiry scan.
     Expiry(Window),
     /// Reads pages for the pager.
-    Pages { purpose: Purpose, pages: Vec<(QueueId, PageId)> },
+    Pages { purpose: Purpose, pages: Vec<PageRequest> },
     /// Reads pages of one queue for an operation that changes their messages.
     OperationPages { operation: Operation, queue: QueueId, pages: Vec<PageId> },
+}
+
+/// A read of pages fetches no further messages beyond this size.
+const PAGE_BODIES_BYTES_MAX: usize = 1 << 20;
+
+/// A page to read.
+#[derive(Clone, Copy)]
+pub(crate) struct PageRequest {
+    pub(crate) queue: QueueId,
+    pub(crate) page: PageId,
+    /// The first and last due time of the messages to read with it, if the store has copies of them.
+    pub(crate) bodies_due: Option<(Timestamp, Timestamp)>,
+}
+
+/// The result of a [`PageRequest`].
+pub(crate) struct PageResult {
+    /// `None` if the page no longer exists.
+    pub(crate) entries: Option<Arc<[PageEntry]>>,
+    pub(crate) bodies: Vec<StoredMessage>,
 }
 
 /// The messages to read from disk.
@@ -126,12 +147,15 @@ impl BackgroundReader {
                     self.spawn(store, move |reader| window.read(reader), BrokerEvent::ExpiryRead);
                 }
                 DiskRead::Pages { purpose, pages } => {
-                    self.read_pages(store, pages, move |pages| {
+                    let read = read_pages(store, pages);
+                    self.spawn(store, read, move |pages| {
                         BrokerEvent::PagesRead(PagesRead { purpose, pages })
                     });
                 }
                 DiskRead::OperationPages { operation, queue, pages: ids } => {
-                    self.read_pages(store, ids.iter().map(|&id| (queue, id)).collect(), move |pages| {
+                    let requests = ids.iter().map(|&page| PageRequest { queue, page, bodies_due: None });
+                    self.spawn(store, read_pages(store, requests.collect()), move |pages| {
+                        let pages = pages.map(|pages| pages.into_iter().map(|page| page.entries).collect());
                         BrokerEvent::OperationPagesRead(OperationRead { operation, queue, ids, pages })
                     });
                 }
@@ -144,25 +168,6 @@ impl BackgroundReader {
                 }
             }
         }
-    }
-
-    fn read_pages(
-        &self,
-        store: &Store,
-        pages: Vec<(QueueId, PageId)>,
-        to_event: impl FnOnce(Result<Vec<Option<Arc<[PageEntry]>>>, Stopped>) -> BrokerEvent + Send + 'static,
-    ) {
-        let hot: Vec<_> = pages.iter().map(|&(queue, page)| store.hot_page(queue, page)).collect();
-        let read = move |reader: &Reader| {
-            let cold = pages.iter().zip(&hot).filter(|(_, hot)| hot.is_none());
-            cold.skip(1).for_each(|(&(queue, page), _)| reader.prefetch_page(queue, page));
-            let entries = pages.into_iter().zip(hot).map(|((queue, page), hot)| match hot {
-                Some(entries) => Ok(Some(entries)),
-                None => reader.read_page(queue, page),
-            });
-            entries.collect::<Result<Vec<_>, _>>()
-        };
-        self.spawn(store, read, to_event);
     }
 
     fn spawn<T: Send + 'static>(
@@ -178,6 +183,37 @@ impl BackgroundReader {
             // The broker may have stopped in the meantime.
             _ = events.send(to_event(result));
         });
+    }
+}
+
+/// Prepares a read of pages. Those that no checkpoint has written yet are taken from the memtable at once.
+fn read_pages(
+    store: &Store,
+    requests: Vec<PageRequest>,
+) -> impl FnOnce(&Reader) -> Result<Vec<PageResult>, ReadError> + use<> {
+    let hot: Vec<_> = requests.iter().map(|request| store.hot_page(request.queue, request.page)).collect();
+    move |reader| {
+        let cold = requests.iter().zip(&hot).filter(|(_, hot)| hot.is_none());
+        cold.skip(1).for_each(|(request, _)| reader.prefetch_page(request.queue, request.page));
+        let mut body_bytes = 0;
+        let read = |(PageRequest { queue, page, bodies_due }, hot): (_, Option<_>)| {
+            if hot.is_some() {
+                return Ok(PageResult { entries: hot, bodies: Vec::new() });
+            }
+            let (entries, mut bodies) = (reader.read_page(queue, page)?, Vec::new());
+            if let Some((entries, (from, to))) = entries.as_ref().zip(bodies_due)
+                && body_bytes < PAGE_BODIES_BYTES_MAX
+            {
+                let start = entries.partition_point(|entry| entry.due() < from);
+                let end = entries.partition_point(|entry| entry.due() <= to);
+                let [start, end] = [start, end].map(|index| u16::try_from(index).unwrap_or(u16::MAX));
+                // The reader reports damage by itself, and the chunks still have these messages.
+                bodies = reader.read_page_bodies((queue, page), entries, start..end).unwrap_or_default();
+                body_bytes += bodies.iter().map(|message| message.content.0.len()).sum::<usize>();
+            }
+            Ok(PageResult { entries, bodies })
+        };
+        requests.into_iter().zip(hot).map(read).collect()
     }
 }
 

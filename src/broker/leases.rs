@@ -5,13 +5,16 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{Outcome, SHORT_TEXT_BYTES};
-use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Timestamp};
+use bbq_engine::{Outcome, PAGE_RECORD_BYTES, SHORT_TEXT_BYTES};
+use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
 use super::state::State;
 use super::types::{FailedReceipt, Settlement};
+
+/// The length of error text that fits into what a message is charged for on disk beside its content.
+const LOW_DISK_TEXT_BYTES: usize = 32;
 
 /// Acks, nacks or extends the leases that `receipts` identify. Returns the receipts that had no effect.
 pub(crate) fn settle(
@@ -30,7 +33,7 @@ pub(crate) fn settle(
     let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::Nack { retry, reason } => {
-            let reason = fit_reason(reason, requested, state.share().delivery_free());
+            let reason = fit_reason(state, reason, retry, requested);
             ("nack", Command::Nack { queue: id, lease_refs, retry, reason })
         }
         Settlement::Extend(duration) => (
@@ -52,17 +55,23 @@ pub(crate) fn settle(
     Ok(parsed.into_failures(failures))
 }
 
-/// Shortens the reason of a nack of `messages` if it needs more than `free` bytes. A nack cannot be refused,
-/// and a lease is only charged for a short text.
-fn fit_reason(reason: Arc<str>, messages: usize, free: u64) -> Arc<str> {
-    const CUT_MARK: &str = " [cut: low memory]";
+/// Shortens the reason of a nack of `messages` if the disk or the memory has no room for it. A nack cannot be
+/// refused, and a lease is only charged for a short text.
+fn fit_reason(state: &State, reason: Arc<str>, retry: Retry, messages: usize) -> Arc<str> {
+    let cut = |mark: &str, bytes: usize| {
+        format!("{}{mark}", &reason[..reason.floor_char_boundary(bytes - mark.len())]).into()
+    };
+    let retry_pages = state.engine().memory().queues.retry_pages / PAGE_RECORD_BYTES;
+    // A dead letter is charged to its publisher, with its text.
+    if reason.len() > LOW_DISK_TEXT_BYTES
+        && retry != Retry::Never
+        && !state.disk_shares().allows_error_texts(retry_pages)
+    {
+        return cut(" [cut: low disk]", LOW_DISK_TEXT_BYTES);
+    }
     // A dead letter has the text twice.
     let needed = 2 * reason.len().saturating_sub(SHORT_TEXT_BYTES) as u64 * messages as u64;
-    if needed <= free {
-        return reason;
-    }
-    let kept = &reason[..reason.floor_char_boundary(SHORT_TEXT_BYTES - CUT_MARK.len())];
-    format!("{kept}{CUT_MARK}").into()
+    if needed > state.share().delivery_free() { cut(" [cut: low memory]", SHORT_TEXT_BYTES) } else { reason }
 }
 
 /// When the next lease or delay ends. `None` while the store is behind, because firing timers adds writes.

@@ -60,6 +60,8 @@ pub struct Footprint {
     pub pageable: u64,
     /// The records of pages, which is all that paged messages cost.
     pub pages: u64,
+    /// The part of `pages` that stands for retries, whose error texts are in the pages.
+    pub retry_pages: u64,
     /// The other tracked messages with their error texts, and tombstones.
     pub tracked: u64,
     /// Messages that are blocked behind their ordering key.
@@ -86,6 +88,7 @@ impl Footprint {
             deduplication_ids: combine(self.deduplication_ids, other.deduplication_ids),
             pageable: combine(self.pageable, other.pageable),
             pages: combine(self.pages, other.pages),
+            retry_pages: combine(self.retry_pages, other.retry_pages),
             tracked: combine(self.tracked, other.tracked),
             blocked: combine(self.blocked, other.blocked),
         }
@@ -170,6 +173,7 @@ impl Queue {
             deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
+            retry_pages: self.paged().pages_with_receipts * PAGE_RECORD_BYTES,
             tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
             blocked: self.blocked_count() * BLOCKED_BYTES,
         })

@@ -10,7 +10,7 @@ use crate::backup::fuzzing::RepairLevel;
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{chunk, entry, page, producer, token, topic, transaction};
+use crate::encoding::{chunk, entry, page, page_bodies, producer, token, topic, transaction};
 use crate::state::deduplication;
 use crate::{backup, journal};
 
@@ -87,10 +87,13 @@ pub fn records(bytes: &[u8]) {
     }
 }
 
-/// Any page or page record that decodes must round-trip.
+/// Any page, copy of its messages or page record that decodes must round-trip.
 fn pages(key: PageKey, value: &[u8]) {
     if let Ok(entries) = page::decode(&chunk::with_checksum(value, key.id), key.id) {
         assert_eq!(page::decode(&page::encode(key.id, &entries), key.id), Ok(entries));
+    }
+    if let Ok(copies) = page_bodies::decode(&chunk::with_checksum(value, key.id), key.id, |_| true) {
+        assert_eq!(page_bodies::decode(&page_bodies::encode(key.id, &copies), key.id, |_| true), Ok(copies));
     }
     if let Ok((queue, record)) = page::decode_record(&key.encode(), value) {
         assert_eq!(page::decode_record(&key.encode(), &page::encode_record(&record)), Ok((queue, record)));

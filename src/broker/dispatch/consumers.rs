@@ -80,6 +80,11 @@ impl DeliveryChannel {
 }
 
 impl Consumers {
+    /// Whether the read-ahead buffer of `queue` has used half of its part of `limit`.
+    pub(crate) fn is_read_ahead_half_full(&self, queue: QueueId, limit: usize) -> bool {
+        self.by_queue.get(&queue).is_some_and(|it| self.readers.is_half_full(&it.read_ahead, limit))
+    }
+
     pub(super) fn register(&mut self, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
         let queue_consumers = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),

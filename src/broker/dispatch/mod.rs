@@ -335,6 +335,19 @@ pub(crate) fn on_read_ahead_finished(state: &mut State, read: ReadResult) -> Res
     Ok(())
 }
 
+/// Buffers those of `messages` that are resident, as far as the queue's part of the read-ahead memory allows.
+pub(crate) fn buffer_paged_in(state: &mut State, id: QueueId, messages: Vec<StoredMessage>) {
+    let limit = state.settings().read_ahead_total_bytes;
+    let (replica, consumers) = state.replica_and_consumers();
+    let (readers, queues) = consumers.readers_and_queues();
+    if let Some((queue, consumers)) = replica.engine.queue(id).zip(queues.get_mut(&id))
+        && !messages.is_empty()
+    {
+        let share = readers.join(id, limit);
+        consumers.read_ahead.add_resident(queue, messages, share + share / 2, limit);
+    }
+}
+
 /// The maximum number of messages that one pass handles, which bounds the size of an entry.
 const PASS_MESSAGES_MAX: usize = 2048;
 
@@ -619,8 +632,10 @@ fn walk_lane(
         read_ahead.take(sub_queue, sequence);
     }
     let Some(gap) = gap else { return WalkControl::Continue };
+    // This requests the read even if the messages below use up all credit, so they cannot starve the gap.
+    let flow_at_gap = visit(gap);
     if class != ReadyClass::Requeued {
-        return visit(gap);
+        return flow_at_gap;
     }
     // Messages whose delays end in random order keep joining this lane at its front. If those that have been
     // read waited for each newcomer, a read would yield almost nothing, and the backlog would only grow.
@@ -644,7 +659,7 @@ fn walk_lane(
             read_ahead.take(sub_queue, sequence);
         }
     }
-    visit(gap)
+    flow_at_gap
 }
 
 /// Visits the untracked messages of one priority: first those on disk, then the newer ones in the memtable.

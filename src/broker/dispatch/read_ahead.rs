@@ -1,7 +1,7 @@
 //! Read-ahead: buffers the messages that a queue's consumers need next and that are only on disk.
 //!
-//! Delayed messages are read shortly before they are due. With due times in random order each is in another
-//! chunk, and the head start keeps a slow read from making them late.
+//! Delayed messages are read shortly before they are due, so that a slow read does not make them late. The
+//! pager supplies those that the store has copied beside their page.
 //!
 //! Invariants:
 //! - A queue has at most one read in flight.
@@ -26,6 +26,7 @@ use bbq_types::{
 use super::consumers::QueueConsumers;
 use super::{ColdMessages, MessageSource};
 use crate::broker::events::{ReadKind, ReadRequest};
+use crate::broker::paging::LOOKAHEAD;
 
 /// The bytes that all queues together have buffered or reserved.
 type TotalReadAheadBytes = Arc<AtomicUsize>;
@@ -70,6 +71,11 @@ impl Readers {
     pub(super) fn join(&mut self, queue: QueueId, limit: usize) -> usize {
         self.active.insert(queue);
         limit / 2 / self.active.len()
+    }
+
+    /// Whether `buffer` takes more than half of the most that it may grow to.
+    pub(super) fn is_half_full(&self, buffer: &ReadAhead, limit: usize) -> bool {
+        buffer.memory > limit / 8 * 3 / self.active.len().max(1)
     }
 
     pub(super) fn remove(&mut self, queue: QueueId) {
@@ -271,11 +277,33 @@ impl ReadAhead {
                 Some(_) | None => _ = self.runs.insert(sub_queue, first..end),
             }
         }
+        messages.into_iter().for_each(|message| self.insert(sub_queue, message));
+    }
+
+    /// Buffers those of `messages` that wait in `queue` and are not paged, while this buffer takes less than
+    /// `memory_max` bytes and all buffers less than `total_max`.
+    pub(super) fn add_resident(
+        &mut self,
+        queue: &Queue,
+        messages: Vec<StoredMessage>,
+        memory_max: usize,
+        total_max: usize,
+    ) {
         for message in messages {
-            let size = message.content.0.len();
-            let old = self.buffer.insert((sub_queue, message.sequence), message);
-            self.set_bytes(self.bytes + size - old.map_or(0, |old| old.content.0.len()));
+            if self.memory >= memory_max || self.total_bytes.load(Ordering::Relaxed) >= total_max {
+                break;
+            }
+            if let Some(state) = queue.delivery_state(message.sequence).filter(|it| queue.is_pageable(it)) {
+                self.check_credit = self.check_credit.saturating_add(1);
+                self.insert(state.sub_queue, message);
+            }
         }
+    }
+
+    fn insert(&mut self, sub_queue: SubQueue, message: StoredMessage) {
+        let size = message.content.0.len();
+        let old = self.buffer.insert((sub_queue, message.sequence), message);
+        self.set_bytes(self.bytes + size - old.map_or(0, |old| old.content.0.len()));
     }
 
     /// Drops the messages that `queue` will not deliver soon, and above `bytes_max` those that wait for their
@@ -290,7 +318,7 @@ impl ReadAhead {
         self.check_credit = 0;
         let is_within_limit = self.bytes <= bytes_max;
         let is_wanted = |state: &DeliveryState| match state.status {
-            DeliveryStatus::Delayed { until } => !queue.is_ordered() && until <= now.after(DUE_SOON),
+            DeliveryStatus::Delayed { until } => !queue.is_ordered() && until <= now.after(LOOKAHEAD),
             _ => state.is_ready(),
         };
         // The head of a key stays even above the limit. The next read would fetch it again, without end.

@@ -32,7 +32,7 @@ use super::state::State;
 /// A page is read this long before its next message is due.
 const LEAD: Duration = Duration::seconds(1);
 /// A read pages in the messages that are due within this time.
-const LOOKAHEAD: Duration = Duration::seconds(2);
+pub(crate) const LOOKAHEAD: Duration = Duration::seconds(2);
 /// Messages that are due within this time, or whose lease lapsed this recently, are paged out last.
 const HORIZON: Duration = Duration::seconds(3);
 /// The fewest messages that are paged in for consumers. The dispatcher waits for as many.

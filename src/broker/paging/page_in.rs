@@ -15,14 +15,15 @@ use std::sync::Arc;
 use bbq_engine::Queue;
 use bbq_store::Pressure;
 use bbq_types::{
-    Command, Duration, Lane, PageEntry, PageId, PageRecord, Position, QueueId, ReadyClass, SubQueue,
-    Timestamp,
+    Command, Duration, Lane, PageEntry, PageId, PageRecord, Position, QueueId, ReadyClass, StoredMessage,
+    SubQueue, Timestamp,
 };
 
 use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};
 use crate::broker::batch::Batch;
+use crate::broker::dispatch;
 use crate::broker::error::Stopped;
-use crate::broker::events::DiskRead;
+use crate::broker::events::{DiskRead, PageRequest, PageResult};
 use crate::broker::state::State;
 
 /// The most pages in one read, unless they are small.
@@ -33,6 +34,8 @@ const READ_MESSAGES_MAX: u64 = 2048;
 const STEP_ITEMS_MAX: usize = 1024;
 /// The longest pause between two reads of a page. A message can be late by this much.
 const VISIT_PAUSE_MAX: Duration = Duration(250);
+/// A visit also reads the messages that may come within its reach while the read is in flight.
+const READ_TIME: Duration = Duration(100);
 /// Small pages of one sub-queue and class are merged once there are this many.
 const MERGE_PAGES_MIN: usize = 8;
 /// The least that a small page counts towards [`READ_MESSAGES_MAX`].
@@ -49,8 +52,8 @@ pub(crate) enum Purpose {
 /// The result of a [`DiskRead::Pages`].
 pub(crate) struct PagesRead {
     pub(crate) purpose: Purpose,
-    /// The entries of each requested page, in order. `None` if the page no longer exists.
-    pub(crate) pages: Result<Vec<Option<Arc<[PageEntry]>>>, Stopped>,
+    /// One for each requested page, in order.
+    pub(crate) pages: Result<Vec<PageResult>, Stopped>,
 }
 
 /// A page in a read.
@@ -60,6 +63,8 @@ struct Request {
     page: PageId,
     /// How many messages are expected to be paged in.
     messages: u64,
+    /// See [`PageRequest::bodies_due`].
+    bodies_due: Option<(Timestamp, Timestamp)>,
 }
 
 /// The pages of one read. Empty unless the read is in flight.
@@ -74,7 +79,8 @@ impl Read {
 
     fn start(&self, batch: &mut Batch, purpose: Purpose) {
         if !self.0.is_empty() {
-            let pages = self.0.iter().map(|request| (request.queue, request.page)).collect();
+            let request = |&Request { queue, page, bodies_due, .. }| PageRequest { queue, page, bodies_due };
+            let pages = self.0.iter().map(request).collect();
             batch.start_read(DiskRead::Pages { purpose, pages });
         }
     }
@@ -119,8 +125,10 @@ fn reach(
 ) -> Option<Timestamp> {
     let (bytes, limits) = (pageable_bytes(state), Limits::of(state));
     let is_needed = consumed.contains(state, queue) || queue.ready_pages(lane).next().is_none();
-    (is_needed && bytes < limits.ceiling)
-        .then(|| if bytes < limits.target { now.after(LOOKAHEAD) } else { now })
+    let read_ahead_bytes = state.settings().read_ahead_total_bytes;
+    let has_room = bytes < limits.target
+        && !state.consumers().is_read_ahead_half_full(queue.record().id, read_ahead_bytes);
+    (is_needed && bytes < limits.ceiling).then(|| if has_room { now.after(LOOKAHEAD) } else { now })
 }
 
 impl Loader {
@@ -189,7 +197,10 @@ impl Loader {
                 self.visits.insert((last_due, id, page.id));
             } else {
                 let messages = if reach >= Some(last_due) { page.live.count() } else { 0 };
-                read.0.push(Request { queue: id, page: page.id, messages });
+                let is_consumed = !queue.settings().paused && state.consumers().count(id) > 0;
+                let bodies_due =
+                    reach.filter(|_| is_consumed).map(|reach| (next_due, reach.after(READ_TIME)));
+                read.0.push(Request { queue: id, page: page.id, messages, bodies_due });
             }
         }
         read.start(batch, Purpose::Visit);
@@ -230,7 +241,7 @@ impl Loader {
             let mut missing = slice as u64;
             for page in queue.ready_pages(lane) {
                 let messages = page.ready_count().min(missing);
-                read.0.push(Request { queue: id, page: page.id, messages });
+                read.0.push(Request { queue: id, page: page.id, messages, bodies_due: None });
                 missing -= messages;
                 if missing == 0 || read.is_full() {
                     break;
@@ -264,7 +275,8 @@ impl Loader {
                     break;
                 }
                 cost += u64::from(page.len).max(SMALL_PAGE_COST);
-                self.merge_read.0.push(Request { queue: id, page: page.id, messages: page.live.count() });
+                let messages = page.live.count();
+                self.merge_read.0.push(Request { queue: id, page: page.id, messages, bodies_due: None });
             }
         }
         self.merge_read.start(batch, Purpose::Merge);
@@ -287,7 +299,7 @@ impl Loader {
             Purpose::Merge => &mut self.merge_read,
         });
         let mut loaded = Vec::new();
-        for (request, entries) in requests.into_iter().zip(pages?) {
+        for (request, PageResult { entries, bodies }) in requests.into_iter().zip(pages?) {
             if purpose == Purpose::Consumers {
                 // A Receive call waits for this read, even if the page has gone in the meantime.
                 state.schedule_mut().schedule_dispatch(request.queue);
@@ -295,10 +307,10 @@ impl Loader {
             let Some((_, page)) = find_page(state, request.queue, request.page) else { continue };
             let entries = entries.filter(|entries| entries.len() == usize::from(page.len));
             let entries = entries.ok_or_else(|| Stopped::missing_page(request.queue, request.page))?;
-            loaded.push(LoadedPage { request, page, entries });
+            loaded.push(LoadedPage { request, page, entries, bodies });
         }
         match purpose {
-            Purpose::Visit => self.finish_visits(state, batch, &loaded, consumed),
+            Purpose::Visit => self.finish_visits(state, batch, loaded, consumed),
             Purpose::Consumers => loaded.iter().for_each(|page| page.page_in_slice(state, batch)),
             Purpose::Merge => {
                 for pages in loaded.chunk_by(|a, b| a.request.queue == b.request.queue) {
@@ -313,14 +325,14 @@ impl Loader {
         &mut self,
         state: &mut State,
         batch: &mut Batch,
-        pages: &[LoadedPage],
+        pages: Vec<LoadedPage>,
         consumed: &ConsumedQueues,
     ) {
         let (now, mut messages) = (batch.now, 0);
-        for LoadedPage { request: Request { queue: id, .. }, page, entries } in pages {
-            let Some(queue) = state.engine().queue(*id) else { continue };
+        for LoadedPage { request: Request { queue: id, .. }, page, entries, bodies } in pages {
+            let Some(queue) = state.engine().queue(id) else { continue };
             if messages >= READ_MESSAGES_MAX {
-                self.visits.insert((now, *id, page.id));
+                self.visits.insert((now, id, page.id));
                 continue;
             }
             let reach = reach(state, queue, page.lane(), now, consumed);
@@ -334,14 +346,15 @@ impl Loader {
                 room = room.and_then(|room| room.checked_sub(queue.footprint_of(&entry.state).pageable));
                 room.is_some()
             };
-            let command = page.page_in(*id, entries, now, is_selected);
+            let command = page.page_in(id, &entries, now, is_selected);
             messages += command.entries.len() as u64;
             if !command.entries.is_empty() || command.summary != page.summary {
                 state.apply(batch, Command::PageIn(command));
+                dispatch::buffer_paged_in(state, id, bodies);
             }
-            if let Some((_, page)) = find_page(state, *id, page.id).filter(|(_, it)| it.delayed_count() > 0) {
+            if let Some((_, page)) = find_page(state, id, page.id).filter(|(_, it)| it.delayed_count() > 0) {
                 let at = if room.is_some() { first_visit(&page) } else { page.summary.next_due };
-                self.visits.insert((at.max(now.after(self.visit_pause())), *id, page.id));
+                self.visits.insert((at.max(now.after(self.visit_pause())), id, page.id));
             }
         }
     }
@@ -368,12 +381,13 @@ struct LoadedPage {
     request: Request,
     page: PageRecord,
     entries: Arc<[PageEntry]>,
+    bodies: Vec<StoredMessage>,
 }
 
 impl LoadedPage {
     /// Pages in as many ready entries as were requested, first in delivery order.
     fn page_in_slice(&self, state: &mut State, batch: &mut Batch) {
-        let Self { request, page, entries } = self;
+        let Self { request, page, entries, .. } = self;
         let position = |entry: &PageEntry| Position::of(entry.sequence, &entry.state);
         let ready = (0..page.summary.ready_end).zip(entries.iter());
         let mut positions: Vec<_> =

@@ -109,7 +109,7 @@ impl Backup {
         let mut encoder = Encoder::default();
         spool.write_all(&encoder.header(header)).map_err(spool_error)?;
         for (name, tree) in state.trees()? {
-            if ["chunks", "parts", "pages"].contains(&name.as_str()) {
+            if ["chunks", "parts", "pages", "page_bodies"].contains(&name.as_str()) {
                 continue;
             }
             let mut rows = BlockBuilder::new(&name);

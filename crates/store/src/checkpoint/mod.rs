@@ -9,6 +9,7 @@
 
 mod blob_gc;
 mod chunk_compactor;
+mod page_bodies;
 mod plan;
 mod worker;
 

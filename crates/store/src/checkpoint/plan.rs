@@ -12,20 +12,20 @@ use bbq_types::{
     StoredMessage, SubQueue, SubQueueId,
 };
 
-use super::CheckpointError;
+use super::{CheckpointError, page_bodies};
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{bitmap, page, producer, to_u64, topic, transaction};
 use crate::env::tree::{TransactionResult, TransactionalTree};
-use crate::memtable::{Delta, PageChanges, SequenceRange, SubQueueChanges};
+use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
 use crate::state::commit::{self, RowWrites, Writes};
 use crate::state::paged::Bitmaps;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
-use crate::{MemoryUse, ReadError};
+use crate::{MemoryUse, ReadError, Reader};
 
 /// The writes of a checkpoint's transaction.
 #[derive(Debug, Default)]
@@ -183,6 +183,16 @@ impl<'a> ChunkPacker<'a> {
     pub(super) fn finish(mut self) -> Result<PackStats, CheckpointError> {
         self.writer.flush()?;
         Ok(self.stats)
+    }
+
+    /// See [`page_bodies::write`].
+    pub(super) fn write_page_bodies(
+        &mut self,
+        memtable: &Memtable,
+        reader: &Reader,
+    ) -> Result<(), CheckpointError> {
+        self.stats.bytes += page_bodies::write(&mut self.writer, memtable, reader)?;
+        Ok(())
     }
 
     fn write_chunk(&mut self, key: ChunkKey, value: Vec<u8>) -> Result<(), CheckpointError> {

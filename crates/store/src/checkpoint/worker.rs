@@ -30,7 +30,7 @@ use crate::memtable::{Memtable, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::sweep::{self, Sweep};
 use crate::state::{SharedStateDb, StateDb, compaction, deduplication, pages, recovery};
-use crate::{StoreEvent, StoreOptions};
+use crate::{Reader, StoreEvent, StoreOptions};
 
 /// How many expired deduplication ids a checkpoint may remove per queue. A checkpoint that wrote many new
 /// ids may remove more.
@@ -328,6 +328,9 @@ impl CheckpointWorker {
             catch_panic(|| self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan))?;
         }
         plan::pack_pages(&mut packer, &mut plan, &memtable.pages)?;
+        if !self.is_disk_low() {
+            packer.write_page_bodies(&memtable, &Reader::new(Arc::clone(&self.shared)))?;
+        }
         for &id in &memtable.deleted_queues {
             if self.state.queue(id)?.is_some() {
                 plan.queues.push((rows::queue_key(id).to_vec(), None));

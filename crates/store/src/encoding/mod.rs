@@ -9,6 +9,7 @@ pub(crate) mod chunk;
 pub(crate) mod entry;
 mod ledger;
 pub(crate) mod page;
+pub(crate) mod page_bodies;
 pub(crate) mod producer;
 pub(crate) mod record;
 pub(crate) mod rows;

@@ -72,11 +72,20 @@ pub(crate) struct PageKey {
 
 impl PageKey {
     pub(crate) const BYTES: usize = 12;
+    pub(crate) const BODIES_BYTES: usize = 14;
 
     pub(crate) fn encode(self) -> [u8; Self::BYTES] {
         let mut key = [0; Self::BYTES];
         key[..4].copy_from_slice(&self.queue.0.to_be_bytes());
         key[4..].copy_from_slice(&self.id.0.to_be_bytes());
+        key
+    }
+
+    /// The key in `page_bodies` of the copies that begin with the entry at `index`.
+    pub(crate) fn bodies(self, index: u16) -> [u8; Self::BODIES_BYTES] {
+        let mut key = [0; Self::BODIES_BYTES];
+        key[..Self::BYTES].copy_from_slice(&self.encode());
+        key[Self::BYTES..].copy_from_slice(&index.to_be_bytes());
         key
     }
 
@@ -93,10 +102,12 @@ impl PageKey {
 pub(crate) struct Seed(pub(crate) u64);
 
 impl Seed {
-    /// The seed for a key of `chunks`, `parts` or `pages`.
+    /// The seed for a key of `chunks`, `parts`, `pages` or `page_bodies`.
     pub(crate) fn of_key(key: &[u8]) -> Result<Self, Malformed> {
         match key.len() {
-            PageKey::BYTES => PageKey::decode(key).map(|key| key.id.into()),
+            PageKey::BYTES | PageKey::BODIES_BYTES => {
+                PageKey::decode(&key[..PageKey::BYTES]).map(|key| key.id.into())
+            }
             _ => ChunkKey::decode(key).map(|key| key.first.into()),
         }
     }

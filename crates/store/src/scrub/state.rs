@@ -84,8 +84,8 @@ fn verify_some_rows(state: &StateDb, name: &str, from: IVec) -> Result<(u64, Opt
         }
         bytes += to_u64(key.len() + value.len()) + ROW_OVERHEAD_BYTES;
         let is_inline = || Pointer::decode(&key, &value).is_none();
-        if name == "pages" && is_inline() {
-            let key = PageKey::decode(&key).map_err(invalid_key)?;
+        if matches!(name, "pages" | "page_bodies") && is_inline() {
+            let key = PageKey::decode(key.get(..PageKey::BYTES).unwrap_or(&key)).map_err(invalid_key)?;
             chunk::verify_checksum(&value, key.id).map_err(|malformed| pages::damaged(key, malformed))?;
         } else if let Some(tree) = message_tree.filter(|_| is_inline()) {
             let key = chunk_key(&key)?;

@@ -1,4 +1,4 @@
-//! Writes rows of `chunks`, `parts` and `pages`: large values to a blob file, small ones inline in sled.
+//! Writes chunks, parts, pages and their bodies: large values to a blob file, small ones inline in sled.
 //!
 //! Invariant: rows reach sled in the order of the `put` calls, and only after their blob file is durable.
 

@@ -58,6 +58,7 @@ pub(crate) struct StateDb {
     pub(crate) records: Tree,
     pub(crate) parts: Tree,
     pub(crate) pages: Tree,
+    pub(crate) page_bodies: Tree,
     pub(crate) page_records: Tree,
     pub(crate) paged: Tree,
     pub(crate) paged_in: Tree,
@@ -171,6 +172,7 @@ impl StateDb {
             records: tree("records")?,
             parts: tree("parts")?,
             pages: tree("pages")?,
+            page_bodies: tree("page_bodies")?,
             page_records: tree("page_records")?,
             paged: tree("paged")?,
             paged_in: tree("paged_in")?,
@@ -220,13 +222,14 @@ impl StateDb {
         Ok(trees)
     }
 
-    fn named_trees(&self) -> [(&'static str, &Tree); 16] {
+    fn named_trees(&self) -> [(&'static str, &Tree); 17] {
         [
             ("meta", &self.meta),
             ("queues", &self.queues),
             ("chunks", &self.chunks),
             ("records", &self.records),
             ("parts", &self.parts),
+            ("page_bodies", &self.page_bodies),
             ("pages", &self.pages),
             ("page_records", &self.page_records),
             ("paged", &self.paged),
@@ -306,16 +309,17 @@ impl StateDb {
             .collect()
     }
 
-    /// `chunks`, `pages` or `parts`, depending on the length of `key`.
+    /// `chunks`, `pages`, `page_bodies` or `parts`, depending on the length of `key`.
     pub(crate) fn tree_for_key(&self, key: &[u8]) -> &Tree {
         match key.len() {
             ChunkKey::BYTES => &self.chunks,
             PageKey::BYTES => &self.pages,
+            PageKey::BODIES_BYTES => &self.page_bodies,
             _ => &self.parts,
         }
     }
 
-    /// Resolves a row of `chunks`, `parts` or `pages` to its value. Returns `None` if the row was removed
+    /// Resolves a row of a [`Self::tree_for_key`] to its value. Returns `None` if the row was removed
     /// concurrently.
     pub(crate) fn resolve_value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
         self.blobs.resolve_value(self.tree_for_key(key), key, row)

@@ -1,15 +1,17 @@
-//! Reads and removes the rows of `pages`.
+//! Reads and removes the rows of `pages` and `page_bodies`.
 //!
 //! A page is written ahead of the transaction that adds its record, and removed after the one that deletes
 //! its record, once no backup needs it. A page without a record is therefore garbage, whatever left it there.
 
-use bbq_types::{PageEntry, PageId};
+use std::ops::Range;
+
+use bbq_types::{PageEntry, PageId, StoredMessage};
 use sled::IVec;
 
 use super::{REMOVALS_PER_FLUSH, StateDb, invalid_key};
 use crate::ReadError;
 use crate::encoding::rows::PageKey;
-use crate::encoding::{Malformed, page};
+use crate::encoding::{Malformed, page, page_bodies};
 
 impl StateDb {
     /// The encoded page, or `None` if it is not stored.
@@ -22,6 +24,30 @@ impl StateDb {
     pub(crate) fn page(&self, key: PageKey) -> Result<Option<Vec<PageEntry>>, ReadError> {
         let decode = |value: IVec| page::decode(&value, key.id).map_err(|malformed| damaged(key, malformed));
         self.page_value(key)?.map(decode).transpose()
+    }
+
+    /// The copies that exist of the messages at `indexes` among a page's `entries`, in any order.
+    pub(crate) fn page_bodies(
+        &self,
+        key: PageKey,
+        entries: &[PageEntry],
+        indexes: Range<u16>,
+    ) -> Result<Vec<StoredMessage>, ReadError> {
+        let wanted = entries.iter().take(indexes.end.into()).skip(indexes.start.into());
+        let mut wanted: Vec<_> = wanted.map(|entry| entry.sequence).collect();
+        wanted.sort_unstable();
+        let mut messages = Vec::new();
+        for row in self.page_bodies.range(key.bodies(0)..key.bodies(indexes.end)).rev() {
+            let (row_key, row) = row?;
+            if let Some(value) = self.resolve_value(&row_key, row)? {
+                let copies = page_bodies::decode(&value, key.id, |it| wanted.binary_search(&it).is_ok());
+                messages.extend(copies.map_err(|malformed| damaged(key, malformed))?);
+            }
+            if row_key[..] <= key.bodies(indexes.start)[..] {
+                break;
+            }
+        }
+        Ok(messages)
     }
 }
 
@@ -42,9 +68,17 @@ pub(crate) fn without_records(state: &StateDb, from: PageId) -> Result<Vec<PageK
 }
 
 pub(crate) fn remove(state: &StateDb, keys: &[PageKey]) -> Result<(), ReadError> {
-    for batch in keys.chunks(REMOVALS_PER_FLUSH) {
-        batch.iter().try_for_each(|key| state.remove(&state.pages, &key.encode()))?;
-        state.flush()?;
+    let mut unflushed_rows = 0;
+    for key in keys {
+        let bodies = state.page_bodies.range(key.bodies(0)..=key.bodies(u16::MAX)).keys();
+        let bodies: Vec<_> = bodies.collect::<Result<_, _>>()?;
+        bodies.iter().try_for_each(|key| state.remove(&state.page_bodies, key))?;
+        state.remove(&state.pages, &key.encode())?;
+        unflushed_rows += 1 + bodies.len();
+        if unflushed_rows >= REMOVALS_PER_FLUSH {
+            state.flush()?;
+            unflushed_rows = 0;
+        }
     }
-    Ok(())
+    if unflushed_rows > 0 { state.flush() } else { Ok(()) }
 }

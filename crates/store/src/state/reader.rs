@@ -4,6 +4,7 @@
 //! A reader sees only what checkpoints have stored and ignores delivery states, so it may return messages
 //! that have already been acked or otherwise removed. A message's content never changes.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{Content, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
@@ -134,6 +135,20 @@ impl Reader {
                 entries => Ok(entries.map(Arc::from)),
             }
         })
+    }
+
+    /// Reads the messages at `indexes` among the `entries` that [`Self::read_page`] returned, as far as a
+    /// checkpoint has copied them beside the page. [`Self::get_many`] finds the others, at a higher cost.
+    ///
+    /// # Errors
+    /// Fails if the copies are unreadable or corrupt.
+    pub fn read_page_bodies(
+        &self,
+        (queue, id): (QueueId, PageId),
+        entries: &[PageEntry],
+        indexes: Range<u16>,
+    ) -> Result<Vec<StoredMessage>, ReadError> {
+        self.read(|ReadTransaction { state }| state.page_bodies(PageKey { queue, id }, entries, indexes))
     }
 }
 

@@ -48,7 +48,7 @@ impl Model {
             class: ReadyClass::Requeued,
             len,
             is_small: len < 5,
-            has_receipts: true,
+            has_receipts: false,
             live: EntrySet::first(len),
             bytes: entries.iter().map(|entry| u64::from(entry.state.size)).sum(),
             summary: PageSummary::new(&entries, &EntrySet::first(len), 0),

@@ -2,11 +2,12 @@
 //!
 //! The seeded histories of the other tests page messages too, under crashes, faults and backups.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use bbq_types::{Attempt, Command, Content, Epoch, LeaseRef, PageId, QueueId, Sequence};
+use bbq_types::{Attempt, Command, Content, Epoch, LeaseRef, PageId, QueueId, Sequence, StoredMessage};
 
 use super::backup;
 use super::lifecycle::create;
@@ -38,8 +39,8 @@ fn shuffled() -> Vec<Sequence> {
     sequences
 }
 
-/// A store whose messages are all paged out, though no checkpoint has seen that yet.
-fn paged_out(path: &Path) -> Harness {
+/// A store whose messages are all tracked.
+fn tracked_in(path: &Path) -> Harness {
     let mut harness = Harness::open(path, 0);
     harness.push(&[create()]);
     harness.model.queues.get_mut(&QUEUE).unwrap().record.next_sequence = Sequence(SEQUENCES.start);
@@ -47,6 +48,12 @@ fn paged_out(path: &Path) -> Harness {
     let tracked = SEQUENCES.map(|n| (Sequence(n), delivery_state(1)));
     harness.model.queues.get_mut(&QUEUE).unwrap().tracked.extend(tracked);
     cursor(&mut harness, SEQUENCES.end);
+    harness
+}
+
+/// A store whose messages are all paged out, though no checkpoint has seen that yet.
+fn paged_out(path: &Path) -> Harness {
+    let mut harness = tracked_in(path);
     harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
     harness
 }
@@ -120,6 +127,43 @@ fn paged_messages_need_no_row_per_chunk_even_while_scattered_ones_are_paged_in()
 }
 
 #[test]
+fn the_messages_of_a_scattered_page_are_copied_from_the_memtable_and_from_older_chunks() {
+    for is_cold in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut harness = tracked_in(directory.path());
+        if is_cold {
+            harness.checkpoint();
+        }
+        harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
+        harness.checkpoint();
+        let (reader, id) = (harness.store.reader(), harness.model.pages.keys().nth(3).unwrap().1);
+        let entries = reader.read_page(QUEUE, id).unwrap().unwrap();
+        for indexes in [0..512, 0..1, 7..7, 470..480, 500..600] {
+            let copies = reader.read_page_bodies((QUEUE, id), &entries, indexes.clone()).unwrap();
+            let mut sequences: Vec<_> = (0..)
+                .zip(&*entries)
+                .filter(|(index, _)| indexes.contains(index))
+                .map(|(_, it)| it.sequence)
+                .collect();
+            sequences.sort_unstable();
+            let originals = reader.get_many(QUEUE, &sequences).unwrap().into_iter().flatten();
+            let by_sequence = |message: StoredMessage| (message.sequence, message);
+            let copies: BTreeMap<_, _> = copies.into_iter().map(by_sequence).collect();
+            assert_eq!(copies, originals.map(by_sequence).collect(), "{indexes:?}");
+        }
+    }
+}
+
+#[test]
+fn messages_that_are_due_in_publish_order_are_not_copied() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = tracked_in(directory.path());
+    harness.push(&[Command::PageOut { queue: QUEUE, sequences: SEQUENCES.map(Sequence).collect() }]);
+    harness.checkpoint();
+    assert_eq!(rows(&harness, ["pages", "page_bodies"]), [20, 0]);
+}
+
+#[test]
 fn disk_space_returns_as_scattered_messages_are_settled() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = paged_out(directory.path());
@@ -128,7 +172,7 @@ fn disk_space_returns_as_scattered_messages_are_settled() {
     settle(&mut harness, &due[..7000]);
     checkpoint_and_reclaim(&mut harness);
     assert_eq!(stored(&harness), tracked(&harness));
-    assert_eq!(rows(&harness, ["pages"]), [7]);
+    assert_eq!(rows(&harness, ["pages", "page_bodies"]), [7, 13]);
     settle(&mut harness, &due[7000..]);
     checkpoint_and_reclaim(&mut harness);
     assert_eq!(rows(&harness, ["chunks", "records", "pages", "page_records", "paged", "paged_in"]), [0; 6]);

@@ -18,6 +18,7 @@ mod operations;
 struct Paging {
     rig: Rig,
     directory: TempDir,
+    disk: FaultyDisk,
     settings: BrokerSettings,
     started: Instant,
     /// Tokio advances a paused clock whenever it is idle, unless a blocking task runs. This one also ends a
@@ -35,13 +36,15 @@ impl Paging {
         let holder =
             tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
         let (directory, started) = (tempfile::tempdir().unwrap(), Instant::now());
-        let rig = Self::start(directory.path(), &settings, started);
-        Self { rig, directory, settings, started, clock_holder: (sender, holder) }
+        let disk = FaultyDisk::default();
+        let rig = Self::start(&disk, directory.path(), &settings, started);
+        Self { rig, directory, disk, settings, started, clock_holder: (sender, holder) }
     }
 
-    fn start(path: &Path, settings: &BrokerSettings, started: Instant) -> Rig {
+    fn start(disk: &FaultyDisk, path: &Path, settings: &BrokerSettings, started: Instant) -> Rig {
         let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
-        let opened = Rig::store(path, &StoreOptions::default());
+        let opened =
+            Rig::store_on(disk, path, &StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() });
         let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
         Rig { handle, task: tokio::spawn(broker.run()) }
     }
@@ -51,7 +54,7 @@ impl Paging {
         self.rig.task.abort();
         let _ = (&mut self.rig.task).await;
         advance(downtime_ms).await;
-        self.rig = Self::start(self.directory.path(), &self.settings, self.started);
+        self.rig = Self::start(&self.disk, self.directory.path(), &self.settings, self.started);
     }
 
     /// Publishes messages given as (priority, delay in milliseconds).
@@ -133,6 +136,56 @@ async fn publish_scattered(paging: &Paging, queue: &QueueName) {
 
 fn due_by(ms: u64) -> BTreeSet<u64> {
     (1..=MESSAGES).filter(|&sequence| scattered_delay(sequence) <= ms).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delivery_with_a_scattered_delay_does_not_read_a_chunk_for_itself() {
+    let mut paging = Paging::new(THRESHOLD);
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    let content = |sequence| {
+        let envelope = Envelope { delay: Duration(scattered_delay(sequence)), ..Envelope::default() };
+        Content::new(&envelope, &[(); 200].map(|()| rand::random::<u8>()))
+    };
+    paging.rig.handle.publish(queue.clone(), (1..=MESSAGES).map(content).collect()).await.unwrap();
+    paging.wait_until_paged(&queue).await;
+    // A clean stop takes a checkpoint, so that all messages are on disk only.
+    paging.rig.stop().await;
+    paging.rig = Paging::start(&paging.disk, paging.directory.path(), &paging.settings, paging.started);
+    let mut stream = paging.rig.subscribe(&queue, 1000).await;
+    advance(9_000).await;
+    let (before, mut delivered) = (paging.disk.bytes_read(), 0);
+    for _ in 0..20 {
+        advance(1000).await;
+        delivered += paging.consume((&queue, &mut stream), 120, &Settlement::Ack).await.len() as u64;
+    }
+    let bytes = (paging.disk.bytes_read() - before) / delivered;
+    assert!((200..8000).contains(&bytes), "{bytes} bytes were read for each delivery");
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_texts_are_cut_before_their_pages_fill_the_disk() {
+    const HEADROOM: u64 = 1 << 20;
+    let mut paging = Paging::new(0);
+    paging.disk.set_free_bytes(StoreOptions::default().reserve_bytes + HEADROOM);
+    paging.restart(0).await;
+    let queue = paging.rig.create(QueueSettings::default()).await;
+    paging.publish(&queue, [(0, 0); 1000]).await;
+    let nack =
+        Settlement::Nack { retry: Retry::After(Duration::seconds(3600)), reason: "e".repeat(1000).into() };
+    for _ in 0..10 {
+        let receipts = paging.rig.receive(&queue, 100).await.iter().map(|it| Ok(it.receipt)).collect();
+        assert_eq!(paging.rig.handle.settle(queue.clone(), receipts, nack.clone()).await, Ok(vec![]));
+        paging.wait_until_paged(&queue).await;
+    }
+    let request = PageRequest { from: Sequence(0), count: 1000 };
+    let items = paging.rig.handle.peek(queue, request, None, usize::MAX).await.unwrap().items;
+    let errors: Vec<_> = items
+        .iter()
+        .map(|item| &item.delivery_state.as_ref().unwrap().last_failure().unwrap().error)
+        .collect();
+    assert_eq!((errors.len(), errors[0].len()), (1000, 1000));
+    assert!(errors[999].ends_with("e [cut: low disk]"), "{}", errors[999]);
+    assert!(errors.iter().map(|error| error.len() as u64).sum::<u64>() < HEADROOM / 2);
 }
 
 #[tokio::test(start_paused = true)]

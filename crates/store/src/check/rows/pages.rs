@@ -12,7 +12,7 @@ use crate::encoding::bitmap::Bitmap;
 use crate::encoding::chunk::Slot;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{ChunkKey, PageKey};
-use crate::encoding::{page, to_u64};
+use crate::encoding::{page, page_bodies, to_u64};
 use crate::state::pages;
 
 /// Three counts of the paged messages of a sub-queue, which must agree.
@@ -135,6 +135,13 @@ impl RowChecker<'_, '_> {
         let Some(entries) = self.ok_or_report(location, page::decode(&value, record.id)) else {
             return Ok(());
         };
+        let page_key = PageKey { queue: queue.id, id: record.id };
+        for row in self.state.page_bodies.range(page_key.bodies(0)..=page_key.bodies(u16::MAX)) {
+            let (key, row) = self.count_row(row)?;
+            if let Some(value) = self.resolve_value(&key, row, location)? {
+                self.ok_or_report(location, page_bodies::decode(&value, record.id, |_| false));
+            }
+        }
         let tally = self.paged.entry(SubQueueId::new(queue.id, record.sub_queue)).or_default();
         let mut bytes = 0;
         for (_, entry) in (0..record.len).zip(&entries).filter(|&(index, _)| record.live.contains(index)) {
