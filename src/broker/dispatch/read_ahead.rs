@@ -376,6 +376,8 @@ const REQUEUED_LOW_WATER: usize = REQUEUED_READ_MAX / 2;
 const DUE_SOON: Duration = Duration(750);
 /// The pause between two scans for messages that are due soon.
 const DUE_SCAN_PAUSE: Duration = Duration(25);
+/// The pause after such a scan has found all messages in memory.
+const EMPTY_SCAN_PAUSE: Duration = Duration(200);
 /// The maximum number of messages that such a scan looks at.
 const DUE_SCAN_MAX: usize = 8192;
 /// The maximum number of untracked messages that one read fetches. The byte limit applies as well.
@@ -413,20 +415,21 @@ impl ReadAhead {
         {
             return Vec::new();
         }
-        self.next_due_scan = now.after(DUE_SCAN_PAUSE);
         let id = queue.record().id;
         let cold_end =
             SubQueue::all().map(|it| store.cold_end(SubQueueId::new(id, it))).max().unwrap_or_default();
         let due_soon = |priority| {
             queue.delayed_from(priority, Timestamp(0)).take_while(move |&(due, _)| due <= now.after(DUE_SOON))
         };
-        Priority::descending()
+        let unread: Vec<_> = Priority::descending()
             .flat_map(due_soon)
             .take(DUE_SCAN_MAX)
             .filter(|&(_, sequence)| sequence < cold_end)
             .filter_map(|(_, sequence)| self.unread(store, queue, sequence))
             .take(REQUEUED_READ_MAX)
-            .collect()
+            .collect();
+        self.next_due_scan = now.after(if unread.is_empty() { EMPTY_SCAN_PAUSE } else { DUE_SCAN_PAUSE });
+        unread
     }
 
     /// Chooses the next read of ready messages, if any, in the order of a dispatch pass. `cold` is what the
