@@ -39,22 +39,27 @@ fn shuffled() -> Vec<Sequence> {
     sequences
 }
 
-/// A store whose messages are all tracked.
-fn tracked_in(path: &Path) -> Harness {
+/// A store with new messages.
+fn published(path: &Path) -> Harness {
     let mut harness = Harness::open(path, 0);
     harness.push(&[create()]);
     harness.model.queues.get_mut(&QUEUE).unwrap().record.next_sequence = Sequence(SEQUENCES.start);
     store_all(&mut harness, SEQUENCES.map(body).collect());
+    harness
+}
+
+/// Tracks all messages, and pages them out in the order of `sequences`.
+fn page_out(harness: &mut Harness, sequences: Vec<Sequence>) {
     let tracked = SEQUENCES.map(|n| (Sequence(n), delivery_state(1)));
     harness.model.queues.get_mut(&QUEUE).unwrap().tracked.extend(tracked);
-    cursor(&mut harness, SEQUENCES.end);
-    harness
+    cursor(harness, SEQUENCES.end);
+    harness.push(&[Command::PageOut { queue: QUEUE, sequences }]);
 }
 
 /// A store whose messages are all paged out, though no checkpoint has seen that yet.
 fn paged_out(path: &Path) -> Harness {
-    let mut harness = tracked_in(path);
-    harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
+    let mut harness = published(path);
+    page_out(&mut harness, shuffled());
     harness
 }
 
@@ -130,11 +135,11 @@ fn paged_messages_need_no_row_per_chunk_even_while_scattered_ones_are_paged_in()
 fn the_messages_of_a_scattered_page_are_copied_from_the_memtable_and_from_older_chunks() {
     for is_cold in [false, true] {
         let directory = tempfile::tempdir().unwrap();
-        let mut harness = tracked_in(directory.path());
+        let mut harness = published(directory.path());
         if is_cold {
             harness.checkpoint();
         }
-        harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
+        page_out(&mut harness, shuffled());
         harness.checkpoint();
         let (reader, id) = (harness.store.reader(), harness.model.pages.keys().nth(3).unwrap().1);
         let entries = reader.read_page(QUEUE, id).unwrap().unwrap();
@@ -157,8 +162,8 @@ fn the_messages_of_a_scattered_page_are_copied_from_the_memtable_and_from_older_
 #[test]
 fn messages_that_are_due_in_publish_order_are_not_copied() {
     let directory = tempfile::tempdir().unwrap();
-    let mut harness = tracked_in(directory.path());
-    harness.push(&[Command::PageOut { queue: QUEUE, sequences: SEQUENCES.map(Sequence).collect() }]);
+    let mut harness = published(directory.path());
+    page_out(&mut harness, SEQUENCES.map(Sequence).collect());
     harness.checkpoint();
     assert_eq!(rows(&harness, ["pages", "page_bodies"]), [20, 0]);
 }
@@ -241,7 +246,7 @@ fn pages_of_an_abandoned_checkpoint_are_removed_by_the_rollback() {
     let kept = harness.last;
     harness.journal.commit(kept.index);
     page_in(&mut harness, &shuffled());
-    harness.push(&[Command::PageOut { queue: QUEUE, sequences: shuffled() }]);
+    page_out(&mut harness, shuffled());
     harness.synced();
     // The checkpoint writes the new pages, and then waits for a commit that never comes.
     harness.begin_checkpoint();
