@@ -29,6 +29,9 @@ use crate::limits::{Slot, Slots, WindowOwner};
 /// so it is long for a crowd of clients, and short in a flood, where waiting would only delay the clients.
 const GRACE_MIN_MS: u64 = 200;
 const GRACE_MAX_MS: u64 = 1_000;
+/// The lower bound while a connection's first bytes are awaited. A client sends those without a round trip,
+/// and a flood of silent connections must leave the kernel's backlog quickly, or clients cannot enter it.
+const FIRST_BYTES_GRACE_MIN_MS: u64 = 25;
 
 /// The largest read from a stranger. HPACK can expand it to a hundred calls.
 const READ_BYTES_MAX: usize = 1 << 10;
@@ -48,6 +51,7 @@ pub(super) struct StrangerSlots {
     /// The times of the last `capacity` admissions. Newcomers queue for the lock.
     admissions: Mutex<VecDeque<Instant>>,
     grace_ms: Arc<AtomicU64>,
+    grace_min_ms: u64,
 }
 
 /// The slot of one stranger. Dropping it frees the slot.
@@ -66,7 +70,13 @@ impl StrangerSlots {
             free_permits: Arc::new(Semaphore::new(capacity)),
             admissions: Mutex::default(),
             grace_ms: Arc::new(AtomicU64::new(GRACE_MAX_MS)),
+            grace_min_ms: GRACE_MIN_MS,
         }
+    }
+
+    /// Slots for TCP connections whose first bytes have not arrived.
+    pub(super) fn for_first_bytes(capacity: usize) -> Self {
+        Self { grace_min_ms: FIRST_BYTES_GRACE_MIN_MS, ..Self::new(capacity) }
     }
 
     /// Waits for a slot for a connection from `address`, which must close when `eviction` is cancelled.
@@ -89,7 +99,7 @@ impl StrangerSlots {
         let (slot, victim) = self.slots.admit(&Owner::from_address(address), eviction).ok()?;
         if let Some(victim) = victim {
             victim.cancel();
-            scale_grace(&self.grace_ms, |ms| ms / 2);
+            scale_grace(&self.grace_ms, |ms| (ms / 2).max(self.grace_min_ms));
         }
         let permit = Arc::clone(&self.free_permits).acquire_owned().await.ok();
         Some(StrangerSlot { slot, grace_ms: Arc::clone(&self.grace_ms), _permit: permit })
@@ -103,7 +113,7 @@ impl StrangerSlots {
 
 fn scale_grace(grace_ms: &AtomicU64, scale: impl FnOnce(u64) -> u64) {
     let scaled = scale(grace_ms.load(Ordering::Relaxed));
-    grace_ms.store(scaled.clamp(GRACE_MIN_MS, GRACE_MAX_MS), Ordering::Relaxed);
+    grace_ms.store(scaled.min(GRACE_MAX_MS), Ordering::Relaxed);
 }
 
 impl StrangerSlot {

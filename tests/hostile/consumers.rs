@@ -17,7 +17,10 @@ const LEASE: Duration = Duration::from_secs(1);
 async fn consumer_that_stops_reading_does_not_grow_the_server() {
     attack("a consumer that reads once and stops", &[], async |server: &Server| {
         let (raw_client, _) = tenant(server, "unread").await;
-        fill(&raw_client, "unread", 1000 * scale(), || message(vec![b'x'; 10_000])).await;
+        // One call at a time, because several of 10 MB exceed the token's share of memory.
+        for _ in 0..scale() {
+            fill(&raw_client, "unread", 1000, || message(vec![b'x'; 10_000])).await;
+        }
         let request = proto::SubscribeRequest {
             queue: "unread".to_owned(),
             max_in_flight: 10_000,

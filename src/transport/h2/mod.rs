@@ -365,7 +365,7 @@ where
     fn new(service: S, settings: H2Settings, alt_svc: Option<HeaderValue>, env: ListenerEnv) -> Self {
         // Unfinished handshakes must not crowd out established connections.
         let handshakes =
-            StrangerSlots::new(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
+            StrangerSlots::for_first_bytes(settings.handshakes_max.min(settings.connections_max.div_ceil(2)));
         let strangers = Arc::new(StrangerSlots::new(settings.strangers_max));
         let slots = ConnectionSlots::new(settings.connections_max);
         let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, env };
