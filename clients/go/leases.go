@@ -147,6 +147,9 @@ func (l *leases) refundIfBuffered(lease *lease) {
 // resumed records that a stream which was requested at sent has taken over these leases. The server renews
 // them by the queue's current lease duration, which may have changed, so an Extend follows immediately.
 func (l *leases) resumed(receipts []string, sent time.Time) {
+	if len(receipts) == 0 {
+		return
+	}
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	l.renew(receipts, sent.Add(l.length))

@@ -132,3 +132,12 @@ func TestALeaseThatArrivesBeforeTheFirstTickIsNotExtendedAtOnce(t *testing.T) {
 		t.Fatalf("%v is due at once", due)
 	}
 }
+
+func TestAStreamThatResumesNothingSchedulesNoExtension(t *testing.T) {
+	leases := newLeases(nil, "q", nil)
+	leases.resumed(nil, time.Now())
+	leases.hold(&Delivery{Receipt: "a"}, &bbqv1.Delivery{LeaseRemaining: durationpb.New(time.Hour)})
+	if due, _ := leases.tick(time.Now()); len(due) > 0 {
+		t.Fatalf("the new leases %v are extended at once", due)
+	}
+}
