@@ -57,7 +57,8 @@ fn verify(path: &Path, options: &StoreOptions) -> Option<u64> {
     harness.step();
     harness.checkpoint();
     harness.check();
-    harness.store.compacted().map(|compacted| compacted.before - compacted.after)
+    // Reopening adds to the file, so a database that was compact already can grow.
+    harness.store.compacted().map(|compacted| compacted.before.saturating_sub(compacted.after))
 }
 
 fn leftover_directories(path: &Path) -> [bool; 2] {
