@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_engine::{Outcome, PAGE_RECORD_BYTES, SHORT_TEXT_BYTES};
+use bbq_engine::{Outcome, SHORT_TEXT_BYTES};
 use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
@@ -58,20 +58,29 @@ pub(crate) fn settle(
 /// Shortens the reason of a nack of `messages` if the disk or the memory has no room for it. A nack cannot be
 /// refused, and a lease is only charged for a short text.
 fn fit_reason(state: &State, reason: Arc<str>, retry: Retry, messages: usize) -> Arc<str> {
-    let cut = |mark: &str, bytes: usize| {
-        format!("{}{mark}", &reason[..reason.floor_char_boundary(bytes - mark.len())]).into()
-    };
-    let retry_pages = state.engine().memory().queues.retry_pages / PAGE_RECORD_BYTES;
+    let retry_pages = state.engine().memory().queues.retry_page_count;
     // A dead letter is charged to its publisher, with its text.
     if reason.len() > LOW_DISK_TEXT_BYTES
         && retry != Retry::Never
         && !state.disk_shares().allows_error_texts(retry_pages)
     {
-        return cut(" [cut: low disk]", LOW_DISK_TEXT_BYTES);
+        return cut_text(&reason, "low disk", LOW_DISK_TEXT_BYTES).into();
     }
     // A dead letter has the text twice.
     let needed = 2 * reason.len().saturating_sub(SHORT_TEXT_BYTES) as u64 * messages as u64;
-    if needed > state.share().delivery_free() { cut(" [cut: low memory]", SHORT_TEXT_BYTES) } else { reason }
+    if needed > state.share().delivery_free() {
+        return cut_text(&reason, "low memory", SHORT_TEXT_BYTES).into();
+    }
+    reason
+}
+
+/// Shortens an error text to `bytes`. A text that was longer ends with `cause`.
+pub(super) fn cut_text(text: &str, cause: &str, bytes: usize) -> String {
+    if text.len() <= bytes {
+        return text.to_owned();
+    }
+    let mark = format!(" [cut: {cause}]");
+    format!("{}{mark}", &text[..text.floor_char_boundary(bytes.saturating_sub(mark.len()))])
 }
 
 /// When the next lease or delay ends. `None` while the store is behind, because firing timers adds writes.

@@ -302,6 +302,11 @@ impl Usage {
         self.namespaces.has_quota(queue)
     }
 
+    /// The bytes that the quota of the queue's namespace has left; `u64::MAX` without one.
+    pub(crate) fn quota_bytes_free(&self, queue: &Queue) -> u64 {
+        self.namespaces.bytes_free(queue).unwrap_or(u64::MAX)
+    }
+
     /// Runs one step of switching to reloaded quotas, if there are any. Returns whether that completed it.
     pub(crate) fn follow_quota_reload(&mut self, engine: &Engine) -> bool {
         self.namespaces.follow_reload(engine)

@@ -172,6 +172,13 @@ impl NamespaceUsage {
         self.enforced.by_queue.contains_key(&queue)
     }
 
+    /// The bytes that the quota of `queue` has left. `None` if it has no quota of bytes.
+    pub(crate) fn bytes_free(&self, queue: &Queue) -> Option<u64> {
+        let (namespace, quota) = QuotaScope::of(queue.record()).resolve(&self.enforced.quotas)?;
+        let [.., used] = self.enforced.by_namespace.get(namespace).copied().unwrap_or_default();
+        Some(quota.bytes?.saturating_sub(u64::try_from(used).unwrap_or(0)))
+    }
+
     fn tallies(&mut self) -> impl Iterator<Item = &mut Tally> {
         std::iter::once(&mut self.enforced).chain(self.recount.as_mut().map(|(tally, _)| tally))
     }

@@ -49,7 +49,7 @@ const ATTRIBUTE_BYTES: u64 = 128;
 /// A node of a topic's routing trie, which stands for one word of a pattern.
 pub(super) const PATTERN_NODE_BYTES: u64 = 512;
 
-/// The memory of one queue or of all, by what it is used for. All amounts are in bytes.
+/// The memory of one queue or of all, by what it is used for. Amounts are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
     /// The queue itself, with its record.
@@ -60,8 +60,8 @@ pub struct Footprint {
     pub pageable: u64,
     /// The records of pages, which is all that paged messages cost.
     pub pages: u64,
-    /// The part of `pages` that stands for retries, whose error texts are in the pages.
-    pub retry_pages: u64,
+    /// The number of pages that hold retries, and so error texts. Not a part of the total.
+    pub retry_page_count: u64,
     /// The other tracked messages with their error texts, and tombstones.
     pub tracked: u64,
     /// Messages that are blocked behind their ordering key.
@@ -88,7 +88,7 @@ impl Footprint {
             deduplication_ids: combine(self.deduplication_ids, other.deduplication_ids),
             pageable: combine(self.pageable, other.pageable),
             pages: combine(self.pages, other.pages),
-            retry_pages: combine(self.retry_pages, other.retry_pages),
+            retry_page_count: combine(self.retry_page_count, other.retry_page_count),
             tracked: combine(self.tracked, other.tracked),
             blocked: combine(self.blocked, other.blocked),
         }
@@ -173,7 +173,7 @@ impl Queue {
             deduplication_ids: self.deduplication_id_count() as u64 * DEDUPLICATION_ID_BYTES,
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
-            retry_pages: self.paged().pages_with_receipts * PAGE_RECORD_BYTES,
+            retry_page_count: self.paged().pages_with_receipts,
             tracked: self.deleted_count() as u64 * TOMBSTONE_BYTES,
             blocked: self.blocked_count() * BLOCKED_BYTES,
         })

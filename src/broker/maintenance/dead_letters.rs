@@ -6,9 +6,9 @@
 //! Invariants:
 //! - At most one read is in flight across all queues.
 //! - Dead letters that cannot move stay in their own queue, with a warning; see `stalled`.
-//! - A move obeys the limits of the dead-letter queue. It ignores the namespace's quota of messages and
-//!   bytes, because it adds no message to the namespace. Creating `NAME.dead` obeys all quotas and fair
-//!   shares.
+//! - A move obeys the limits of the dead-letter queue. The namespace's quota never stops it, because it adds
+//!   no message, but error texts that the quota has no room for are cut. Creating `NAME.dead` obeys all
+//!   quotas and fair shares.
 //! - A dead letter counts towards its publisher's share of the disk, and waits if that is far exceeded.
 
 use std::ops::Range;
@@ -16,9 +16,9 @@ use std::ops::Range;
 use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, queue_bytes};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure, LimitExceeded,
-    MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord, QueueSettings,
-    REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
+    Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure,
+    LimitExceeded, MessageRef, MoveEntry, MoveKind, MoveTarget, Overflow, QueueId, QueueName, QueueRecord,
+    QueueSettings, REASON_TIME_TO_LIVE, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -28,6 +28,7 @@ use crate::broker::admin::{charge_new_queue, check_new_queue};
 use crate::broker::batch::Batch;
 use crate::broker::error::{BrokerError, Stopped};
 use crate::broker::events::{BrokerEvent, DiskRead, ReadRequest, ReadResult};
+use crate::broker::leases::cut_text;
 use crate::broker::overflow::Incoming;
 use crate::broker::removals::{RemovalReason, WarningLimiter};
 use crate::broker::schedule::RoundRobinSet;
@@ -40,6 +41,8 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
 const READ_MESSAGES_MAX: usize = 256;
 /// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
+/// The length to which a dead letter's error texts are cut if its namespace's quota has no room for them.
+const OVER_QUOTA_TEXT_BYTES: usize = 64;
 
 /// Moves dead messages, and tracks the queues that wait for a disk read.
 #[derive(Debug, Default)]
@@ -76,6 +79,7 @@ impl DeadLetters {
         let (Some(queue), Some(target)) = (engine.queue(id), engine.queue(target_id)) else { return };
         let (mut moves, mut cold_count, mut bytes) = (Vec::new(), 0, batch.bytes());
         let (mut incoming, mut has_more, mut full) = (Incoming::default(), false, None);
+        let mut builder = MoveBuilder::new(state, queue, target_id);
         for sequence in queue.dead() {
             if bytes >= state.settings().entry_bytes || moves.len() >= MOVE_MESSAGES_MAX {
                 has_more = true;
@@ -83,7 +87,7 @@ impl DeadLetters {
             }
             let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
             let entry = match state.store().lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
-                Lookup::Hot(message) => Some(dead_letter_move(state, queue, &message, target_id)),
+                Lookup::Hot(message) => Some(builder.build(&message)),
                 Lookup::Cold if cold_count == READ_MESSAGES_MAX => break,
                 Lookup::Cold => None,
                 Lookup::Gone => unreachable!("a dead message must be in the store"),
@@ -195,8 +199,9 @@ impl DeadLetters {
             && let Some(target) = state.engine().queue(target_id)
         {
             let (mut incoming, mut moves, mut full) = (Incoming::default(), Vec::new(), None);
+            let mut builder = MoveBuilder::new(state, queue, target_id);
             for message in messages.iter().filter(|message| is_dead(message.sequence)) {
-                let entry = dead_letter_move(state, queue, message, target_id);
+                let entry = builder.build(message);
                 full = admit(&mut incoming, target, moved_size(&entry)).err();
                 if full.is_some() {
                     break;
@@ -288,12 +293,12 @@ pub(super) fn move_expired(
     };
     let Some((queue, target)) = state.engine().queue(id).zip(target) else { return (0, None) };
     let (mut incoming, mut moves, mut bytes) = (Incoming::default(), Vec::new(), batch.bytes());
-    let mut stall_reason = None;
+    let (mut builder, mut stall_reason) = (MoveBuilder::new(state, queue, target.record().id), None);
     for &(MessageRef { priority, .. }, message) in messages {
         if bytes >= state.settings().entry_bytes {
             break;
         }
-        let entry = MoveEntry { priority, ..dead_letter_move(state, queue, message, target.record().id) };
+        let entry = MoveEntry { priority, ..builder.build(message) };
         if let Err(full) = admit(&mut incoming, target, moved_size(&entry)) {
             stall_reason = Some(StallReason::Full(target.record().name.clone(), full.unit));
             break;
@@ -377,40 +382,70 @@ fn dead_messages_on_disk(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequenc
     (sub_queue.unwrap_or_default(), sequences)
 }
 
-/// Builds the move of a dead message to `target`, with attributes that record why it died.
-fn dead_letter_move(state: &State, queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
-    let StoredMessage { sequence, content, .. } = message;
-    let delivery_state = queue.delivery_state(*sequence);
-    let attempts = delivery_state
-        .map_or(0, |delivery_state| delivery_state.attempt.0.saturating_sub(delivery_state.uncounted));
-    let reason = match delivery_state.map(|delivery_state| &delivery_state.status) {
-        Some(DeliveryStatus::Dead { reason }) => reason.to_string(),
-        // A message that moves without having been marked dead has expired; see `move_expired`.
-        Some(_) | None => REASON_TIME_TO_LIVE.to_owned(),
-    };
-    let attributes = [
-        ("queue", queue.record().name.to_string()),
-        ("reason", reason),
-        ("attempts", attempts.to_string()),
-        ("sequence", sequence.to_string()),
-    ];
-    let failure =
-        delivery_state.and_then(DeliveryState::last_failure).map(|Failure { error, consumer, at }| {
-            let at = std::time::Duration::from_millis(state.engine().record().clock_offset.wall(*at).0);
-            [
-                ("error", error.to_string()),
-                ("consumer", consumer.name.clone()),
-                ("peer", consumer.peer.clone()),
-                ("failed-at", prost_types::Timestamp::from(std::time::UNIX_EPOCH + at).to_string()),
-            ]
-        });
-    let failure = failure.into_iter().flatten().filter(|(_, value)| !value.is_empty());
-    let attributes = attributes.into_iter().chain(failure);
-    let attributes = attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value)).collect();
-    let to = MoveTarget { queue: target, content: content_for_move(message, attributes) };
-    let priority =
-        delivery_state.map(|delivery_state| delivery_state.sub_queue.priority()).unwrap_or_default();
-    MoveEntry { sequence: *sequence, size: content.size(), priority, key: None, target: Some(to) }
+/// Builds the moves of one command from a queue to its dead-letter queue.
+struct MoveBuilder<'a> {
+    queue: &'a Queue,
+    target: QueueId,
+    clock_offset: ClockOffset,
+    /// The bytes that the namespace's quota has left after the moves so far.
+    quota_free: u64,
+}
+
+impl<'a> MoveBuilder<'a> {
+    fn new(state: &State, queue: &'a Queue, target: QueueId) -> Self {
+        let clock_offset = state.engine().record().clock_offset;
+        Self { queue, target, clock_offset, quota_free: state.usage().quota_bytes_free(queue) }
+    }
+
+    /// The move of a dead message, with attributes that record why it died.
+    fn build(&mut self, message: &StoredMessage) -> MoveEntry {
+        let (sequence, size) = (message.sequence, message.content.size());
+        let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
+        let mut content = content_for_move(message, self.attributes(sequence, usize::MAX));
+        if growth(&content) > self.quota_free {
+            content = content_for_move(message, self.attributes(sequence, OVER_QUOTA_TEXT_BYTES));
+        }
+        self.quota_free = self.quota_free.saturating_sub(growth(&content));
+        let priority =
+            self.queue.delivery_state(sequence).map(|it| it.sub_queue.priority()).unwrap_or_default();
+        MoveEntry {
+            sequence,
+            size,
+            priority,
+            key: None,
+            target: Some(MoveTarget { queue: self.target, content }),
+        }
+    }
+
+    /// The attributes of a dead letter, with error texts of at most `text_bytes`.
+    fn attributes(&self, sequence: Sequence, text_bytes: usize) -> Attributes {
+        let delivery_state = self.queue.delivery_state(sequence);
+        let fit = |text: &str| cut_text(text, "quota", text_bytes);
+        let reason = match delivery_state.map(|delivery_state| &delivery_state.status) {
+            Some(DeliveryStatus::Dead { reason }) => fit(reason),
+            // A message that moves without having been marked dead has expired; see `move_expired`.
+            Some(_) | None => REASON_TIME_TO_LIVE.to_owned(),
+        };
+        let attributes = [
+            ("queue", self.queue.record().name.to_string()),
+            ("reason", reason),
+            ("attempts", delivery_state.map_or(0, DeliveryState::counted_attempts).to_string()),
+            ("sequence", sequence.to_string()),
+        ];
+        let failure =
+            delivery_state.and_then(DeliveryState::last_failure).map(|Failure { error, consumer, at }| {
+                let at = std::time::Duration::from_millis(self.clock_offset.wall(*at).0);
+                [
+                    ("error", fit(error)),
+                    ("consumer", consumer.name.clone()),
+                    ("peer", consumer.peer.clone()),
+                    ("failed-at", prost_types::Timestamp::from(std::time::UNIX_EPOCH + at).to_string()),
+                ]
+            });
+        let failure = failure.into_iter().flatten().filter(|(_, value)| !value.is_empty());
+        let attributes = attributes.into_iter().chain(failure);
+        attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value)).collect()
+    }
 }
 
 /// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and reduces

@@ -332,6 +332,27 @@ async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
 }
 
 #[tokio::test]
+async fn the_error_texts_of_dead_letters_are_cut_once_they_have_filled_the_quota() {
+    let quota = NamespaceQuota { bytes: Some(10_000), ..NamespaceQuota::default() };
+    let quotas = bbq_types::Reloadable::new([(String::new(), quota)].into());
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings { quotas, ..BrokerSettings::default() }).await;
+    rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
+    let queue = rig.create(settings()).await;
+    rig.publish(&queue, &[A; 100]).await;
+    let receipts = rig.receive(&queue, 100).await.iter().map(|it| Ok(it.receipt)).collect();
+    let nack = Settlement::Nack { retry: Retry::Never, reason: "e".repeat(1000).into() };
+    assert_eq!(rig.handle.settle(queue, receipts, nack).await, Ok(vec![]));
+    let letters = rig.dead_letters(100).await;
+    for key in ["bbq-dead-letter-reason", "bbq-dead-letter-error"] {
+        let texts: Vec<_> = letters.iter().map(|letter| attribute(&letter.message(), key).unwrap()).collect();
+        assert_eq!(texts.iter().filter(|text| text.len() == 1000).count(), 4);
+        assert!(texts[4..].iter().all(|text| text.len() == 64 && text.ends_with("e [cut: quota]")));
+    }
+    rig.stop().await;
+}
+
+#[tokio::test]
 async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_queue() {
     let quota = NamespaceQuota { queues: Some(2), ..NamespaceQuota::default() };
     for settings in [
