@@ -53,7 +53,7 @@ pub(crate) enum DiskRead {
     /// Completes a window of the expiry scan.
     Expiry(Window),
     /// Reads pages for the pager.
-    Pages { purpose: Purpose, pages: Vec<PageRequest> },
+    Pages { purpose: Purpose, pages: Vec<PageRead> },
     /// Reads pages of one queue for an operation that changes their messages.
     OperationPages { operation: Operation, queue: QueueId, pages: Vec<PageId> },
 }
@@ -63,14 +63,14 @@ const PAGE_BODIES_BYTES_MAX: usize = 1 << 20;
 
 /// A page to read.
 #[derive(Clone, Copy)]
-pub(crate) struct PageRequest {
+pub(crate) struct PageRead {
     pub(crate) queue: QueueId,
     pub(crate) page: PageId,
     /// The first and last due time of the messages to read with it, if the store has copies of them.
     pub(crate) bodies_due: Option<(Timestamp, Timestamp)>,
 }
 
-/// The result of a [`PageRequest`].
+/// The result of a [`PageRead`].
 pub(crate) struct PageResult {
     /// `None` if the page no longer exists.
     pub(crate) entries: Option<Arc<[PageEntry]>>,
@@ -153,7 +153,7 @@ impl BackgroundReader {
                     });
                 }
                 DiskRead::OperationPages { operation, queue, pages: ids } => {
-                    let requests = ids.iter().map(|&page| PageRequest { queue, page, bodies_due: None });
+                    let requests = ids.iter().map(|&page| PageRead { queue, page, bodies_due: None });
                     self.spawn(store, read_pages(store, requests.collect()), move |pages| {
                         let pages = pages.map(|pages| pages.into_iter().map(|page| page.entries).collect());
                         BrokerEvent::OperationPagesRead(OperationRead { operation, queue, ids, pages })
@@ -189,14 +189,14 @@ impl BackgroundReader {
 /// Prepares a read of pages. Those that no checkpoint has written yet are taken from the memtable at once.
 fn read_pages(
     store: &Store,
-    requests: Vec<PageRequest>,
+    requests: Vec<PageRead>,
 ) -> impl FnOnce(&Reader) -> Result<Vec<PageResult>, ReadError> + use<> {
     let hot: Vec<_> = requests.iter().map(|request| store.hot_page(request.queue, request.page)).collect();
     move |reader| {
         let cold = requests.iter().zip(&hot).filter(|(_, hot)| hot.is_none());
         cold.skip(1).for_each(|(request, _)| reader.prefetch_page(request.queue, request.page));
         let mut body_bytes = 0;
-        let read = |(PageRequest { queue, page, bodies_due }, hot): (_, Option<_>)| {
+        let read = |(PageRead { queue, page, bodies_due }, hot): (_, Option<_>)| {
             if hot.is_some() {
                 return Ok(PageResult { entries: hot, bodies: Vec::new() });
             }

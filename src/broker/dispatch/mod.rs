@@ -343,8 +343,8 @@ pub(crate) fn buffer_paged_in(state: &mut State, id: QueueId, messages: Vec<Stor
     if let Some((queue, consumers)) = replica.engine.queue(id).zip(queues.get_mut(&id))
         && !messages.is_empty()
     {
-        let share = readers.join(id, limit);
-        consumers.read_ahead.add_resident(queue, messages, share + share / 2, limit);
+        readers.join(id, limit);
+        consumers.read_ahead.add_resident(queue, messages, readers.buffer_max(limit), limit);
     }
 }
 
@@ -637,8 +637,8 @@ fn walk_lane(
     if class != ReadyClass::Requeued {
         return flow_at_gap;
     }
-    // Messages whose delays end in random order keep joining this lane at its front. If those that have been
-    // read waited for each newcomer, a read would yield almost nothing, and the backlog would only grow.
+    // Due messages that are paged in keep joining this lane ahead of others. If those that have been read
+    // waited for each newcomer, a read would yield almost nothing, and the backlog would only grow.
     let sub_queue = SubQueue::delayed(priority);
     let is_in_lane = |state: &DeliveryState| state.is_ready() && ReadyClass::of(state) == class;
     // The buffer also holds messages that are not due yet, so search whichever of the two is shorter.

@@ -66,16 +66,24 @@ impl Readers {
         ReadAhead::new(Arc::clone(&self.total_bytes))
     }
 
-    /// Counts `queue` among those that read, and returns its part of `limit`. A buffer is refilled when half
-    /// of it is left, so it can grow to one and a half times that.
+    /// Counts `queue` among those that read, and returns its part of `limit`.
     pub(super) fn join(&mut self, queue: QueueId, limit: usize) -> usize {
         self.active.insert(queue);
-        limit / 2 / self.active.len()
+        self.share(limit)
+    }
+
+    fn share(&self, limit: usize) -> usize {
+        limit / 2 / self.active.len().max(1)
+    }
+
+    /// The most that one buffer grows to. It is refilled by its share when half of that is left.
+    pub(super) fn buffer_max(&self, limit: usize) -> usize {
+        self.share(limit) / 2 * 3
     }
 
     /// Whether `buffer` takes more than half of the most that it may grow to.
     pub(super) fn is_half_full(&self, buffer: &ReadAhead, limit: usize) -> bool {
-        buffer.memory > limit / 8 * 3 / self.active.len().max(1)
+        buffer.memory > self.buffer_max(limit) / 2
     }
 
     pub(super) fn remove(&mut self, queue: QueueId) {

@@ -23,7 +23,7 @@ use super::{ConsumedQueues, LEAD, LOOKAHEAD, Limits, pageable_bytes};
 use crate::broker::batch::Batch;
 use crate::broker::dispatch;
 use crate::broker::error::Stopped;
-use crate::broker::events::{DiskRead, PageRequest, PageResult};
+use crate::broker::events::{DiskRead, PageRead, PageResult};
 use crate::broker::state::State;
 
 /// The most pages in one read, unless they are small.
@@ -63,7 +63,7 @@ struct Request {
     page: PageId,
     /// How many messages are expected to be paged in.
     messages: u64,
-    /// See [`PageRequest::bodies_due`].
+    /// See [`PageRead::bodies_due`].
     bodies_due: Option<(Timestamp, Timestamp)>,
 }
 
@@ -79,7 +79,7 @@ impl Read {
 
     fn start(&self, batch: &mut Batch, purpose: Purpose) {
         if !self.0.is_empty() {
-            let request = |&Request { queue, page, bodies_due, .. }| PageRequest { queue, page, bodies_due };
+            let request = |&Request { queue, page, bodies_due, .. }| PageRead { queue, page, bodies_due };
             let pages = self.0.iter().map(request).collect();
             batch.start_read(DiskRead::Pages { purpose, pages });
         }

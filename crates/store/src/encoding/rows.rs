@@ -89,6 +89,11 @@ impl PageKey {
         key
     }
 
+    /// All keys that the page can have in `page_bodies`.
+    pub(crate) fn all_bodies(self) -> std::ops::RangeInclusive<[u8; Self::BODIES_BYTES]> {
+        self.bodies(0)..=self.bodies(u16::MAX)
+    }
+
     pub(crate) fn decode(key: &[u8]) -> Result<Self, Malformed> {
         let mut input = Input::new(key);
         let decoded = Self { queue: QueueId(input.u32()?), id: PageId(input.u64()?) };

@@ -70,7 +70,7 @@ pub(crate) fn without_records(state: &StateDb, from: PageId) -> Result<Vec<PageK
 pub(crate) fn remove(state: &StateDb, keys: &[PageKey]) -> Result<(), ReadError> {
     let mut unflushed_rows = 0;
     for key in keys {
-        let bodies = state.page_bodies.range(key.bodies(0)..=key.bodies(u16::MAX)).keys();
+        let bodies = state.page_bodies.range(key.all_bodies()).keys();
         let bodies: Vec<_> = bodies.collect::<Result<_, _>>()?;
         bodies.iter().try_for_each(|key| state.remove(&state.page_bodies, key))?;
         state.remove(&state.pages, &key.encode())?;

@@ -136,7 +136,7 @@ impl RowChecker<'_, '_> {
             return Ok(());
         };
         let page_key = PageKey { queue: queue.id, id: record.id };
-        for row in self.state.page_bodies.range(page_key.bodies(0)..=page_key.bodies(u16::MAX)) {
+        for row in self.state.page_bodies.range(page_key.all_bodies()) {
             let (key, row) = self.count_row(row)?;
             if let Some(value) = self.resolve_value(&key, row, location)? {
                 self.ok_or_report(location, page_bodies::decode(&value, record.id, |_| false));
