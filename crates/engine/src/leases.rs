@@ -434,10 +434,10 @@ fn start_attempt(
         (Attempt(state.attempt.0.checked_add(1)?), state.size, state.sub_queue)
     };
     let (epoch, status) = (lease.epoch, DeliveryStatus::Leased(lease));
-    if history.retry_at.is_some() {
+    if history.ready_at.is_some() && attempt > Attempt(1) {
         queue.record_retry_in_turn();
     }
-    let history = History { retry_at: None, lapsed: None, ..history }.into_shared();
+    let history = History { ready_at: None, lapsed: None, ..history }.into_shared();
     Some(DeliveryState { attempt, uncounted, history, epoch, size, sub_queue, key, status })
 }
 

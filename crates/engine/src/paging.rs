@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Consumer, DeliveryStatus, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn,
-    PageRecord, PageSummary, Position, QueueId, ReadyClass, Sequence,
+    Change, Consumer, EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageRecord,
+    PageSummary, Position, QueueId, ReadyClass, Sequence,
 };
 
 use super::Engine;
@@ -146,15 +146,14 @@ impl Engine {
             page.summary = summary;
         }
         let mut messages = 0;
-        for (index, PageEntry { sequence, mut state }) in entries {
+        for (index, entry) in entries {
             if !page.live.contains(index) {
                 continue;
             }
             page.live.remove(index);
-            page.bytes = page.bytes.saturating_sub(u64::from(state.size));
-            if index < page.summary.ready_end {
-                state.status = DeliveryStatus::Ready;
-            }
+            page.bytes = page.bytes.saturating_sub(u64::from(entry.state.size));
+            let PageEntry { sequence, state } =
+                if index < page.summary.ready_end { entry.into_ready() } else { entry };
             self.set_delivery_state(id, sequence, state, effects);
             messages += 1;
         }

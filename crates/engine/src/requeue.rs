@@ -156,12 +156,7 @@ impl Engine {
         let Some(state) = self.delivery_state(id, sequence).cloned() else { return 0 };
         let Some(lease) = state.lease() else {
             self.remove_from_indexes(id, sequence, &state);
-            self.set_delivery_state(
-                id,
-                sequence,
-                DeliveryState { status: DeliveryStatus::Ready, ..state },
-                effects,
-            );
+            self.set_delivery_state(id, sequence, state.into_ready(self.record.now), effects);
             return 1;
         };
         let is_old_stream =
@@ -209,13 +204,13 @@ fn state_after(
         | RequeueCause::Unclaimed
         | RequeueCause::Returned => None,
     };
-    let retry_at = retry_delay.map(|delay| now.after(delay));
+    let ready_at = retry_delay.map(|delay| now.after(delay));
 
     let is_last_attempt = was_counted && settings.max_attempts > 0 && attempts >= settings.max_attempts;
     let dead = |reason: &str, default: &str| DeliveryStatus::Dead {
         reason: if reason.is_empty() { default.into() } else { reason.into() },
     };
-    let status = match (cause, retry_at) {
+    let status = match (cause, ready_at) {
         (RequeueCause::Nack(Retry::Never, reason), _) => dead(reason, REASON_NACK),
         (RequeueCause::Nack(_, reason), _) if is_last_attempt => dead(reason, REASON_MAX_ATTEMPTS),
         _ if is_last_attempt => dead("", REASON_MAX_ATTEMPTS),
@@ -235,6 +230,6 @@ fn state_after(
         cause.error().map(|error| Failure { error, consumer: Arc::clone(&lease.consumer), at: now });
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
-    let history = History { crashes, retry_at, last_failure: failure.or(last_failure), lapsed }.into_shared();
+    let history = History { crashes, ready_at, last_failure: failure.or(last_failure), lapsed }.into_shared();
     DeliveryState { uncounted, history, status, ..*old }
 }

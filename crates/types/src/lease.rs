@@ -102,9 +102,9 @@ pub struct LapsedLease {
 pub struct History {
     /// How many consumers have crashed while they held the message, since a consumer last nacked it.
     pub crashes: u8,
-    /// When the message became or becomes ready after a failure or a snooze. Retries are delivered in this
-    /// order. `None` if the last attempt ended in another way.
-    pub retry_at: Option<Timestamp>,
+    /// When the message became or becomes ready after a failure or a snooze, or when the delay that it was
+    /// published with has ended. Such messages are delivered in this order. `None` for all others.
+    pub ready_at: Option<Timestamp>,
     pub last_failure: Option<Failure>,
     pub lapsed: Option<LapsedLease>,
 }
@@ -168,6 +168,18 @@ impl DeliveryState {
     pub fn unleased(size: u32, sub_queue: SubQueue, status: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
         Self { attempt, uncounted: 0, history: None, epoch, size, sub_queue, key: None, status }
+    }
+
+    /// Makes a waiting message ready. One that was published with a delay keeps its due time, or `now` if
+    /// that is earlier, as its place among the ready messages.
+    #[must_use]
+    pub fn into_ready(mut self, now: Timestamp) -> Self {
+        if let DeliveryStatus::Delayed { until } = self.status
+            && self.attempt.0 == 0
+        {
+            self.history = History { ready_at: Some(until.min(now)), ..History::default() }.into_shared();
+        }
+        Self { status: DeliveryStatus::Ready, ..self }
     }
 
     /// The number of attempts that count towards `max_attempts`, including the latest.

@@ -26,8 +26,9 @@ pub struct PageId(pub u64);
 /// The classes of ready messages within one priority. They take turns in delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReadyClass {
-    /// Tracked or blocked messages in neither of the next two classes, such as those that a stream gave back
-    /// or that were published with a delay. In a `FIFO` queue, every tracked message that is ready.
+    /// Tracked or blocked messages in neither of the next two classes: first those that a stream gave back,
+    /// then those that were published with a delay, by due time. In a `FIFO` queue, every tracked message
+    /// that is ready.
     Requeued,
     /// Messages that are suspected of crashing their consumers.
     Suspect,
@@ -43,7 +44,7 @@ impl ReadyClass {
     pub fn of(state: &DeliveryState) -> Self {
         match &state.history {
             Some(_) if state.is_suspect() => Self::Suspect,
-            Some(history) if history.retry_at.is_some() => Self::Retry,
+            Some(history) if history.ready_at.is_some() && state.attempt.0 > 0 => Self::Retry,
             Some(_) | None => Self::Requeued,
         }
     }
@@ -59,8 +60,8 @@ pub struct Lane {
 /// A message's place in its [`Lane`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// When a retry became ready. Zero in the other classes.
-    pub retry_at: Timestamp,
+    /// When a retry became ready, or a message that was published with a delay. Zero for all others.
+    pub ready_at: Timestamp,
     pub sequence: Sequence,
 }
 
@@ -68,8 +69,12 @@ impl Position {
     /// The position that a message has while it is ready.
     #[must_use]
     pub fn of(sequence: Sequence, state: &DeliveryState) -> Self {
-        let retry_at = state.history.as_ref().filter(|_| !state.is_suspect()).and_then(|it| it.retry_at);
-        Self { retry_at: retry_at.unwrap_or_default(), sequence }
+        let ready_at = match (&state.history, &state.status) {
+            (None, &DeliveryStatus::Delayed { until }) if state.attempt.0 == 0 => Some(until),
+            (Some(history), _) if !state.is_suspect() => history.ready_at,
+            _ => None,
+        };
+        Self { ready_at: ready_at.unwrap_or_default(), sequence }
     }
 }
 
@@ -87,6 +92,13 @@ impl PageEntry {
     #[must_use]
     pub fn due(&self) -> Timestamp {
         if let DeliveryStatus::Delayed { until } = self.state.status { until } else { Timestamp(0) }
+    }
+
+    /// The entry as it is once it is due.
+    #[must_use]
+    pub fn into_ready(self) -> Self {
+        let due = self.due();
+        Self { state: self.state.into_ready(due), ..self }
     }
 
     /// An upper bound on the size of the encoded entry in bytes, without the descriptions of its consumers.
@@ -242,11 +254,8 @@ impl PageRecord {
         entries: &'a [PageEntry],
     ) -> impl Iterator<Item = (u16, PageEntry)> + 'a {
         (0..).zip(entries).filter(|&(index, _)| self.live.contains(index)).map(|(index, entry)| {
-            let mut entry = entry.clone();
-            if index < self.summary.ready_end {
-                entry.state.status = DeliveryStatus::Ready;
-            }
-            (index, entry)
+            let entry = entry.clone();
+            (index, if index < self.summary.ready_end { entry.into_ready() } else { entry })
         })
     }
 

@@ -311,7 +311,7 @@ async fn messages_that_fail_together_are_retried_at_different_times() {
         rig.handle.peek(queue, PageRequest { from: Sequence(0), count: 300 }, None, 1 << 20).await.unwrap();
     let delay = |peeked: PeekedMessage| {
         let history = peeked.delivery_state?.history?;
-        Some(history.retry_at?.since(history.last_failure.as_ref()?.at).0)
+        Some(history.ready_at?.since(history.last_failure.as_ref()?.at).0)
     };
     let delays: BTreeSet<_> = page.items.into_iter().map(|peeked| delay(peeked).unwrap()).collect();
     assert!(delays.len() > 200 && delays.iter().all(|ms| (1000..=1500).contains(ms)), "{delays:?}");

@@ -20,8 +20,8 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Ledger, Priority, QueueRecord,
-    QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Ledger, Position, Priority,
+    QueueRecord, QueueSettings, ReadyClass, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 use deduplication::DeduplicationIds;
 pub(super) use delay::QUEUE_DELAY_TIMER;
@@ -35,13 +35,15 @@ use super::boxed_map::BoxedMap;
 use super::memory::Footprint;
 use super::outcome::Effects;
 
-/// The sort key of the indexes: `(priority, rank, sequence)`. For a ready message, the rank encodes the
-/// [`ReadyClass`] and, for a retry, the time at which it became ready. For a delayed message of an unordered
-/// queue, it is the due time. Otherwise it is 0.
+/// The sort key of the indexes: `(priority, rank, sequence)`. For a ready message, see [`ready_rank`]. For a
+/// delayed message of an unordered queue, the rank is the due time. Otherwise it is 0.
 type DeliveryOrder = (Reverse<Priority>, u64, Sequence);
 
-const SUSPECT_RANK: u64 = 1;
-const RETRY_RANK_MIN: u64 = 2;
+/// Sorts ready messages by class, and within a class by the time in their [`Position`].
+fn ready_rank(class: ReadyClass, ready_at: Timestamp) -> u64 {
+    const TIME_BITS: u32 = 62;
+    (class as u64) << TIME_BITS | ready_at.0.min((1 << TIME_BITS) - 1)
+}
 
 /// One queue's state.
 #[derive(Debug)]
@@ -177,11 +179,10 @@ impl Queue {
         {
             return (Reverse(state.sub_queue.priority()), until.0, sequence);
         }
-        let rank = match &state.history {
-            Some(_) if !state.is_ready() || self.is_fifo() => 0,
-            Some(_) if state.is_suspect() => SUSPECT_RANK,
-            Some(history) => history.retry_at.map_or(0, |at| at.0.saturating_add(RETRY_RANK_MIN)),
-            None => 0,
+        let rank = if state.history.is_some() && state.is_ready() && !self.is_fifo() {
+            ready_rank(ReadyClass::of(state), Position::of(sequence, state).ready_at)
+        } else {
+            0
         };
         (Reverse(state.sub_queue.priority()), rank, sequence)
     }
@@ -227,14 +228,8 @@ impl Queue {
     /// `BY_KEY` queue, these are the heads of the keys and the messages without a key. Empty for
     /// [`ReadyClass::New`].
     pub fn ready_of(&self, priority: Priority, class: ReadyClass) -> impl Iterator<Item = Sequence> {
-        let ranks = match class {
-            ReadyClass::Requeued => Some(0..=0),
-            ReadyClass::Suspect => Some(SUSPECT_RANK..=SUSPECT_RANK),
-            ReadyClass::Retry => Some(RETRY_RANK_MIN..=u64::MAX),
-            ReadyClass::New => None,
-        };
-        let mut tracked =
-            ranks.into_iter().flat_map(move |ranks| self.requeued_in(priority, ranks)).peekable();
+        let ranks = ready_rank(class, Timestamp(0))..=ready_rank(class, Timestamp(u64::MAX));
+        let mut tracked = self.requeued_in(priority, ranks).peekable();
         let has_blocked = class == ReadyClass::Requeued && priority == Priority::default();
         let blocked = self.blocked_heads().take_while(move |_| has_blocked);
         let mut blocked = blocked.map(|(sequence, _)| sequence).peekable();

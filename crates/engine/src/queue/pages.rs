@@ -12,7 +12,7 @@ use bbq_types::{
     SubQueue, Timestamp,
 };
 
-use super::{Queue, RETRY_RANK_MIN, SUSPECT_RANK, WaitingClass};
+use super::{Queue, WaitingClass, ready_rank};
 use crate::boxed_map::BoxedMap;
 
 /// The pages of a queue.
@@ -140,7 +140,7 @@ impl Queue {
 
     /// The pages with ready entries in `lane`, by the position of their last ready entry.
     pub fn ready_pages(&self, lane: Lane) -> impl DoubleEndedIterator<Item = &PageRecord> {
-        let last = Position { retry_at: Timestamp(u64::MAX), sequence: Sequence(u64::MAX) };
+        let last = Position { ready_at: Timestamp(u64::MAX), sequence: Sequence(u64::MAX) };
         let range = (lane, Position::default(), PageId(0))..=(lane, last, PageId(u64::MAX));
         self.pages.iter().flat_map(move |pages| {
             pages.ready.range(range.clone()).filter_map(|(.., id)| pages.records.get(id))
@@ -157,11 +157,7 @@ impl Queue {
 
     /// The resident messages of `lane` up to and including position `last`.
     pub fn ready_through(&self, lane: Lane, last: Position) -> impl Iterator<Item = Sequence> {
-        let (first_rank, last_rank) = match lane.class {
-            ReadyClass::Requeued | ReadyClass::New => (0, 0),
-            ReadyClass::Suspect => (SUSPECT_RANK, SUSPECT_RANK),
-            ReadyClass::Retry => (RETRY_RANK_MIN, last.retry_at.0.saturating_add(RETRY_RANK_MIN)),
-        };
+        let [first_rank, last_rank] = [Timestamp(0), last.ready_at].map(|at| ready_rank(lane.class, at));
         let priority = Reverse(lane.priority);
         let range = (priority, first_rank, Sequence(0))..=(priority, last_rank, last.sequence);
         self.requeued.range(range).map(|&(.., sequence)| sequence)

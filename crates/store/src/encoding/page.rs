@@ -133,10 +133,10 @@ fn put_summary(out: &mut Vec<u8>, summary: &PageSummary) {
         first.0,
         last.0,
         first_ready.0,
-        last_ready.retry_at.0,
+        last_ready.ready_at.0,
         last_ready.sequence.0,
         next_due.0,
-        last_position.retry_at.0,
+        last_position.ready_at.0,
         last_position.sequence.0,
         last_due.0,
     ];
@@ -157,7 +157,7 @@ fn read_summary(input: &mut Input<'_>) -> Result<PageSummary, Malformed> {
 }
 
 fn read_position(input: &mut Input<'_>) -> Result<Position, Malformed> {
-    Ok(Position { retry_at: Timestamp(input.varint()?), sequence: Sequence(input.varint()?) })
+    Ok(Position { ready_at: Timestamp(input.varint()?), sequence: Sequence(input.varint()?) })
 }
 
 /// Reads an index into a page, or the end of a range of indexes.
@@ -193,7 +193,7 @@ mod tests {
         let ready = DeliveryState::unleased(3, SubQueue::delayed(Priority::MAX), DeliveryStatus::Ready);
         let consumer = Arc::new(Consumer { name: "n".into(), ..Consumer::default() });
         let last_failure = Some(Failure { error: "e".into(), consumer, at: Timestamp(60) });
-        let history = History { retry_at: Some(Timestamp(70)), last_failure, ..History::default() };
+        let history = History { ready_at: Some(Timestamp(70)), last_failure, ..History::default() };
         let status = DeliveryStatus::Delayed { until: Timestamp(70) };
         let retry = DeliveryState { status, history: history.into_shared(), ..ready.clone() };
         vec![
@@ -208,9 +208,9 @@ mod tests {
             first: Sequence(2),
             last: Sequence(3),
             first_ready: Sequence(4),
-            last_ready: Position { retry_at: Timestamp(5), sequence: Sequence(6) },
+            last_ready: Position { ready_at: Timestamp(5), sequence: Sequence(6) },
             next_due: Timestamp(7),
-            last_position: Position { retry_at: Timestamp(8), sequence: Sequence(9) },
+            last_position: Position { ready_at: Timestamp(8), sequence: Sequence(9) },
             last_due: Timestamp(10),
         }
     }
@@ -279,7 +279,7 @@ mod tests {
         };
         let history = History {
             crashes: u8::MAX,
-            retry_at: Some(late),
+            ready_at: Some(late),
             last_failure: Some(Failure { error: "e".repeat(1024).into(), consumer, at: late }),
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: u8::MAX }),
         };

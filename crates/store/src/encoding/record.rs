@@ -135,9 +135,9 @@ impl StateList {
         });
     }
 
-    fn put_history(&mut self, History { crashes, retry_at, last_failure, lapsed }: &History) {
-        self.states.extend([*crashes, u8::from(retry_at.is_some())]);
-        if let Some(at) = retry_at {
+    fn put_history(&mut self, History { crashes, ready_at, last_failure, lapsed }: &History) {
+        self.states.extend([*crashes, u8::from(ready_at.is_some())]);
+        if let Some(at) = ready_at {
             put_varint(&mut self.states, at.0);
         }
         self.states.push(u8::from(last_failure.is_some()));
@@ -235,7 +235,7 @@ pub(super) fn read_delivery_state(
 fn read_history(input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<History, Malformed> {
     let mut history = History { crashes: input.u8()?, ..History::default() };
     if encoding::read_flag(input)? {
-        history.retry_at = Some(Timestamp(input.varint()?));
+        history.ready_at = Some(Timestamp(input.varint()?));
     }
     if encoding::read_flag(input)? {
         let (error, consumer) = (input.text()?.into(), read_consumer_index(input, consumers)?);
@@ -405,7 +405,7 @@ mod tests {
         let lease = Lease { on_expiry: OnExpiry::Crash, ..lease(&consumer) };
         let history = History {
             crashes: 2,
-            retry_at: Some(Timestamp(9)),
+            ready_at: Some(Timestamp(9)),
             last_failure: Some(Failure { error: "e".into(), consumer, at: Timestamp(10) }),
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: 1 }),
         };

@@ -260,7 +260,24 @@ async fn a_receive_that_does_not_wait_gets_paged_messages_by_priority_and_age() 
     assert_eq!(view.footprint.pageable, 0, "pages that are due entirely are not read");
     let oldest = paging.rig.handle.oldest(queue.clone(), Waiting::All).await.unwrap().unwrap();
     assert_eq!(paging.rig.handle.clock().since(oldest), Duration(1000), "the first message has waited 1 s");
-    assert_eq!(paging.receive_each(&queue, 7).await, [4, 7, 2, 5, 1, 3, 6]);
+    assert_eq!(paging.receive_each(&queue, 7).await, [4, 7, 5, 2, 3, 1, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_messages_leave_in_the_order_of_their_due_times_whether_paged_or_not() {
+    for threshold in [0, THRESHOLD] {
+        let mut paging = Paging::new(threshold);
+        let queue = paging.rig.create(QueueSettings::default()).await;
+        paging.publish(&queue, (0..1500).map(|index| (0, 60_000 - 10 * index))).await;
+        paging.wait_until(&queue, |view| view.footprint.pageable <= threshold).await;
+        advance(50_000).await;
+        paging.wait_until(&queue, |view| view.depth.ready == 500).await;
+        paging.restart(10_000).await;
+        paging.wait_until(&queue, |view| view.depth.ready == 1500).await;
+        let mut stream = paging.rig.subscribe(&queue, 50).await;
+        let delivered = paging.consume((&queue, &mut stream), 1500, &Settlement::Ack).await;
+        assert_eq!(delivered, Vec::from_iter((1..=1500).rev()), "threshold {threshold}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
