@@ -74,6 +74,8 @@ reasons! {
         "A different transaction had this ID." => "Use a new ID.";
     BadTimeout = "BAD_TIMEOUT", InvalidArgument, None, [],
         "The `grpc-timeout` header is malformed." => "Fix the header.";
+    NamespaceMismatch = "NAMESPACE_MISMATCH", InvalidArgument, None, ["namespace"],
+        "The `bbq-namespace` header is not the namespace of the request." => "Fix the header.";
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, None, [],
         "The call's deadline passed. It may have been applied." => "Retry only if the call is idempotent.";
     QueueNotFound = "QUEUE_NOT_FOUND", NotFound, None, ["queue"],

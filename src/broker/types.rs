@@ -47,6 +47,8 @@ pub struct ConsumerOptions {
     /// The maximum number of messages and bytes that the consumer may hold at once. With zero, it gets no new
     /// messages; if `receipts` is empty too, its session ends.
     pub credit: Credit,
+    /// The most messages that a stream may hold beyond `credit` while it settles quickly.
+    pub prefetch_max: u32,
     /// `None` uses the queue's lease duration.
     pub lease_duration: Option<Duration>,
     pub consumer: Arc<Consumer>,

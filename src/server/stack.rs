@@ -28,7 +28,7 @@ use crate::middleware::{
     auth, connection, consumers, deadline, metrics, peer, permission, quota, revocation, shed,
     unauthenticated_calls, upload,
 };
-use crate::service::{Caller, ClusterServer, Services, attach_guards, status};
+use crate::service::{Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards, status};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Spans;
 use crate::transport::PeerInfo;
@@ -144,6 +144,7 @@ pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
 
 /// Adds the service's [`Caller`] to an authenticated request.
 fn attach_caller(mut request: Request<Body>) -> Request<Body> {
+    let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let extensions = request.extensions_mut();
     if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
         let connection = extensions.get::<PeerInfo>();
@@ -154,6 +155,7 @@ fn attach_caller(mut request: Request<Body>) -> Request<Body> {
             stream_ends_at: connection.and_then(|info| info.expires_at),
             disconnect: connection.map(|info| info.disconnect.clone()).unwrap_or_default(),
             audit: audit::enter_handler(extensions),
+            namespace,
         };
         extensions.insert(caller);
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
+use http::HeaderValue;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
@@ -32,7 +33,12 @@ pub struct Caller {
     /// Why the call ends, if the transport drops it.
     pub disconnect: DisconnectCause,
     pub audit: AuditContext,
+    /// The request's [`NAMESPACE_HEADER`], by which a proxy may have chosen this cluster.
+    pub namespace: Option<HeaderValue>,
 }
+
+/// The header in which a client repeats the namespace of its request. Empty means the default namespace.
+pub const NAMESPACE_HEADER: &str = "bbq-namespace";
 
 /// The permissions that allow a caller to see that a queue or topic exists. Any one of them suffices.
 pub(super) const VIEW_PERMISSIONS: [Permission; 3] =
@@ -43,10 +49,20 @@ impl Caller {
         request.extensions().get::<Self>().cloned().ok_or_else(status::no_caller)
     }
 
+    /// Records that the call concerns the queue or topic `name`. Fails with `NAMESPACE_MISMATCH` if the call
+    /// was routed for another namespace.
+    fn enter(&self, name: &str, namespace: &str) -> Result<(), Status> {
+        self.audit.set_object(name);
+        match &self.namespace {
+            Some(header) if header != namespace => Err(status::namespace_mismatch(name, namespace)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `topic`.
     pub(super) fn authorize_topic(&self, any_of: &[Permission], topic: &TopicName) -> Result<(), Status> {
         let name = topic.as_str();
-        self.audit.set_object(name);
+        self.enter(name, topic.namespace())?;
         if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
             return Ok(());
         }
@@ -126,7 +142,7 @@ impl Services {
         any_of: &[Permission],
         queue: &QueueName,
     ) -> Result<(), Status> {
-        caller.audit.set_object(queue.as_str());
+        caller.enter(queue.as_str(), queue.namespace())?;
         self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Pass)
     }
 
@@ -138,7 +154,7 @@ impl Services {
         any_of: &[Permission],
         queue: &QueueName,
     ) -> Result<(), Status> {
-        caller.audit.set_object(queue.as_str());
+        caller.enter(queue.as_str(), queue.namespace())?;
         self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Fail)
     }
 

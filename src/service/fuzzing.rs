@@ -200,6 +200,7 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
     body.put_u32(u32::try_from(request.len()).expect("inputs are small"));
     body.put_slice(request);
     let caller = Caller {
+        namespace: None,
         principal: Arc::new(TestPrincipal),
         peer: "peer".to_owned(),
         transport: "h3",

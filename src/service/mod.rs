@@ -43,7 +43,7 @@ use std::sync::Arc;
 pub use audit::{AuditContext, AuditFields};
 pub use backup::backup_chunks;
 use bbq_types::FairShare;
-pub use caller::{Caller, Principal, TokenGrant};
+pub use caller::{Caller, NAMESPACE_HEADER, Principal, TokenGrant};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;

@@ -335,6 +335,10 @@ impl Services {
         }
         let mut options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
         options.concurrency = request.concurrency;
+        if !request.closing {
+            options.prefetch_max =
+                request.max_prefetch.min(limits.in_flight_messages.saturating_sub(credit.messages));
+        }
         let session = session_id(caller, &request.session)?;
         Arc::make_mut(&mut options.consumer).session = session;
         if !request.receipts.is_empty() {
@@ -445,6 +449,7 @@ fn consumer_options(
     };
     let lease_duration = validate::lease_duration("lease_duration", lease_duration)?;
     Ok(ConsumerOptions {
+        prefetch_max: 0,
         credit,
         lease_duration,
         consumer: Arc::new(consumer),

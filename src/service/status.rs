@@ -248,6 +248,14 @@ pub fn too_many_fields(limit: usize) -> Status {
     Reason::RequestTooLarge.status(format!("the request has more than {limit} fields; split it"))
 }
 
+pub(super) fn namespace_mismatch(name: &str, namespace: &str) -> Status {
+    let message = format!(
+        "the header bbq-namespace must be {namespace:?} for {name}, or a proxy may send the call to the wrong \
+         cluster; nothing was done"
+    );
+    Reason::NamespaceMismatch.error(message).with("namespace", namespace).into()
+}
+
 pub(super) fn too_many_reads(caller: &str) -> Status {
     let message =
         format!("{caller} has too many concurrent calls that read topics or messages; retry shortly");

@@ -63,7 +63,14 @@ impl SharedState {
 pub fn consumer_options(messages: u32, lease_ms: u64) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 1 << 20 };
     let lease_duration = Some(bbq_types::Duration(lease_ms));
-    ConsumerOptions { credit, lease_duration, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
+    ConsumerOptions {
+        credit,
+        prefetch_max: 0,
+        lease_duration,
+        consumer: Arc::default(),
+        concurrency: 0,
+        receipts: Vec::new(),
+    }
 }
 
 impl Client {

@@ -323,10 +323,18 @@ impl Engine {
         end: LeaseEnd,
         effects: &mut Effects,
     ) {
-        let Some((epoch, lease_owner)) = state.lease().map(owner_key) else { return };
+        let Some(lease) = state.lease() else { return };
+        let (epoch, lease_owner) = owner_key(lease);
         if epoch == self.record.epoch {
             let receipt = Receipt { queue, sequence, attempt: state.attempt, epoch: state.epoch };
-            effects.ended_leases.push(EndedLease { receipt, lease_owner, end, size: state.size });
+            effects.ended_leases.push(EndedLease {
+                receipt,
+                lease_owner,
+                end,
+                size: state.size,
+                held_for: self.record.now.since(lease.granted_at),
+                was_in_crash: state.history.as_ref().is_some_and(|history| history.crashes > 0),
+            });
         }
     }
 

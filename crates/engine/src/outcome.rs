@@ -151,6 +151,10 @@ pub struct EndedLease {
     pub end: LeaseEnd,
     /// The message's size in bytes.
     pub size: u32,
+    /// The time since the lease was granted.
+    pub held_for: bbq_types::Duration,
+    /// Whether an earlier consumer of the message has crashed.
+    pub was_in_crash: bool,
 }
 
 /// A lease of the current epoch that had expired, and that its consumer took back. It uses the owner's

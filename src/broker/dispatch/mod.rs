@@ -11,6 +11,7 @@
 pub(super) mod consumers;
 pub(super) mod delivery;
 mod keyed;
+mod prefetch;
 pub(super) mod read_ahead;
 pub(super) mod ring;
 pub(super) mod streams;

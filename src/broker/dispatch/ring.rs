@@ -2,9 +2,11 @@
 //!
 //! A consumer's *credit* is how many more messages and bytes it may hold; it returns when the consumer
 //! *settles* (acks or nacks) a message. Consumers without credit leave the rotation, so they cost nothing.
-//! This state is local to the leader; only the resulting leases are replicated. Four rules restrict the
+//! This state is local to the leader; only the resulting leases are replicated. Five rules restrict the
 //! choice:
 //!
+//! - **Prefetch.** A consumer that has only [prefetch](super::prefetch) credit left gets a message only if no
+//!   other consumer can start it at once.
 //! - **Ordering.** A consumer that processes messages concurrently gets only one message at a time from a
 //!   FIFO queue or from one ordering key (an *ordering group*), because it would otherwise reorder them.
 //! - **Probation.** A consumer whose lease expired may be dead. It is suspended for
@@ -21,6 +23,7 @@ use std::sync::Arc;
 use bbq_engine::{Eligibility, EndedLease, LeaseEnd, Queue, RestoredLease};
 use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
+use super::prefetch::Prefetch;
 use super::unsent::UnsentCounters;
 
 /// How many consumers without a suspect are examined when searching for one that can take a suspect.
@@ -31,6 +34,8 @@ const SUSPECT_SCAN_MAX: usize = 64;
 pub struct NewConsumer {
     /// The most that it may hold at once. With zero messages, it gets no new ones.
     pub limit: Credit,
+    /// The most messages that it may hold beyond `limit` while it settles quickly.
+    pub prefetch_max: u32,
     /// How many messages it processes concurrently; 0 if undeclared.
     pub concurrency: u32,
     /// The credit that its resumed leases use.
@@ -43,7 +48,7 @@ impl NewConsumer {
     /// A consumer that holds nothing yet.
     #[must_use]
     pub fn new(limit: Credit, concurrency: u32) -> Self {
-        Self { limit, concurrency, held: Credit::default(), suspects: Vec::new() }
+        Self { limit, prefetch_max: 0, concurrency, held: Credit::default(), suspects: Vec::new() }
     }
 }
 
@@ -67,6 +72,9 @@ pub struct ConsumerRing {
     next_join_index: u64,
     /// Consumers that may have credit, next first. Those that have left are removed lazily.
     rotation: VecDeque<LeaseOwnerId>,
+    /// The same for consumers that have only prefetch credit. An entry is stale unless its consumer's
+    /// position is [`SlotPosition::Prefetching`].
+    prefetching: VecDeque<LeaseOwnerId>,
     /// Consumers that lacked byte credit for a message, keyed by the bytes that they have left.
     byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
     /// The suspects of each consumer that holds any. It has several only if it took back an expired lease.
@@ -84,10 +92,12 @@ pub struct ConsumerRing {
 
 impl ConsumerRing {
     pub fn join(&mut self, lease_owner: LeaseOwnerId, consumer: NewConsumer, unsent: Arc<UnsentCounters>) {
-        let NewConsumer { limit, concurrency, held, suspects } = consumer;
+        let NewConsumer { limit, prefetch_max, concurrency, held, suspects } = consumer;
         let mut slot = ConsumerSlot {
             limit,
             requested_messages: limit.messages,
+            prefetch: Prefetch::new(prefetch_max),
+            is_in_prefetching: false,
             concurrency,
             held,
             unsent,
@@ -118,6 +128,7 @@ impl ConsumerRing {
             if let Some(slot) = self.slots.get_mut(&lease_owner) {
                 slot.limit.messages =
                     if limits_prefetch { slot.messages_without_prefetch() } else { slot.requested_messages };
+                slot.prefetch.reset();
             }
             self.readmit(lease_owner);
         }
@@ -132,6 +143,9 @@ impl ConsumerRing {
         if self.rotation.len() > 64 && self.rotation.len() > 2 * self.slots.len() {
             self.rotation.retain(|lease_owner| self.slots.contains_key(lease_owner));
         }
+        if self.prefetching.len() > 64 && self.prefetching.len() > 2 * self.slots.len() {
+            self.prefetching.retain(|lease_owner| self.slots.contains_key(lease_owner));
+        }
     }
 
     /// Gives a consumer back the credit for one message of `size` bytes.
@@ -144,10 +158,18 @@ impl ConsumerRing {
 
     /// Returns the credit for a lease that has ended, and records what its end says about the consumer.
     pub fn on_lease_ended(&mut self, ended: &EndedLease, now: Timestamp) {
-        let &EndedLease { receipt, lease_owner, end, size } = ended;
+        let &EndedLease { receipt, lease_owner, end, size, held_for, was_in_crash } = ended;
         self.return_credit(lease_owner, size);
         self.forget_suspect(lease_owner, receipt.sequence);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        match end {
+            // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
+            LeaseEnd::Settled if !was_in_crash && !self.limits_prefetch => slot.prefetch.on_settled(held_for),
+            LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Expired | LeaseEnd::TimedOut => {
+                slot.prefetch.reset();
+            }
+            LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
+        }
         match end {
             LeaseEnd::Settled => slot.set_healthy(),
             LeaseEnd::Expired | LeaseEnd::TimedOut => {
@@ -220,7 +242,7 @@ impl ConsumerRing {
         match slot.position {
             SlotPosition::Rotation => return,
             SlotPosition::ByteLimited => _ = self.byte_limited.remove(&(slot.free_bytes(), lease_owner)),
-            SlotPosition::Parked => {}
+            SlotPosition::Parked | SlotPosition::Prefetching => {}
         }
         slot.position = SlotPosition::Rotation;
         self.rotation.push_back(lease_owner);
@@ -235,24 +257,45 @@ impl ConsumerRing {
         {
             self.readmit(lease_owner);
         }
-        while let Some(lease_owner) = self.rotation.pop_front() {
+        while let Some((lease_owner, position)) = self.pop_next() {
             let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
-            if slot.fits(size) {
-                slot.charge(size);
-                slot.position =
-                    if slot.has_message_credit() { SlotPosition::Rotation } else { SlotPosition::Parked };
-                if slot.position == SlotPosition::Rotation {
-                    self.rotation.push_back(lease_owner);
-                }
-                return Some(lease_owner);
+            if position == SlotPosition::Prefetching {
+                slot.is_in_prefetching = false;
             }
-            slot.position = SlotPosition::Parked;
-            if slot.has_message_credit() && !slot.has_byte_credit(size) {
-                slot.position = SlotPosition::ByteLimited;
-                self.byte_limited.insert((slot.free_bytes(), lease_owner));
+            if slot.position != position {
+                continue;
+            }
+            let fits = slot.fits(size);
+            let is_chosen = fits && (position == SlotPosition::Prefetching || !slot.is_full());
+            if is_chosen {
+                slot.charge(size);
+            }
+            slot.position = match (fits, slot.has_message_credit()) {
+                (true, true) if slot.is_full() => SlotPosition::Prefetching,
+                (true, true) => SlotPosition::Rotation,
+                (false, true) if !slot.has_byte_credit(size) => SlotPosition::ByteLimited,
+                _ => SlotPosition::Parked,
+            };
+            match slot.position {
+                SlotPosition::Rotation => self.rotation.push_back(lease_owner),
+                SlotPosition::Prefetching if !slot.is_in_prefetching => {
+                    slot.is_in_prefetching = true;
+                    self.prefetching.push_back(lease_owner);
+                }
+                SlotPosition::ByteLimited => _ = self.byte_limited.insert((slot.free_bytes(), lease_owner)),
+                SlotPosition::Prefetching | SlotPosition::Parked => {}
+            }
+            if is_chosen {
+                return Some(lease_owner);
             }
         }
         None
+    }
+
+    /// Takes the consumer whose turn it is, and says from which collection.
+    fn pop_next(&mut self) -> Option<(LeaseOwnerId, SlotPosition)> {
+        let next = self.rotation.pop_front().map(|lease_owner| (lease_owner, SlotPosition::Rotation));
+        next.or_else(|| Some((self.prefetching.pop_front()?, SlotPosition::Prefetching)))
     }
 
     /// Like [`assign`](Self::assign), but restricted to `candidates`.
@@ -288,7 +331,13 @@ impl ConsumerRing {
             |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(|slot| slot.fits(size));
         if candidates == EligibleConsumers::All {
             let byte_limited = self.byte_limited.last().map(|&(_, lease_owner)| lease_owner);
-            let consumers = self.rotation.iter().copied().filter(holds_none).take(SUSPECT_SCAN_MAX);
+            let consumers = self
+                .rotation
+                .iter()
+                .chain(&self.prefetching)
+                .copied()
+                .filter(holds_none)
+                .take(SUSPECT_SCAN_MAX);
             return consumers.chain(byte_limited.filter(holds_none)).find(fits);
         }
         self.only_candidate(candidates).filter(holds_none).filter(fits)
@@ -333,10 +382,12 @@ impl ConsumerRing {
     #[must_use]
     pub fn has_credit(&self, candidates: EligibleConsumers) -> bool {
         if candidates == EligibleConsumers::All {
-            return !self.rotation.is_empty() || !self.byte_limited.is_empty();
+            return !self.rotation.is_empty()
+                || !self.prefetching.is_empty()
+                || !self.byte_limited.is_empty();
         }
         let slot = self.only_candidate(candidates).and_then(|lease_owner| self.slots.get(&lease_owner));
-        slot.is_some_and(|slot| slot.has_message_credit() && slot.unsent.fits(slot.limit, 0))
+        slot.is_some_and(|slot| slot.has_message_credit() && slot.unsent.fits(slot.credit(), 0))
     }
 
     /// Whether the consumer may hold several messages of one ordering group.
@@ -369,7 +420,7 @@ impl ConsumerRing {
     #[must_use]
     pub fn unused_message_credit(&self) -> usize {
         let free = |slot: &ConsumerSlot| {
-            usize::try_from(slot.limit.messages.saturating_sub(slot.held.messages)).unwrap_or(0)
+            usize::try_from(slot.credit().messages.saturating_sub(slot.held.messages)).unwrap_or(0)
         };
         self.slots.values().map(free).sum()
     }
@@ -395,12 +446,15 @@ impl ConsumerRing {
     }
 }
 
-/// The credit and health of one consumer. `limit` bounds both its leases and its unsent deliveries.
+/// The credit and health of one consumer. [`Self::credit`] bounds its leases, and its unsent deliveries.
 #[derive(Debug)]
 struct ConsumerSlot {
     limit: Credit,
     /// The consumer's own limit on messages. `limit` is lower while prefetching is limited.
     requested_messages: u32,
+    prefetch: Prefetch,
+    /// Whether `ConsumerRing::prefetching` has an entry for the consumer, stale or not.
+    is_in_prefetching: bool,
     /// How many messages the consumer processes concurrently; 0 if undeclared.
     concurrency: u32,
     held: Credit,
@@ -426,15 +480,26 @@ enum ProbationState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SlotPosition {
     Rotation,
+    Prefetching,
     ByteLimited,
-    /// In neither collection, until the consumer settles a message or its transport takes a batch.
+    /// In no collection, until the consumer settles a message or its transport takes a batch.
     Parked,
 }
 
 impl ConsumerSlot {
+    /// The most that the consumer may hold now.
+    fn credit(&self) -> Credit {
+        Credit { messages: self.limit.messages.saturating_add(self.prefetch.messages()), ..self.limit }
+    }
+
+    /// Whether any further message would be prefetched.
+    fn is_full(&self) -> bool {
+        self.held.messages >= self.limit.messages
+    }
+
     fn has_message_credit(&self) -> bool {
         let limit = match self.probation_state {
-            ProbationState::Healthy => self.limit.messages,
+            ProbationState::Healthy => self.credit().messages,
             ProbationState::Suspended => 0,
             ProbationState::Probing => self.limit.messages.min(1),
         };
@@ -462,13 +527,14 @@ impl ConsumerSlot {
     }
 
     fn fits(&self, size: u32) -> bool {
-        self.has_message_credit() && self.has_byte_credit(size) && self.unsent.fits(self.limit, size)
+        self.has_message_credit() && self.has_byte_credit(size) && self.unsent.fits(self.credit(), size)
     }
 
     fn charge(&mut self, size: u32) {
         self.held.messages += 1;
         self.held.bytes += u64::from(size);
         self.unsent.add(size);
+        self.prefetch.on_delivery(self.credit().messages.saturating_sub(self.held.messages));
     }
 }
 
@@ -610,7 +676,14 @@ mod tests {
         let receipt =
             Receipt { queue: QueueId(0), sequence: Sequence(sequence), attempt: Attempt(1), epoch: Epoch(1) };
         ring.on_lease_ended(
-            &EndedLease { receipt, lease_owner: LeaseOwnerId(id), end, size: 1 },
+            &EndedLease {
+                receipt,
+                lease_owner: LeaseOwnerId(id),
+                end,
+                size: 1,
+                held_for: Duration(1),
+                was_in_crash: false,
+            },
             Timestamp(0),
         );
     }
@@ -640,6 +713,46 @@ mod tests {
         assert!(!ring.has_credit(EligibleConsumers::All));
         ring.unassign(LeaseOwnerId(2), Sequence(1), 1);
         assert_eq!(ring.assign(1), Some(LeaseOwnerId(2)));
+    }
+
+    /// A consumer with one handler that has earned a prefetch of `messages`, and holds nothing.
+    fn join_prefetching(ring: &mut ConsumerRing, id: u64, messages: u32) {
+        let consumer = NewConsumer { prefetch_max: messages, ..NewConsumer::new(credit(1, 100), 1) };
+        ring.join(LeaseOwnerId(id), consumer, Arc::default());
+        let prefetch = &mut ring.slots.get_mut(&LeaseOwnerId(id)).unwrap().prefetch;
+        prefetch.on_delivery(0);
+        (0..messages).for_each(|_| prefetch.on_settled(Duration(1)));
+    }
+
+    #[test]
+    fn a_message_is_prefetched_only_if_no_consumer_can_start_it() {
+        let mut ring = ConsumerRing::default();
+        join_prefetching(&mut ring, 1, 3);
+        join(&mut ring, 2, credit(3, 100));
+        let order: Vec<_> = (0..5).map_while(|_| assign(&mut ring, 1)).collect();
+        assert_eq!(order, [1, 2, 2, 2, 1]);
+        ring.unassign(LeaseOwnerId(1), Sequence(5), 1);
+        ring.unassign(LeaseOwnerId(2), Sequence(2), 1);
+        let order: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).collect();
+        assert_eq!(order, [2, 1, 1, 1]);
+        assert!(!ring.has_credit(EligibleConsumers::All));
+    }
+
+    #[test]
+    fn a_consumer_that_returns_a_message_or_gets_one_from_a_crash_prefetches_no_more() {
+        let receipt =
+            Receipt { queue: QueueId(0), sequence: Sequence(1), attempt: Attempt(1), epoch: Epoch(1) };
+        let (lease_owner, held_for) = (LeaseOwnerId(1), Duration(1));
+        for (end, was_in_crash) in [(LeaseEnd::Unstarted, false), (LeaseEnd::Settled, true)] {
+            let mut ring = ConsumerRing::default();
+            join_prefetching(&mut ring, 1, 9);
+            assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1); 2]);
+            ring.on_lease_ended(
+                &EndedLease { receipt, lease_owner, end, size: 1, held_for, was_in_crash },
+                Timestamp(0),
+            );
+            assert_eq!(assign(&mut ring, 1), None, "{end:?}");
+        }
     }
 
     #[test]

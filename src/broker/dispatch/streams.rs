@@ -80,6 +80,7 @@ impl Streams {
     ) -> Result<OpenedStream, BrokerError> {
         let queue = self.resolve_queue_unless_draining(state, name)?;
         let mut slot = NewConsumer::new(options.credit, options.concurrency);
+        slot.prefetch_max = options.prefetch_max;
         let failures = resume_session(state, batch, queue, lease_owner, options, &mut slot);
         let (channel, receiver) = mpsc::unbounded_channel();
         let unsent = self.unsent_shares.new_counters(caller, lease_owner);

@@ -124,6 +124,7 @@ fn nack(retry: Retry) -> Settlement {
 fn consumer_options(messages: u32) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 16 << 20 };
     ConsumerOptions {
+        prefetch_max: 0,
         credit,
         lease_duration: None,
         consumer: Arc::default(),

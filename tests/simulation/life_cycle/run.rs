@@ -430,6 +430,7 @@ impl Run<'_> {
         let session = holder.session.map(|session| SessionId([0, session]));
         let options = ConsumerOptions {
             credit: Credit { messages: worker.options.credit, bytes: 1 << 20 },
+            prefetch_max: 0,
             lease_duration: worker.options.lease.map(Duration),
             consumer: Arc::new(Consumer { session, ..Consumer::default() }),
             concurrency: worker.declared_concurrency(),
