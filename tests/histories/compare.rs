@@ -79,8 +79,8 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
             assert_eq!(lease, wanted, "the lease of {label}");
             let history = delivery_state.history.as_deref().cloned().unwrap_or_default();
             assert_eq!(
-                (history.crashes, history.retry_at.map(|at| at.0 - start), history.lapsed.is_some()),
-                (message.crashes, message.retry_at, message.lapsed.is_some()),
+                (history.crashes, history.ready_at.map(|at| at.0 - start), history.lapsed.is_some()),
+                (message.crashes, message.ready_at, message.lapsed.is_some()),
                 "the history of {label}"
             );
         }

@@ -98,7 +98,7 @@ impl Queue {
         let message = &mut self.messages[index];
         let Lapsed { was_counted, crashes_before, .. } = message.lapsed.take().expect("the lease has lapsed");
         message.uncounted -= u32::from(!was_counted);
-        (message.crashes, message.retry_at, message.state) = (crashes_before, None, State::Leased(lease));
+        (message.crashes, message.ready_at, message.state) = (crashes_before, None, State::Leased(lease));
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl Model {
         let seed = (index as u64 + 1) ^ ((queue as u64) << 40);
         let delay = |terms| retry_backoff(terms).delay(u32::try_from(counted).expect("a few"), seed);
         let Duration(backoff) = settings.backoff.map(delay).unwrap_or_default();
-        message.retry_at = match cause {
+        message.ready_at = match cause {
             Cause::Nack(Retry::After(ms) | Retry::Snooze(ms)) => Some(now + ms),
             Cause::Nack(Retry::Backoff) | Cause::Deadline => Some(now + backoff),
             Cause::Crash | Cause::CrashAlone => message.is_suspect().then_some(now + backoff),
@@ -244,7 +244,7 @@ impl Model {
                 return 1;
             }
         } else {
-            let state = message.retry_at.filter(|&at| at > now).map_or(State::Requeued, State::Delayed);
+            let state = message.ready_at.filter(|&at| at > now).map_or(State::Requeued, State::Delayed);
             self.end(queue, index, state);
         }
         let state = &self.queues[queue];
@@ -263,7 +263,11 @@ impl Model {
     /// Ends a message's lease or delay, and returns how many messages were affected.
     pub fn fire_timer(&mut self, queue: usize, index: usize) -> u64 {
         let Some(lease) = self.queues[queue].messages[index].lease() else {
-            self.queues[queue].messages[index].state = State::Requeued;
+            let message = &mut self.queues[queue].messages[index];
+            if let (State::Delayed(until), []) = (&message.state, &message.attempts[..]) {
+                message.ready_at = Some(self.now.min(*until));
+            }
+            message.state = State::Requeued;
             return 1;
         };
         let is_old = lease.is_of_old_stream(self.epoch);

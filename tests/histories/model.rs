@@ -103,7 +103,7 @@ pub struct Message {
     /// How many consumers have crashed while they held it.
     pub crashes: u8,
     /// When it is ready again after a failure or a snooze.
-    pub retry_at: Option<u64>,
+    pub ready_at: Option<u64>,
     pub lapsed: Option<Lapsed>,
     /// Whether it became a dead letter, even if that was discarded or has been moved since.
     pub has_died: bool,
@@ -218,7 +218,7 @@ impl Message {
             attempts,
             uncounted,
             crashes: 0,
-            retry_at: None,
+            ready_at: None,
             lapsed: None,
             has_died: false,
             skipped,
@@ -276,7 +276,7 @@ impl Queue {
             (
                 std::cmp::Reverse(message.priority),
                 turn,
-                message.retry_at.filter(|_| class == ReadyClass::Retry),
+                message.ready_at.filter(|_| class != ReadyClass::Suspect && !self.settings.fifo),
             )
         });
         ready
@@ -287,7 +287,7 @@ impl Queue {
             message if message.state == State::Untracked => ReadyClass::New,
             _ if self.settings.fifo => ReadyClass::Requeued,
             message if message.is_suspect() => ReadyClass::Suspect,
-            message if message.retry_at.is_some() => ReadyClass::Retry,
+            message if message.ready_at.is_some() && !message.attempts.is_empty() => ReadyClass::Retry,
             _ => ReadyClass::Requeued,
         }
     }

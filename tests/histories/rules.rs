@@ -54,7 +54,7 @@ impl Queue {
             return None;
         }
         let message = &mut self.messages[index];
-        self.retry_had_last_turn |= message.retry_at.take().is_some();
+        self.retry_had_last_turn |= message.ready_at.take().is_some() && !message.attempts.is_empty();
         message.lapsed = None;
         message.attempts.push(lease.epoch);
         message.state = if self.settings.at_most_once { State::Gone } else { State::Leased(lease.clone()) };
