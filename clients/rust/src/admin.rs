@@ -284,7 +284,7 @@ impl Client {
     ) -> Result<Responses<proto::RedriveMessagesResponse>, Error> {
         let mut stub = self.rpc.admin_service();
         Ok(Responses {
-            stream: self.rpc.open_stream(stub.redrive_messages(request)).await?,
+            stream: self.rpc.open_stream(stub.redrive_messages(crate::namespace::request(request))).await?,
             is_heartbeat: |_| false,
         })
     }
@@ -353,7 +353,7 @@ impl Client {
     ) -> Result<Responses<proto::WatchStatsResponse>, Error> {
         let mut stub = self.rpc.admin_service();
         Ok(Responses {
-            stream: self.rpc.open_stream(stub.watch_stats(request)).await?,
+            stream: self.rpc.open_stream(stub.watch_stats(crate::namespace::request(request))).await?,
             is_heartbeat: |report| report.at.is_none(),
         })
     }

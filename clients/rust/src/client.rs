@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::coalescer::Coalescer;
 use crate::connection::Channel;
-use crate::producer::Producer;
+use crate::producer::Producers;
 use crate::reader::LEAVE_TIMEOUT;
 use crate::rpc::Rpc;
 use crate::settle::SettlerRegistry;
@@ -46,7 +47,8 @@ pub struct Client {
     pub(crate) rpc: Rpc,
     consumer_name: Arc<str>,
     pub(crate) settlers: SettlerRegistry,
-    pub(crate) producer: Producer,
+    pub(crate) producers: Producers,
+    pub(crate) coalescer: Coalescer,
     /// Tracks the messages that publishers have accepted and the server has not yet confirmed.
     pub(crate) unconfirmed: TaskTracker,
     /// Tracks the tasks of the subscriptions, each until its session has ended.
@@ -107,7 +109,8 @@ impl Client {
             rpc: Rpc::new(Channel::new(profile)?),
             consumer_name: "".into(),
             settlers: SettlerRegistry::default(),
-            producer: Producer::new(),
+            producers: Producers::default(),
+            coalescer: Coalescer::default(),
             unconfirmed: TaskTracker::new(),
             sessions: TaskTracker::new(),
             closing: CancellationToken::new(),

@@ -29,18 +29,24 @@ const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// The server's default for `max_in_flight`.
 const IN_FLIGHT_DEFAULT: usize = 100;
+/// How long a prefetched message may wait for a handler before it is returned for another worker.
+const PREFETCH_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// The buffer and the leases of one subscription.
 pub(crate) struct LeaseTracker {
     pub(crate) source: Arc<SourceQueue>,
     auto_extend: bool,
-    /// The length of a full buffer. Only an at-most-once queue exceeds it; otherwise the server stops first.
+    /// The `max_in_flight`. It also bounds the buffer of at-most-once messages, which no credit limits.
     capacity: usize,
+    /// Whether the server may send leased messages beyond `capacity`.
+    is_prefetching: bool,
     table: Mutex<LeaseTable>,
     /// Wakes `run_extensions` when a lease is due before `next_check`.
     rescheduled: Notify,
     /// Wakes `wait_for_room`.
     has_room: Notify,
+    /// Wakes `run_returns`.
+    has_arrivals: Notify,
 }
 
 #[derive(Default)]
@@ -69,6 +75,7 @@ struct Lease {
     sequence: u64,
     attempt: u32,
     holder: Holder,
+    received_at: Instant,
     extend_at: Instant,
     /// One lease duration after the last successful renewal was sent.
     expires_at: Instant,
@@ -106,6 +113,8 @@ impl LeaseTracker {
             table: Mutex::new(LeaseTable { lease_duration, ..LeaseTable::default() }),
             rescheduled: Notify::new(),
             has_room: Notify::new(),
+            is_prefetching: request.max_prefetch > 0,
+            has_arrivals: Notify::new(),
         }
     }
 
@@ -129,6 +138,7 @@ impl LeaseTracker {
                     sequence: delivery.sequence,
                     attempt: delivery.attempt,
                     holder: Holder::Buffer,
+                    received_at: now,
                     extend_at: if is_stale { now } else { now + remaining / 3 },
                     expires_at: if is_stale { now } else { now + duration },
                     lost: CancellationToken::new(),
@@ -142,6 +152,7 @@ impl LeaseTracker {
             table.buffer.push_back((id, delivery));
         }
         table.wake();
+        self.has_arrivals.notify_one();
     }
 
     /// Whether the queue delivers at most once. `None` before the first delivery.
@@ -149,11 +160,40 @@ impl LeaseTracker {
         self.table().is_at_most_once
     }
 
-    /// Waits while the buffer is overfull.
+    /// Waits while the buffer is overfull with at-most-once messages.
     pub(crate) async fn wait_for_room(&self) {
-        while self.table().buffer.len() > self.capacity {
+        while self.is_at_most_once() == Some(true) && self.table().buffer.len() > self.capacity {
             self.has_room.notified().await;
         }
+    }
+
+    /// Returns the prefetched messages whenever one of them has waited too long. Never returns.
+    pub(crate) async fn run_returns(&self) {
+        loop {
+            let next_check = if self.is_prefetching { self.return_overdue(Instant::now()) } else { None };
+            match next_check {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => self.has_arrivals.notified().await,
+            }
+        }
+    }
+
+    /// Returns the buffered messages that no handler is free for, if the oldest is overdue. The result is the
+    /// time of the next check, if any message is left.
+    fn return_overdue(&self, now: Instant) -> Option<Instant> {
+        let table = &mut *self.table();
+        let due = table.by_id.get(&table.buffer.front()?.0)?.received_at + PREFETCH_WAIT_MAX;
+        if now < due {
+            return Some(due);
+        }
+        let running = table.by_id.values().filter(|lease| lease.holder == Holder::Handler).count();
+        let kept = self.capacity.saturating_sub(running).min(table.buffer.len());
+        for (id, _) in table.buffer.drain(kept..) {
+            if let Some(lease) = table.by_id.remove(&id) {
+                self.nack(&lease, Nack::unstarted());
+            }
+        }
+        Some(now + PREFETCH_WAIT_MAX)
     }
 
     /// Hands the next buffered message to `holder`, or else the error that ended the subscription.

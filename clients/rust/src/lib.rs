@@ -30,6 +30,7 @@
 
 mod admin;
 mod client;
+mod coalescer;
 mod connection;
 mod delivery;
 mod ensure;
@@ -40,6 +41,7 @@ mod handler;
 mod json;
 mod leases;
 mod message;
+mod namespace;
 mod panic;
 mod producer;
 mod profile;

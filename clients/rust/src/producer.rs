@@ -5,7 +5,7 @@
 //! still unconfirmed, so that the server can forget the results of all earlier requests.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -15,7 +15,33 @@ use tokio::sync::Notify;
 /// sequence number.
 const WINDOW_MAX: u64 = 10_000;
 
-/// Assigns sequence numbers to the publish requests of a client and its clones.
+/// The number of namespaces from which idle producers are reused.
+const NAMESPACES_MAX: usize = 16;
+
+/// The producers of a client and its clones. Each namespace has its own, because it may be in another cluster:
+/// a request that is stuck there must not use up the window of the others.
+#[derive(Clone, Default)]
+pub(crate) struct Producers(Arc<Mutex<HashMap<String, Producer>>>);
+
+impl Producers {
+    pub(crate) fn of(&self, namespace: &str) -> Producer {
+        let mut producers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(producer) = producers.get(namespace) {
+            return producer.clone();
+        }
+        if producers.len() >= NAMESPACES_MAX {
+            // The server remembers each id for a while, so the new namespace takes over an idle producer.
+            let is_idle = |_: &String, producer: &mut Producer| Arc::strong_count(&producer.window) == 1;
+            let idle = producers.extract_if(is_idle).next();
+            if let Some((_, idle)) = idle {
+                return producers.entry(namespace.to_owned()).or_insert(idle).clone();
+            }
+        }
+        producers.entry(namespace.to_owned()).or_insert_with(Producer::new).clone()
+    }
+}
+
+/// Assigns sequence numbers to publish requests.
 #[derive(Clone)]
 pub(crate) struct Producer {
     id: Arc<str>,
@@ -39,7 +65,7 @@ pub(crate) struct PendingRequest {
 }
 
 impl Producer {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         Self { id: random_id().into(), window: Arc::default(), window_advanced: Arc::default() }
     }
 
@@ -102,6 +128,14 @@ pub(crate) fn random_id() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn many_namespaces_share_few_ids_but_never_that_of_a_pending_request() {
+        let producers = Producers::default();
+        let stuck = producers.of("stuck").begin_request().await;
+        let ids: BTreeSet<_> = (0..1000).map(|number| producers.of(&number.to_string()).id).collect();
+        assert!(ids.len() < NAMESPACES_MAX && !ids.contains(&stuck.producer.id), "{ids:?}");
+    }
 
     #[tokio::test]
     async fn a_request_waits_while_the_window_is_full() {

@@ -1,4 +1,5 @@
-//! Publishing and transactions, one RPC per method call. For automatic batching, see `publisher`.
+//! Publishing and transactions. Single messages share calls through `coalescer`, and `publisher` batches an
+//! ordered stream of them.
 //!
 //! Every Publish request carries a producer id and a sequence number, so the server stores its messages only
 //! once, no matter how often the request is retried.
@@ -7,8 +8,12 @@ use tonic::Request;
 
 use crate::{
     Client, Error, Message,
+    coalescer::Destination,
+    namespace::Named as _,
+    producer::PendingRequest,
     proto::{self, publish_request::Target},
     retry::RetryPolicy,
+    rpc::Rpc,
     spans,
 };
 
@@ -27,15 +32,17 @@ impl Client {
     /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the
     /// future is dropped, the message may or may not be published.
     ///
+    /// Concurrent publishes to one queue share calls, without a delay for a lone one. Each keeps its own
+    /// result, deadline and span.
+    ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for an invalid message,
     /// [`Error::ResourceExhausted`] for a full queue, and those of any call.
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<u64, Error> {
-        let mut messages = vec![proto::Message::from(message.into())];
-        let span = spans::start_send(queue, &mut messages, false);
-        let published = span.instrument(self.publish_proto(queue, messages)).await;
-        let published =
-            published.and_then(|published| published.first().copied().ok_or_else(result_count_error));
+        let mut message = proto::Message::from(message.into());
+        let span = spans::start_send(queue, std::slice::from_mut(&mut message), false);
+        let destination = Destination { target: Target::Queue(queue.to_owned()), routing_key: String::new() };
+        let published = span.instrument(self.publish_one(destination, message)).await;
         span.end_publish(published.as_ref().map(|published| published.sequence));
         Ok(published?.sequence)
     }
@@ -71,8 +78,13 @@ impl Client {
         routing_key: &str,
         message: impl Into<Message>,
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
-        let routed = self.publish_all_to_topic(topic, routing_key, vec![message.into()]).await?;
-        routed.into_iter().next().ok_or_else(result_count_error)
+        let mut message = proto::Message::from(message.into());
+        let span = spans::start_send(topic, std::slice::from_mut(&mut message), false);
+        let destination =
+            Destination { target: Target::Topic(topic.to_owned()), routing_key: routing_key.to_owned() };
+        let published = span.instrument(self.publish_one(destination, message)).await;
+        span.end(&published);
+        Ok(published?.routed)
     }
 
     /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues
@@ -91,22 +103,13 @@ impl Client {
         if messages.is_empty() {
             return Ok(Vec::new());
         }
-        let count = messages.len();
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
         let span = spans::start_send(topic, &mut messages, true);
-        let request = proto::PublishRequest {
-            target: Some(Target::Topic(topic.to_owned())),
-            routing_key: routing_key.to_owned(),
-            messages,
-            ..Default::default()
-        };
-        let results = span.instrument(self.publish_request(request)).await;
+        let destination =
+            Destination { target: Target::Topic(topic.to_owned()), routing_key: routing_key.to_owned() };
+        let results = span.instrument(self.publish_request(&self.rpc, destination.request(messages))).await;
         span.end(&results);
-        let results = results?;
-        if results.len() != count {
-            return Err(result_count_error());
-        }
-        Ok(results.into_iter().map(|result| result.routed).collect())
+        Ok(results?.into_iter().map(|result| result.routed).collect())
     }
 
     /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
@@ -144,17 +147,8 @@ impl Client {
         queue: &str,
         messages: Vec<proto::Message>,
     ) -> Result<Vec<Published>, Error> {
-        let count = messages.len();
-        let request = proto::PublishRequest {
-            target: Some(Target::Queue(queue.to_owned())),
-            routing_key: String::new(),
-            messages,
-            ..Default::default()
-        };
-        let results = self.publish_request(request).await?;
-        if results.len() != count {
-            return Err(result_count_error());
-        }
+        let destination = Destination { target: Target::Queue(queue.to_owned()), routing_key: String::new() };
+        let results = self.publish_request(&self.rpc, destination.request(messages)).await?;
         let published = |result: proto::PublishResult| Published {
             sequence: result.sequence,
             duplicate: result.duplicate,
@@ -162,34 +156,51 @@ impl Client {
         Ok(results.into_iter().map(published).collect())
     }
 
-    async fn publish_request(
+    /// Makes a call of its own for `request`. Returns one result per message.
+    pub(crate) async fn publish_request(
         &self,
-        request: proto::PublishRequest,
+        rpc: &Rpc,
+        mut request: proto::PublishRequest,
     ) -> Result<Vec<proto::PublishResult>, Error> {
         let _unconfirmed = self.unconfirmed.token();
+        let _pending = self.assign_sequence(rpc, &mut request).await?;
+        send(rpc, RetryPolicy::PUBLISH, request).await.map_err(Error::with_storage_note)
+    }
+
+    /// Sets the fields by which the server recognizes a retry, which is possible until the result is dropped.
+    pub(crate) async fn assign_sequence(
+        &self,
+        rpc: &Rpc,
+        request: &mut proto::PublishRequest,
+    ) -> Result<PendingRequest, Error> {
+        let producer = self.producers.of(request.namespace());
         let pending =
-            tokio::time::timeout(self.rpc.deadline, self.producer.begin_request()).await.map_err(|_| {
+            tokio::time::timeout_at(rpc.deadline_at(), producer.begin_request()).await.map_err(|_| {
                 Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
             })?;
-        let request = proto::PublishRequest {
-            producer_id: self.producer.id().to_owned(),
-            request_sequence: pending.sequence,
-            first_unconfirmed_sequence: pending.first_unconfirmed,
-            ..request
-        };
-        let publish = |request: Request<_>| {
-            let mut stub = self.rpc.queue_service();
-            async move { stub.publish(request).await }
-        };
-        Ok(self
-            .rpc
-            .call_with_retries(RetryPolicy::PUBLISH, request, publish)
-            .await
-            .map_err(Error::with_storage_note)?
-            .results)
+        request.producer_id = producer.id().to_owned();
+        request.request_sequence = pending.sequence;
+        request.first_unconfirmed_sequence = pending.first_unconfirmed;
+        Ok(pending)
     }
 }
 
-fn result_count_error() -> Error {
-    Error::internal("the server's response to a publish does not have one result per message")
+/// Sends a request that has its sequence number. Returns one result per message.
+pub(crate) async fn send(
+    rpc: &Rpc,
+    policy: RetryPolicy,
+    request: proto::PublishRequest,
+) -> Result<Vec<proto::PublishResult>, Error> {
+    let count = request.messages.len();
+    let publish = |request: Request<_>| {
+        let mut stub = rpc.queue_service();
+        async move { stub.publish(request).await }
+    };
+    let results = rpc.call_with_retries(policy, request, publish).await?.results;
+    if results.len() != count {
+        return Err(Error::internal(
+            "the server's response to a publish does not have one result per message",
+        ));
+    }
+    Ok(results)
 }

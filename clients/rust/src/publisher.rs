@@ -191,7 +191,7 @@ impl std::fmt::Debug for Publisher {
 }
 
 /// The size of a message in its request, including its tag and length prefix.
-fn framed_size(bytes: usize) -> usize {
+pub(crate) fn framed_size(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }
 

@@ -78,7 +78,7 @@ impl Reader {
     pub(crate) async fn open(&mut self) -> Result<(), Error> {
         self.finish_previous().await;
         let request = proto::SubscribeRequest { receipts: self.leases.receipts(), ..self.request.clone() };
-        let (mut request, progress) = (tonic::Request::new(request), CallProgress::default());
+        let (mut request, progress) = (crate::namespace::request(request), CallProgress::default());
         request.extensions_mut().insert(progress.clone());
         let rpc = &self.leases.source.client.rpc;
         self.requested_at = Instant::now();
@@ -120,6 +120,7 @@ impl Reader {
             biased;
             () = async { leave.cancelled().await; leases.stop(); settler.flush().await } => Error::closed(),
             () = leases.run_extensions() => Error::closed(),
+            () = leases.run_returns() => Error::closed(),
             error = self.read_and_reopen() => error,
         };
         leases.lose_all();

@@ -33,6 +33,14 @@ impl RetryPolicy {
         if IDEMPOTENT_METHODS.contains(&method) { Self::Idempotent } else { Self::IfUnprocessed }
     }
 
+    /// The policy for a request that the server may have processed `elapsed` ago.
+    pub(crate) fn after(self, elapsed: Duration) -> Self {
+        match self {
+            Self::Deduplicated(window) => Self::Deduplicated(window.saturating_sub(elapsed)),
+            Self::Idempotent | Self::IfUnprocessed => self,
+        }
+    }
+
     /// Whether a call that failed with `error` may be retried.
     pub(crate) fn allows(self, error: &Error) -> bool {
         // Only transient errors are worth retrying; any other error would recur.

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
 use crate::connection::{CallProgress, Channel, Traffic};
+use crate::namespace::{self, Named};
 use crate::proto::admin_service_client::AdminServiceClient;
 use crate::proto::cluster_service_client::ClusterServiceClient;
 use crate::proto::queue_service_client::QueueServiceClient;
@@ -21,7 +22,7 @@ use crate::{Error, spans};
 /// The size limit for responses. Most stay below 4 MiB, but one large queue message can exceed that.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The size from which a request's transfer may outlast the default deadline.
-const LARGE_REQUEST_BYTES: usize = 8 * 1024;
+pub(crate) const LARGE_REQUEST_BYTES: usize = 8 * 1024;
 /// The size that is assumed for a response with messages.
 const LARGE_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 /// The slowest transfer that counts as progress, in bytes per second. It also bounds an attempt's duration.
@@ -52,6 +53,8 @@ pub(crate) struct Rpc {
     pub(crate) deadline: Duration,
     /// Whether `deadline` also counts the time in which a large transfer makes progress.
     pub(crate) is_deadline_absolute: bool,
+    /// When `deadline` began to run. `None` means at the start of each call.
+    started_at: Option<Instant>,
     /// The expected size of a large response; otherwise 0.
     response_bytes: usize,
 }
@@ -59,7 +62,13 @@ pub(crate) struct Rpc {
 impl Rpc {
     /// With the default deadline.
     pub(crate) fn new(channel: Channel) -> Self {
-        Self { channel, deadline: crate::DEADLINE, is_deadline_absolute: false, response_bytes: 0 }
+        Self {
+            channel,
+            deadline: crate::DEADLINE,
+            is_deadline_absolute: false,
+            started_at: None,
+            response_bytes: 0,
+        }
     }
 
     /// With an absolute deadline.
@@ -70,6 +79,21 @@ impl Rpc {
     /// With a longer or shorter deadline, which is absolute only if this one is.
     pub(crate) fn with_adjusted_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
+    }
+
+    /// With a deadline that runs from now on, for an operation that waits or makes several calls.
+    pub(crate) fn started_now(&self) -> Self {
+        Self { started_at: Some(Instant::now()), ..self.clone() }
+    }
+
+    pub(crate) fn deadline_at(&self) -> Instant {
+        self.started_at.unwrap_or_else(Instant::now) + self.deadline
+    }
+
+    /// With the earliest deadline of `all`, which is absolute if any of them is.
+    pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> Option<Self> {
+        let is_deadline_absolute = all.clone().any(|rpc| rpc.is_deadline_absolute);
+        Some(Self { is_deadline_absolute, ..all.min_by_key(|rpc| rpc.deadline_at())?.clone() })
     }
 
     /// For a call whose response carries messages.
@@ -100,18 +124,18 @@ impl Rpc {
         call: F,
     ) -> Result<R, Error>
     where
-        M: Clone + prost::Message,
+        M: Clone + Named + prost::Message,
         F: Fn(Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let mut deadline_at = Instant::now() + self.deadline;
+        let mut deadline_at = self.deadline_at();
         let transfer = self.large_transfer(&message);
         let mut backoff = Backoff::new();
         // The start of the first failed attempt that the server may nevertheless have processed.
         let mut uncertain_since = None;
         let mut previous_error = None;
         loop {
-            let mut request = Request::new(message.clone());
+            let mut request = namespace::request(message.clone());
             let (started, progress) = (Instant::now(), CallProgress::default());
             let transfer_time = transfer.map(Transfer::time_max).unwrap_or_default();
             request.set_timeout(deadline_at.saturating_duration_since(started) + transfer_time);

@@ -25,6 +25,8 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(25);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The default number of concurrent handlers.
 const DEFAULT_CONCURRENCY: u32 = 8;
+/// The most messages that the server may prefetch, unless `max_in_flight` is set.
+const PREFETCH_MAX: u32 = 1000;
 
 /// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after a graceful
 /// shutdown, or to the error that ended its [`Subscription`](crate::Subscription).
@@ -93,8 +95,9 @@ impl Work {
         self
     }
 
-    /// The maximum number of unsettled messages, running and prefetched together. The default is 1.25 times
-    /// the concurrency.
+    /// A fixed limit on unsettled messages, running and prefetched together. By default the server prefetches
+    /// up to 1,000 messages while jobs are fast and none while they are slow, and the worker returns those
+    /// that have waited 50 ms for a handler.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.subscribe = self.subscribe.max_in_flight(messages);
         self
@@ -158,7 +161,8 @@ impl Work {
         let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
         let concurrency = subscribe.request.concurrency;
         if subscribe.request.max_in_flight == 0 {
-            subscribe = subscribe.max_in_flight(concurrency.saturating_add(concurrency / 4));
+            subscribe = subscribe.max_in_flight(concurrency);
+            subscribe.request.max_prefetch = PREFETCH_MAX;
         }
         let mut subscription = subscribe.start_in_background();
         let shutdown = CancellationToken::new();

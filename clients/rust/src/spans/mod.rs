@@ -4,6 +4,7 @@
 //! Background work such as extending leases has no span. Without the `opentelemetry` feature, `off.rs`
 //! replaces this module with no-ops.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{collections::HashMap, fmt::Display};
 
 use opentelemetry::{
@@ -11,7 +12,7 @@ use opentelemetry::{
     context::{FutureExt as _, WithContext},
     global,
     propagation::Injector,
-    trace::{Link, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, Tracer as _},
+    trace::{Link, Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, Tracer as _},
 };
 use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
@@ -82,7 +83,9 @@ impl Span {
 
     /// Ends the span of a single publish, and records the message's sequence number.
     pub(crate) fn end_publish(&self, result: Result<u64, &Error>) {
-        if let Ok(sequence) = result {
+        if let Ok(sequence) = result
+            && self.0.span().is_recording()
+        {
             self.0.span().set_attribute(message_id_attribute(sequence));
         }
         self.end(&result.map_err(Error::clone));
@@ -95,7 +98,8 @@ pub(crate) fn start_send(destination: &str, messages: &mut [proto::Message], is_
         messages.iter().map(|message| valid_span_context(&extract_context(&message.attributes))).collect();
     let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
     let kind = if all_have_context { SpanKind::Client } else { SpanKind::Producer };
-    let attributes = if is_batch { vec![batch_size_attribute(messages.len())] } else { Vec::new() };
+    let count = messages.len();
+    let attributes = || is_batch.then(|| batch_size_attribute(count));
     let links = existing_contexts.iter().flatten().cloned();
     let span = start_span(kind, ["send", "send", destination], attributes, links, &Context::current());
     let mut injected = Carrier(HashMap::new());
@@ -108,7 +112,7 @@ pub(crate) fn start_send(destination: &str, messages: &mut [proto::Message], is_
 
 /// Starts the span of a long poll.
 pub(crate) fn start_receive(queue: &str) -> Span {
-    start_span(SpanKind::Client, ["receive", "receive", queue], Vec::new(), [], &Context::current())
+    start_span(SpanKind::Client, ["receive", "receive", queue], || None, [], &Context::current())
 }
 
 /// Starts the span of an ack or nack by receipts.
@@ -116,7 +120,7 @@ pub(crate) fn start_settle_batch(operation_name: &str, queue: &str, receipts: us
     start_span(
         SpanKind::Client,
         ["settle", operation_name, queue],
-        vec![batch_size_attribute(receipts)],
+        || Some(batch_size_attribute(receipts)),
         [],
         &Context::current(),
     )
@@ -155,30 +159,48 @@ fn start_for_message(kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> 
     start_span(
         kind,
         names,
-        vec![message_id_attribute(trace.sequence)],
+        || Some(message_id_attribute(trace.sequence)),
         valid_span_context(&trace.context),
         &parent,
     )
 }
 
+/// Whether a tracer provider has been seen. The API has no way to ask.
+static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);
+
+/// Without a provider, a span costs no name and no attributes. The first span of a provider gets them just
+/// after its start, and all others before, so that samplers see them.
 fn start_span(
     kind: SpanKind,
     [operation, name, destination]: [&str; 3],
-    mut attributes: Vec<KeyValue>,
+    own_attribute: impl FnOnce() -> Option<KeyValue>,
     links: impl IntoIterator<Item = SpanContext>,
     parent: &Context,
 ) -> Span {
-    attributes.extend([
-        KeyValue::new("messaging.system", "bbq"),
-        KeyValue::new("messaging.operation.type", operation.to_owned()),
-        KeyValue::new("messaging.operation.name", name.to_owned()),
-        KeyValue::new("messaging.destination.name", destination.to_owned()),
-    ]);
-    let builder = SpanBuilder::from_name(format!("{name} {destination}"))
-        .with_kind(kind)
-        .with_attributes(attributes)
-        .with_links(links.into_iter().map(|context| Link::new(context, Vec::new(), 0)).collect());
-    let span = global::tracer("bbq_client").build_with_context(builder, parent);
+    let attributes = || {
+        own_attribute().into_iter().chain([
+            KeyValue::new("messaging.system", "bbq"),
+            KeyValue::new("messaging.operation.type", operation.to_owned()),
+            KeyValue::new("messaging.operation.name", name.to_owned()),
+            KeyValue::new("messaging.destination.name", destination.to_owned()),
+        ])
+    };
+    let (tracer, full_name) = (global::tracer("bbq_client"), || format!("{name} {destination}"));
+    if HAS_PROVIDER.load(Ordering::Relaxed) {
+        let builder = SpanBuilder::from_name(full_name())
+            .with_kind(kind)
+            .with_attributes(attributes())
+            .with_links(links.into_iter().map(|context| Link::new(context, Vec::new(), 0)).collect());
+        return Span(parent.with_span(tracer.build_with_context(builder, parent)));
+    }
+    let mut span = tracer.build_with_context(SpanBuilder::from_name("bbq").with_kind(kind), parent);
+    // The tracer that stands in for a missing provider repeats the parent's context.
+    if span.span_context() != parent.span().span_context() {
+        HAS_PROVIDER.store(true, Ordering::Relaxed);
+        span.update_name(full_name());
+        span.set_attributes(attributes());
+        links.into_iter().for_each(|context| span.add_link(context, Vec::new()));
+    }
     Span(parent.with_span(span))
 }
 

@@ -4,6 +4,7 @@
 
 mod at_most_once;
 mod closing;
+mod coalescing;
 mod deadlines;
 mod errors;
 mod extending;

@@ -20,6 +20,7 @@ use crate::{
 const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
 /// Starts a worker that stops through the returned token, so that signals from other tests do not affect it.
+/// Its `max_in_flight` is fixed, so it keeps the messages that it has no handler for.
 fn start<F, T>(
     client: &Client,
     concurrency: u32,
@@ -30,7 +31,11 @@ where
     T: Future<Output = Result<(), HandlerError>> + Send + 'static,
 {
     let stop = CancellationToken::new();
-    let work = client.work("q", handler).concurrency(concurrency).until(stop.clone().cancelled_owned());
+    let work = client
+        .work("q", handler)
+        .concurrency(concurrency)
+        .max_in_flight(10)
+        .until(stop.clone().cancelled_owned());
     (tokio::spawn(work.into_future()), stop)
 }
 
@@ -78,7 +83,10 @@ async fn a_message_is_settled_by_what_its_handler_returns() {
         _ => Ok(job.nack_with(Nack::after(Duration::from_secs(7))).await?),
     });
     let stream = fake.stream().await;
-    assert_eq!((stream.request.concurrency, stream.request.max_in_flight), (8, 10));
+    assert_eq!(
+        (stream.request.concurrency, stream.request.max_in_flight, stream.request.max_prefetch),
+        (8, 10, 0)
+    );
     stream.respond(Default::default()).await;
     stream.deliver(1..=6).await;
     let ack = fake.ack().await;
@@ -115,6 +123,32 @@ async fn a_message_is_settled_by_what_its_handler_returns() {
     stop.cancel();
     assert_eq!(within(worker).await.unwrap(), Ok(()));
     assert!(fake.acks.try_recv().is_err() && fake.nacks.try_recv().is_err(), "each was settled once");
+}
+
+#[tokio::test]
+async fn prefetched_messages_go_back_while_all_handlers_are_busy() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let (gate, mut starts) = Gate::new();
+    let open = gate.open.clone();
+    let work = client.work("q", move |job| gate.clone().pass(job)).concurrency(2);
+    let _worker = tokio::spawn(work.until(std::future::pending()).into_future());
+    let stream = fake.stream().await;
+    assert_eq!((stream.request.max_in_flight, stream.request.max_prefetch), (2, 1000));
+    stream.deliver(1..=5).await;
+    let nack = fake.nack().await;
+    assert_eq!((nack.request.receipts.join(" "), nack.request.unstarted), ("r3 r4 r5".to_owned(), true));
+    nack.respond(Ok(NackResponse::default()));
+    open.cancel();
+    // Its ack stays unconfirmed, which takes no slot.
+    let _ack = fake.ack().await;
+    stream.deliver([6]).await;
+    let mut started = Vec::new();
+    for _ in 0..3 {
+        started.extend(within(starts.recv()).await);
+    }
+    started.sort_unstable();
+    assert_eq!(started, [1, 2, 6]);
 }
 
 #[tokio::test]

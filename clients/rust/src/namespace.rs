@@ -1,0 +1,78 @@
+//! The `bbq-namespace` header, by which a proxy routes each call to the cluster of its namespace.
+
+use tonic::Request;
+
+use crate::proto::{self, publish_request::Target};
+
+const HEADER: &str = "bbq-namespace";
+
+/// A request that may concern one namespace.
+pub(crate) trait Named {
+    /// The name of the queue or topic, or the prefix of a listing. Empty if there is none.
+    fn name(&self) -> &str {
+        ""
+    }
+
+    /// Empty for the default namespace, and for a name that the server is going to reject.
+    fn namespace(&self) -> &str {
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        let namespace = self.name().split_once('/').map(|(namespace, _)| namespace);
+        namespace.filter(|namespace| namespace.len() <= 128 && namespace.bytes().all(is_valid)).unwrap_or("")
+    }
+}
+
+/// Wraps `message` in a request with its header.
+pub(crate) fn request<M: Named>(message: M) -> Request<M> {
+    let value = Some(message.namespace()).filter(|it| !it.is_empty()).and_then(|it| it.parse().ok());
+    let mut request = Request::new(message);
+    if let Some(value) = value {
+        request.metadata_mut().insert(HEADER, value);
+    }
+    request
+}
+
+macro_rules! named_by {
+    ($field:ident: $($request:ident),+) => {
+        $(impl Named for proto::$request {
+            fn name(&self) -> &str {
+                &self.$field
+            }
+        })+
+    };
+}
+
+macro_rules! unnamed {
+    ($($request:ident),+) => { $(impl Named for proto::$request {})+ };
+}
+
+named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest);
+named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ExplainDeliveryRequest, DeleteMessagesRequest);
+named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest);
+named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
+named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest);
+named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
+named_by!(prefix: ListQueuesRequest);
+unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);
+unnamed!(RevokeTokenRequest, GetClusterRequest, InviteNodeRequest, TransferLeaderRequest, RemoveNodeRequest);
+unnamed!(RotateCaRequest);
+
+impl Named for () {}
+
+impl Named for proto::WatchStatsRequest {
+    fn name(&self) -> &str {
+        if self.queue.is_empty() { &self.prefix } else { &self.queue }
+    }
+}
+
+impl Named for proto::PublishRequest {
+    fn name(&self) -> &str {
+        self.target.as_ref().map_or("", |(Target::Queue(name) | Target::Topic(name))| name)
+    }
+}
+
+impl Named for proto::TransactRequest {
+    fn name(&self) -> &str {
+        let mut names = self.acks.iter().map(Named::name).chain(self.publishes.iter().map(Named::name));
+        names.next().unwrap_or("")
+    }
+}
