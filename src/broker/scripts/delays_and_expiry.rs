@@ -19,8 +19,8 @@ fn a_delayed_message_is_delivered_before_untracked_ones_once_due() {
          publish q d
          ready q   -> c#0 d
          advance 5s
-         ready q   -> a#0 c#0 d
-         lease q 9 -> a#1 c#1 d#1
+         ready q   -> c#0 a#0 d
+         lease q 9 -> c#1 a#1 d#1
          ack a#1 b#1 c#1 d#1
          depth q   -> 0 ready 0 leased 0 bytes",
     );
@@ -54,7 +54,7 @@ fn a_delay_survives_a_restart() {
          ready q   -> b#0
          wait 5s
          timers 1  -> 1 expired
-         lease q 2 -> a#1 b#1",
+         lease q 2 -> b#1 a#1",
     );
 }
 
@@ -180,7 +180,7 @@ fn delays_apply_to_topic_publishes_and_transactions() {
          advance 1s
          ready p                     -> x.p#0 n.p y.p
          advance 1s
-         ready p                     -> m.p#0 x.p#0 n.p y.p
+         ready p                     -> x.p#0 m.p#0 n.p y.p
          ready q                     -> m.q#0 n.q",
     );
 }

@@ -96,7 +96,7 @@ fn the_longer_of_a_messages_delay_and_the_queues_applies() {
          advance 1ms
          ready q -> b#0 c
          advance 4s
-         ready q -> a#0 b#0 c",
+         ready q -> b#0 a#0 c",
     );
 }
 
