@@ -25,6 +25,7 @@ mod jwt;
 mod lease_recovery;
 mod limits;
 mod monitoring;
+mod namespace_header;
 mod operations;
 mod order;
 mod path_mtu;

@@ -31,6 +31,7 @@ mod limits;
 mod ordering;
 mod paging;
 mod peek;
+mod prefetch;
 mod probation;
 mod selection;
 mod unsent;

@@ -1,0 +1,37 @@
+//! A stream's prefetch, with the broker's own dispatcher and a clock that only the test moves.
+
+use super::*;
+
+/// Runs a worker with two handlers on a backlog. Each round settles all that it holds after `job_ms`. Returns
+/// how many messages it held in each round.
+async fn held_in_rounds(settings: QueueSettings, job_ms: u64) -> Vec<u64> {
+    // Tokio does not advance a paused clock while a blocking task runs.
+    let (_clock_holder, receiver) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(300)));
+    let dir = tempfile::tempdir().unwrap();
+    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
+    let queue = rig.create(settings).await;
+    rig.publish(&queue, &["m"; 200]).await;
+    let options = ConsumerOptions { concurrency: 2, prefetch_max: 20, ..consumer_options(2) };
+    let mut stream = rig.handle.subscribe(queue.clone(), options).await.unwrap();
+    let mut rounds = Vec::new();
+    for _ in 0..6 {
+        let (held, mut receipts) = (rig.depth(&queue).await.leased, Vec::new());
+        while (receipts.len() as u64) < held {
+            receipts
+                .extend(stream.next().await.unwrap().unwrap().iter().map(|delivery| Ok(delivery.receipt)));
+        }
+        tokio::time::advance(StdDuration::from_millis(job_ms)).await;
+        assert_eq!(rig.handle.settle(queue.clone(), receipts, Settlement::Ack).await, Ok(vec![]));
+        rounds.push(held);
+    }
+    rounds
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
+    assert_eq!(held_in_rounds(QueueSettings::default(), 1).await, [2, 4, 8, 16, 22, 22]);
+    assert_eq!(held_in_rounds(QueueSettings::default(), 2000).await, [2; 6]);
+    let settings = QueueSettings { processing_timeout: Duration::seconds(60), ..QueueSettings::default() };
+    assert_eq!(held_in_rounds(settings, 1).await, [2; 6]);
+}

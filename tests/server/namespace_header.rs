@@ -1,0 +1,48 @@
+//! The `bbq-namespace` header, by which a proxy chooses the cluster, must agree with the request.
+
+use bbq_client::proto::{self, publish_request::Target};
+use tonic::{Code, Request};
+
+use crate::support::Server;
+use crate::support::raw::{Raw, expect_status};
+
+fn routed<T>(namespace: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("bbq-namespace", namespace.parse().unwrap());
+    request
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_was_routed_for_another_namespace_does_nothing() {
+    let server = Server::start().await;
+    let (client, mut raw) = (server.client().await, Raw::connect(&server).await);
+    for queue in ["shop/orders", "orders"] {
+        client.ensure_queue(queue).await.unwrap();
+    }
+    client.create_topic("shop/news").await.unwrap();
+    let publish = |target| proto::PublishRequest {
+        target: Some(target),
+        messages: vec![proto::Message::default()],
+        ..Default::default()
+    };
+    let to_queue = |name: &str| publish(Target::Queue(name.to_owned()));
+    let create = proto::CreateQueueRequest { name: "shop/new".to_owned(), ..Default::default() };
+    let transact = proto::TransactRequest { publishes: vec![to_queue("shop/orders")], ..Default::default() };
+    for (code, reason, _, message) in [
+        expect_status(raw.queues.publish(routed("mail", to_queue("shop/orders"))).await),
+        expect_status(raw.queues.publish(routed("", to_queue("shop/orders"))).await),
+        expect_status(raw.queues.publish(routed("shop", to_queue("orders"))).await),
+        expect_status(
+            raw.queues.publish(routed("sho", publish(Target::Topic("shop/news".to_owned())))).await,
+        ),
+        expect_status(raw.queues.transact(routed("mail", transact)).await),
+        expect_status(raw.admin.create_queue(routed("mail", create)).await),
+    ] {
+        assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "NAMESPACE_MISMATCH"), "{message}");
+    }
+    assert!(client.get_queue("shop/new").await.is_err());
+    for (namespace, queue) in [("shop", "shop/orders"), ("", "orders")] {
+        let response = raw.queues.publish(routed(namespace, to_queue(queue))).await.unwrap();
+        assert_eq!(response.into_inner().results[0].sequence, 1);
+    }
+}
