@@ -7,9 +7,9 @@ use super::*;
 async fn held_in_rounds(settings: QueueSettings, job_ms: u64) -> Vec<u64> {
     // Tokio does not advance a paused clock while a blocking task runs.
     let (_clock_holder, receiver) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(300)));
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(60)));
     let dir = tempfile::tempdir().unwrap();
-    let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
+    let rig = Rig::open(dir.path());
     let queue = rig.create(settings).await;
     rig.publish(&queue, &["m"; 200]).await;
     let options = ConsumerOptions { concurrency: 2, prefetch_max: 20, ..consumer_options(2) };
