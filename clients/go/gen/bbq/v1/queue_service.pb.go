@@ -360,7 +360,12 @@ type SubscribeRequest struct {
 	// Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
 	// new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
 	// counted, and the stream ends with OK.
-	Closing       bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
+	Closing bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
+	// How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
+	// enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
+	// its `max_in_flight`. The consumer should nack a message as `unstarted` once it has waited 50 ms for a
+	// handler, which also resets the prefetch. The sum is cut to `limits.in_flight_messages`. 0 means none.
+	MaxPrefetch   uint32 `protobuf:"varint,10,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,6 +461,13 @@ func (x *SubscribeRequest) GetClosing() bool {
 		return x.Closing
 	}
 	return false
+}
+
+func (x *SubscribeRequest) GetMaxPrefetch() uint32 {
+	if x != nil {
+		return x.MaxPrefetch
+	}
+	return 0
 }
 
 // An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so that
@@ -1133,7 +1145,7 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x06routed\x18\x03 \x03(\v2\x15.bbq.v1.RoutedMessageR\x06routed\"A\n" +
 	"\rRoutedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xd4\x02\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xf7\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\"\n" +
 	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\x12-\n" +
@@ -1143,7 +1155,9 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\vconcurrency\x18\x06 \x01(\rR\vconcurrency\x12\x18\n" +
 	"\asession\x18\a \x01(\tR\asession\x12\x1a\n" +
 	"\breceipts\x18\b \x03(\tR\breceipts\x12\x18\n" +
-	"\aclosing\x18\t \x01(\bR\aclosing\"q\n" +
+	"\aclosing\x18\t \x01(\bR\aclosing\x12!\n" +
+	"\fmax_prefetch\x18\n" +
+	" \x01(\rR\vmaxPrefetch\"q\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
