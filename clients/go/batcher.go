@@ -51,21 +51,26 @@ type flush struct {
 }
 
 // put queues an item. done is called with its outcome.
-func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) {
-	entry := entry[Item, Result]{item: item, done: done}
-	if b.bytesMax > 0 {
-		entry.size = b.size(item)
-	}
+func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) { b.putAll(done, item) }
+
+// putAll queues items at once, so that only the limits of a batch separate them.
+func (b *batcher[Item, Result]) putAll(done func(outcome[Result]), items ...Item) {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
-	b.waiting = append(b.waiting, entry)
-	b.taken++
-	if len(b.waiting) == b.awaited {
-		notify(b.enough)
-	}
-	if b.running < max(b.callsMax, 1) {
-		b.running++
-		go b.run()
+	for _, item := range items {
+		entry := entry[Item, Result]{item: item, done: done}
+		if b.bytesMax > 0 {
+			entry.size = b.size(item)
+		}
+		b.waiting = append(b.waiting, entry)
+		b.taken++
+		if len(b.waiting) == b.awaited {
+			notify(b.enough)
+		}
+		if b.running < max(b.callsMax, 1) {
+			b.running++
+			go b.run()
+		}
 	}
 }
 
@@ -145,18 +150,24 @@ func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
 		b.running--
 		return 0, nil
 	}
-	count, bytes := 0, 0
-	for count < len(b.waiting) && count < b.itemsMax {
-		bytes += b.waiting[count].size
-		if count > 0 && b.bytesMax > 0 && bytes > b.bytesMax {
-			break
-		}
-		count++
-	}
+	count := batchLength(b.waiting, b.itemsMax, b.bytesMax, func(e entry[Item, Result]) int { return e.size })
 	batch := b.waiting[:count:count]
 	b.waiting = b.waiting[count:]
 	first := b.sent
 	b.inFlight = append(b.inFlight, first)
 	b.sent += uint64(count)
 	return first, batch
+}
+
+// batchLength returns how many of the waiting items fit a batch: at least one. A bytesMax of 0 means no limit.
+func batchLength[Item any](waiting []Item, itemsMax, bytesMax int, size func(Item) int) int {
+	count, bytes := 0, 0
+	for count < len(waiting) && count < itemsMax {
+		bytes += size(waiting[count])
+		if count > 0 && bytesMax > 0 && bytes > bytesMax {
+			break
+		}
+		count++
+	}
+	return count
 }

@@ -40,7 +40,8 @@ type Client struct {
 	Cluster bbqv1connect.ClusterServiceClient
 
 	connection *connection
-	producer   *producer
+	producers  *producers
+	outboxes   outboxes
 	ctx        context.Context
 	cancel     context.CancelCauseFunc
 	// cancelPolls ends long polls and all streams but those of subscriptions.
@@ -85,8 +86,10 @@ func (p *Profile) Connect(ctx context.Context) (*Client, error) {
 func newClient(connection *connection) *Client {
 	client := &Client{connection: connection, closing: make(chan struct{}),
 		settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
+	client.writes.running = new(sync.WaitGroup)
 	client.ctx, client.cancel = context.WithCancelCause(context.Background())
-	client.producer = newProducer(client.ctx.Done())
+	client.producers = newProducers(client.ctx.Done())
+	client.outboxes.byTarget = map[target]*outbox{}
 	polls, cancelPolls := context.WithCancel(client.ctx)
 	client.cancelPolls = cancelPolls
 	interceptor := interceptor{ctx: client.ctx, polls: polls, writes: &client.writes,
@@ -123,7 +126,7 @@ func (c *Client) Close() error {
 	c.workers.Wait()
 	publishers := c.stopPublishers()
 	c.drainSubscriptions(panicked)
-	pending := append(c.writes.running(), c.settlements()...)
+	pending := append(c.settlements(), c.writes.ended())
 	for _, publisher := range publishers {
 		pending = append(pending, publisher.batcher.flushed())
 	}
@@ -182,26 +185,32 @@ func (c *Client) closeSubscriptions() {
 	closing.Wait()
 }
 
-// writes is the set of running publishes, acks, nacks and transactions.
-type writes struct{ all sync.Map }
-
-// begin adds a write, and returns the function that ends it.
-func (w *writes) begin() (end func()) {
-	done := make(chan struct{})
-	w.all.Store(done, nil)
-	return func() {
-		w.all.Delete(done)
-		close(done)
-	}
+// writes counts the running publishes, acks, nacks and transactions.
+type writes struct {
+	mutex sync.Mutex
+	// running is replaced by ended, so that later writes do not prolong the wait.
+	running *sync.WaitGroup
 }
 
-// running returns channels that are closed when the writes that run now have ended.
-func (w *writes) running() (ended []<-chan struct{}) {
-	for each := range w.all.Range {
-		done, _ := each.(chan struct{})
-		ended = append(ended, done)
-	}
-	return ended
+// begin adds a write, which must call Done on the result.
+func (w *writes) begin() *sync.WaitGroup {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	w.running.Add(1)
+	return w.running
+}
+
+// ended returns a channel that is closed when the writes that run now have ended.
+func (w *writes) ended() <-chan struct{} {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	earlier, done := w.running, make(chan struct{})
+	w.running = new(sync.WaitGroup)
+	w.running.Go(func() {
+		earlier.Wait()
+		close(done)
+	})
+	return done
 }
 
 // settlements returns channels that are closed when the pending acks and nacks have an outcome.

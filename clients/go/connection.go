@@ -20,6 +20,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"connectrpc.com/connect"
 )
 
 const (
@@ -109,7 +111,8 @@ func (c *connection) RoundTrip(request *http.Request) (*http.Response, error) {
 			return nil, err
 		}
 		if !claimed && !attempt.claim() {
-			return nil, dialError{context.Canceled}
+			return nil, &Error{Code: connect.CodeCanceled, Message: errWithdrawn.Error(), unprocessed: true,
+				permanent: true, cause: errWithdrawn}
 		}
 		attempt.link.Store(link)
 		response, err := link.send(attempt.meterRequest(request))
@@ -166,7 +169,7 @@ func (c *connection) wait(ctx context.Context) error {
 		if err == nil {
 			return nil
 		}
-		failure := toError(ctx, err).orUnreachable(before)
+		failure := toError(ctx, err).after(before)
 		if ctx.Err() != nil || !(failure.isTransient() || c.credentials.awaitsRenewal(failure)) {
 			return failure
 		}
@@ -377,12 +380,22 @@ func (c *connection) close() {
 
 // applyHeaders applies the cluster headers of a response.
 func (c *connection) applyHeaders(link *link, header http.Header) {
-	if advertised := header.Get(nodesHeader); advertised != "" {
+	advertised := header.Get(nodesHeader)
+	if advertised != "" {
 		c.discover(advertised)
 	}
 	if leader := header.Values(leaderHeader); len(leader) > 0 && leader[0] == "" {
-		c.retire(link)
+		// A lone address that names no nodes is a proxy. Its link may serve other namespaces' clusters.
+		if advertised != "" || c.hasSeveralNodes() {
+			c.retire(link)
+		}
 	}
+}
+
+func (c *connection) hasSeveralNodes() bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	return len(c.nodes) > 1
 }
 
 // discover replaces the previously discovered nodes with those in the nodes header.

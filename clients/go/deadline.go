@@ -26,18 +26,20 @@ var errBudgetSpent = fmt.Errorf("the default timeout has passed: %w", context.De
 
 // budget is a deadline that can be postponed.
 type budget struct {
-	// members are the budgets of the calls that this one batches.
-	members []*budget
+	// members are the deadlines of the callers that wait for this call.
+	members []postponer
 
 	mutex sync.Mutex
 	end   time.Time
 	timer *time.Timer
 }
 
+type postponer interface{ postpone(by time.Duration) }
+
 type budgetKey struct{}
 
 // withDeadline applies limit as a budget, unless ctx already has a deadline or a budget.
-func withDeadline(ctx context.Context, limit time.Duration, members ...*budget) (context.Context, func()) {
+func withDeadline(ctx context.Context, limit time.Duration, members ...postponer) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || budgetOf(ctx) != nil {
 		return ctx, func() {}
 	}
@@ -85,14 +87,20 @@ func (b *budget) postpone(by time.Duration) {
 // attempt is what the connection and a caller know about one attempt of a call.
 type attempt struct {
 	budget *budget
-	// claimed is set by the connection before it sends, and by the caller after a failure. If the caller is
-	// first, the request was not sent and never will be.
-	claimed atomic.Bool
-	link    atomic.Pointer[link]
+	// state changes at most once, from attemptUndecided.
+	state atomic.Uint32
+	link  atomic.Pointer[link]
 	// isReceiving is set from the first byte of a response message until its last.
 	isReceiving atomic.Bool
 	messages    atomic.Uint64
 }
+
+// The states of an attempt.
+const (
+	attemptUndecided = iota
+	attemptSent
+	attemptWithdrawn
+)
 
 type attemptKey struct{}
 
@@ -109,7 +117,14 @@ func attemptOf(ctx context.Context) *attempt {
 	return new(attempt)
 }
 
-func (a *attempt) claim() bool { return a.claimed.CompareAndSwap(false, true) }
+// claim reports whether the connection may send the request.
+func (a *attempt) claim() bool { return a.state.CompareAndSwap(attemptUndecided, attemptSent) }
+
+// withdraw reports whether the request is unsent. If so, it never will be sent.
+func (a *attempt) withdraw() bool {
+	a.state.CompareAndSwap(attemptUndecided, attemptWithdrawn)
+	return a.state.Load() == attemptWithdrawn
+}
 
 // endMessage records that a message of a stream is complete.
 func (a *attempt) endMessage() {

@@ -25,7 +25,7 @@ type Delivery struct {
 	Queue string
 	// Sequence is the message's sequence number in its queue.
 	Sequence uint64
-	// Attempt starts at 1. Snoozed deliveries, and those that were returned by a stop, do not count.
+	// Attempt starts at 1. Snoozed deliveries, and those that were returned unstarted, do not count.
 	Attempt uint32
 	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt.
 	LastAttempt bool
@@ -41,6 +41,8 @@ type Delivery struct {
 	// transactor is nil unless a worker runs several handlers concurrently.
 	transactor *transactor
 	batchUntil time.Time
+	// bufferedAt is when a subscription received the delivery.
+	bufferedAt time.Time
 
 	mutex   sync.Mutex
 	settled *settleResult
@@ -181,14 +183,17 @@ func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
 	}
 }
 
-// startSettlement queues a settlement unless there is one already, and returns the one that counts. onFailure
-// may be nil, and is called only for a settlement that this call queued.
+// startSettlement queues a settlement unless there is one already, and returns the one that counts. onOutcome
+// may be nil. It is called once: with the outcome if this call queued the settlement, and else with nil.
 func (d *Delivery) startSettlement(
-	ctx context.Context, disposition disposition, onFailure func(error),
+	ctx context.Context, disposition disposition, onOutcome func(error),
 ) *settleResult {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.settled != nil {
+		if onOutcome != nil {
+			onOutcome(nil)
+		}
 		return d.settled
 	}
 	current := &settleResult{done: make(chan struct{})}
@@ -199,8 +204,8 @@ func (d *Delivery) startSettlement(
 		span.end(outcome.err)
 		// The lease was extended until now, while the response was pending.
 		d.leases.release(d.Receipt)
-		if outcome.err != nil && onFailure != nil {
-			onFailure(outcome.err)
+		if onOutcome != nil {
+			onOutcome(outcome.err)
 		}
 		current.err = outcome.err
 		close(current.done)
@@ -209,7 +214,9 @@ func (d *Delivery) startSettlement(
 }
 
 func (d *Delivery) logUnsettled(ctx context.Context, err error) {
-	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
+	if err != nil {
+		log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
+	}
 }
 
 func (d *Delivery) transact(

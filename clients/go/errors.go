@@ -71,6 +71,8 @@ var (
 	errLeft               = fmt.Errorf("%w (the subscription has ended)", ErrLeaseLost)
 	errPublisherClosed    = closedError("the publisher is closed")
 	errClientClosed       = closedError("the client is closed")
+	// errWithdrawn is the connection's refusal to send an attempt that was withdrawn.
+	errWithdrawn = errors.New("the request was withdrawn")
 )
 
 func closedError(message string) *Error {
@@ -102,12 +104,20 @@ func (e *Error) isTransient() bool {
 		(e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
 }
 
-// orUnreachable replaces a timeout by the failure to connect that came before it, which says more.
-func (e *Error) orUnreachable(before *Error) *Error {
-	if e.Code == connect.CodeDeadlineExceeded && e.unprocessed && before != nil && before.insight > 0 {
-		return before
+// after explains a timeout by the failure before it, which may be nil. A failure to connect says more than
+// the timeout, and replaces it.
+func (e *Error) after(before *Error) *Error {
+	if e.Code != connect.CodeDeadlineExceeded || before == nil {
+		return e
 	}
-	return e
+	if e.unprocessed && before.insight > 0 {
+		unreachable := *before
+		unreachable.unprocessed = true
+		return &unreachable
+	}
+	explained := *e
+	explained.Message += "; the previous attempt failed: " + before.Message
+	return &explained
 }
 
 // endsSubscription reports whether reopening a stream that failed with this error would fail again.

@@ -28,8 +28,8 @@ const (
 	attemptMin = 50 * time.Millisecond
 )
 
-// interceptor gives every call the token and converts failures to [Error]. Unary calls also get a deadline,
-// and retries where they are safe.
+// interceptor gives every call the token and the namespace header, and converts failures to [Error]. Unary
+// calls also get a deadline, and retries where they are safe.
 type interceptor struct {
 	credentials *credentials
 	// retire makes new calls use another link.
@@ -74,7 +74,7 @@ func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 		case *bbqv1.ReceiveRequest:
 			limit += message.GetWait().AsDuration()
 		case *bbqv1.PublishRequest, *bbqv1.AckRequest, *bbqv1.NackRequest, *bbqv1.TransactRequest:
-			defer c.writes.begin()()
+			defer c.writes.begin().Done()
 		}
 		ctx, cancel := withDeadline(ctx, limit)
 		defer cancel()
@@ -83,6 +83,7 @@ func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 		}
 		ctx, done := c.callContext(ctx, request.Spec())
 		defer done()
+		setNamespace(request.Header(), request.Any())
 		otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
 		response, err := c.retry(ctx, request, next)
 		if err != nil {
@@ -104,28 +105,28 @@ func (c interceptor) retry(
 	window, retries := deduplicationWindow(request), newBackoff()
 	// The start time of the first failed attempt that may have taken effect.
 	var firstUnknownAt time.Time
-	var before *Error
+	shared := sharedCallOf(ctx)
+	before := shared.previousFailure()
 	for {
 		started := time.Now()
 		attemptCtx, attempt := withAttempt(ctx)
+		shared.beginAttempt(attempt)
 		c.authorize(request.Header())
 		response, err := next(attemptCtx, request)
 		if err == nil {
+			shared.endAttempt(nil)
 			c.credentials.observe(nil)
 			return response, nil
 		}
 		failure := toError(ctx, err)
 		c.observe(failure, attempt)
-		// Setting the flag also stops the transport from sending this attempt later.
-		failure.unprocessed = attempt.claim() || failure.unprocessed
-		failure = failure.orUnreachable(before)
+		failure.unprocessed = attempt.withdraw() || failure.unprocessed
+		failure = failure.after(before)
 		if !failure.unprocessed && firstUnknownAt.IsZero() {
 			firstUnknownAt = started
 		}
 		failure.unprocessed = firstUnknownAt.IsZero()
-		if before != nil && failure.Code == connect.CodeDeadlineExceeded {
-			failure.Message += "; the previous attempt failed: " + before.Message
-		}
+		shared.endAttempt(failure)
 		awaitsRenewal := c.credentials.awaitsRenewal(failure)
 		if isRejection(failure.Code) && !awaitsRenewal && ctx.Value(batchedKey{}) != nil {
 			return nil, failure
@@ -204,6 +205,12 @@ type stream struct {
 	done        func()
 	// started is set once a message has been received.
 	started bool
+}
+
+// Send sends the headers too, because a server stream has one request.
+func (s *stream) Send(request any) error {
+	setNamespace(s.RequestHeader(), request)
+	return s.StreamingClientConn.Send(request)
 }
 
 func (s *stream) CloseResponse() error {

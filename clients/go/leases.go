@@ -139,9 +139,26 @@ func (l *leases) expire(lease *lease) {
 // refundIfBuffered tells the server not to count the attempt of a message that was never started.
 func (l *leases) refundIfBuffered(lease *lease) {
 	if !lease.taken {
-		item := tracedSettlement{settlement: settlement{lease.delivery.Receipt, disposition{unstarted: true}}}
-		l.client.settler(l.queue).put(item, func(outcome[struct{}]) {})
+		l.nackUnstarted(lease.delivery.Receipt)
 	}
+}
+
+// returnUnstarted gives buffered messages back to the queue. If the nack fails, their leases run out.
+func (l *leases) returnUnstarted(receipts []string) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	for _, receipt := range receipts {
+		delete(l.held, receipt)
+	}
+	l.nackUnstarted(receipts...)
+}
+
+func (l *leases) nackUnstarted(receipts ...string) {
+	items := make([]tracedSettlement, len(receipts))
+	for i, receipt := range receipts {
+		items[i].settlement = settlement{receipt, disposition{unstarted: true}}
+	}
+	l.client.settler(l.queue).putAll(func(outcome[struct{}]) {}, items...)
 }
 
 // resumed records that a stream which was requested at sent has taken over these leases. The server renews

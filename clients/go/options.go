@@ -35,8 +35,9 @@ type GraceTime time.Duration
 // [Client.Subscribe]; 0 means 1.
 type Concurrency uint32
 
-// MaxInFlight is the most messages leased at once, up to 10,000. The default, 0, means 1.25 times the
-// [Concurrency] for [Client.Work] and 100 for [Client.Subscribe].
+// MaxInFlight is the most messages leased at once, up to 10,000. The default, 0, means 100 for
+// [Client.Subscribe]. For [Client.Work] it means the [Concurrency] and a prefetch of up to 1,000, which the
+// server sizes by how long the jobs take. Any other value is a hard limit, and turns the prefetch off.
 type MaxInFlight uint32
 
 // MaxInFlightBytes is the most bytes leased at once: 16 MiB by default. One message is always allowed.
@@ -51,6 +52,7 @@ type ConsumerName string
 
 type consumerOptions struct {
 	concurrency, inFlight uint32
+	prefetch              uint32
 	inFlightBytes         uint64
 	lease, grace          time.Duration
 	name                  string
@@ -103,6 +105,7 @@ func (o consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
 	return &bbqv1.SubscribeRequest{
 		Queue:            queue,
 		MaxInFlight:      o.inFlight,
+		MaxPrefetch:      o.prefetch,
 		MaxInFlightBytes: o.inFlightBytes,
 		LeaseDuration:    duration(o.lease),
 		ConsumerName:     o.consumerName(),

@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
+	"maps"
 	"sync"
+	"time"
 
 	"connectrpc.com/connect"
 
@@ -19,21 +21,23 @@ type Published struct {
 	Duplicate bool
 }
 
-// Publish publishes one message and returns once it is confirmed.
+// Publish publishes one message and returns once it is confirmed. The caller may then reuse its Body and
+// Attributes, also after an error.
+//
+// Concurrent publishes to one queue share calls: those that arrive while one is in flight go into the next.
+// Each keeps its own result, deadline and span. A message of 64 KiB or more gets a call of its own.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
 	protos, err := toProtos(message)
 	if err != nil {
 		return Published{}, err
 	}
 	ctx, span := startSend(ctx, queue, protos, false)
-	published, err := c.publishToQueue(ctx, queue, protos)
-	if err != nil {
-		span.end(err)
-		return Published{}, err
+	result, err := c.publishOne(ctx, target{name: queue}, protos[0])
+	if err == nil {
+		span.setMessageID(result.GetSequence())
 	}
-	span.setMessageID(published[0].Sequence)
-	span.end(nil)
-	return published[0], nil
+	span.end(err)
+	return toPublished(result), err
 }
 
 // PublishAll publishes up to 10,000 messages atomically and in order, and returns one result for each.
@@ -57,9 +61,13 @@ func (c *Client) publishToQueue(
 	}
 	published := make([]Published, len(results))
 	for i, result := range results {
-		published[i] = Published{result.GetSequence(), result.GetDuplicate()}
+		published[i] = toPublished(result)
 	}
 	return published, nil
+}
+
+func toPublished(result *bbqv1.PublishResult) Published {
+	return Published{result.GetSequence(), result.GetDuplicate()}
 }
 
 func toQueue(queue string, messages []*bbqv1.Message) *bbqv1.PublishRequest {
@@ -71,16 +79,16 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 		return nil, nil
 	}
 	// Close must also wait for a call that has no sequence number yet.
-	defer c.writes.begin()()
+	defer c.writes.begin().Done()
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	sequence, first, err := c.producer.begin(ctx)
+	producer := c.producers.of(namespaceOf(request), time.Now())
+	sequence, first, err := producer.begin(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer c.producer.end(sequence)
-	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, sequence,
-		first
+	defer producer.end(sequence)
+	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = producer.id, sequence, first
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err
@@ -96,7 +104,46 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 // than this.
 const unconfirmedMax = 10_000
 
-// producer assigns sequence numbers to a client's Publish calls, so that the server can deduplicate retries.
+// producerIdleMax is how long the server remembers a producer after its last request.
+const producerIdleMax = 10 * time.Minute
+
+// producers has a producer for each namespace, because each may be on another cluster. A call that is stuck in
+// one must not use up the window of the others.
+type producers struct {
+	closed <-chan struct{}
+
+	mutex       sync.Mutex
+	byNamespace map[string]usedProducer
+	sweptAt     time.Time
+}
+
+type usedProducer struct {
+	producer *producer
+	usedAt   time.Time
+}
+
+func newProducers(closed <-chan struct{}) *producers {
+	return &producers{closed: closed, byNamespace: map[string]usedProducer{}}
+}
+
+// of returns the producer of a namespace, and drops idle ones. A running call keeps the one that it has.
+func (p *producers) of(namespace string, now time.Time) *producer {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if now.Sub(p.sweptAt) > producerIdleMax {
+		p.sweptAt = now
+		maps.DeleteFunc(p.byNamespace,
+			func(_ string, used usedProducer) bool { return now.Sub(used.usedAt) > producerIdleMax })
+	}
+	producer := p.byNamespace[namespace].producer
+	if producer == nil {
+		producer = newProducer(p.closed)
+	}
+	p.byNamespace[namespace] = usedProducer{producer, now}
+	return producer
+}
+
+// producer assigns sequence numbers to Publish calls, so that the server can deduplicate retries.
 type producer struct {
 	id string
 	// closed unblocks begin when the client closes.

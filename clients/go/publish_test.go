@@ -83,10 +83,13 @@ func TestPublishBlocksWhileTooManyCallsAreUnconfirmed(t *testing.T) {
 func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
 	server := newServer()
 	var refused error
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
 	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
 		if refused != nil {
 			return refused
 		}
+		cancel()
 		<-ctx.Done()
 		return ctx.Err()
 	}
@@ -98,8 +101,6 @@ func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
 		t.Fatal(err)
 	}
 	refused = nil
-	ctx, cancel := context.WithTimeout(t.Context(), leaseMin/10)
-	defer cancel()
 	_, err = client.Publish(ctx, "q", Message{})
 	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() ||
 		!strings.Contains(err.Error(), "not known whether anything was stored") {

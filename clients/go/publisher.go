@@ -34,6 +34,14 @@ type (
 	MaxUnconfirmed int
 )
 
+const (
+	callMessagesDefault = 1_000
+	callBytesDefault    = 1 << 20
+)
+
+// sizeInRequest includes the message's tag, and its length of up to 4 bytes.
+func sizeInRequest(message *bbqv1.Message) int { return proto.Size(message) + 5 }
+
 type limits struct{ callMessages, callBytes, calls, unconfirmed int }
 
 func (m MaxCallMessages) limit(limits *limits) { limits.callMessages = max(int(m), 1) }
@@ -78,7 +86,7 @@ var messageReasons = map[string]bool{
 
 // Publisher returns a publisher that batches messages for one queue.
 func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher {
-	limits := limits{callMessages: 1_000, callBytes: 1 << 20, calls: 1, unconfirmed: 10_000}
+	limits := limits{callMessages: callMessagesDefault, callBytes: callBytesDefault, calls: 1, unconfirmed: 10_000}
 	for _, option := range options {
 		option.limit(&limits)
 	}
@@ -89,8 +97,7 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 		itemsMax: limits.callMessages,
 		bytesMax: limits.callBytes,
 		callsMax: limits.calls,
-		// In the request, each message also has a tag and a length of up to 4 bytes.
-		size: func(message *bbqv1.Message) int { return proto.Size(message) + 5 },
+		size:     sizeInRequest,
 	}
 	// The reference is weak, so that a publisher that is dropped without Close does not leak.
 	reference := weak.Make(publisher)

@@ -92,9 +92,9 @@ func (s *server) Publish(ctx context.Context, request *bbqv1.PublishRequest) (*b
 	}
 	response := &bbqv1.PublishResponse{}
 	var bodies []string
-	for _, message := range request.GetMessages() {
+	for i, message := range request.GetMessages() {
 		bodies = append(bodies, string(message.GetBody()))
-		response.Results = append(response.Results, &bbqv1.PublishResult{Sequence: 1})
+		response.Results = append(response.Results, &bbqv1.PublishResult{Sequence: uint64(i + 1)})
 	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()

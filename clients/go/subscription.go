@@ -41,8 +41,13 @@ type Subscription struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
-	// readyMax is the number of buffered deliveries above which the stream is not read.
+	// readyMax is the number of buffered deliveries above which the stream is not read. The prefetch comes on
+	// top, but only for leased ones.
 	readyMax int
+	// waitMax is the prefetchWait of this subscription.
+	waitMax time.Duration
+	// busySlots counts the deliveries that were taken, less those whose slot a worker has freed.
+	busySlots atomic.Int64
 	// unreachable is set while the latest attempt to open a stream has failed.
 	unreachable atomic.Bool
 	// failure is the permanent error that ended the subscription, if any.
@@ -60,6 +65,10 @@ type Subscription struct {
 
 	mutex sync.Mutex
 	ready []*Delivery
+	// readyAtMostOnce counts the deliveries in ready that have no lease.
+	readyAtMostOnce int
+	// overdue is the timer of returnOverdue, or nil.
+	overdue *time.Timer
 	// generation counts the streams. Only the latest one may add leases.
 	generation int
 	// confirmed is the latest generation known to have taken over the session, which ends the earlier ones.
@@ -83,6 +92,7 @@ func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptio
 		client:   c,
 		request:  opts.subscribe(queue),
 		readyMax: inFlightDefault,
+		waitMax:  prefetchWait,
 		readable: make(chan struct{}, 1),
 		writable: make(chan struct{}, 1),
 		ended:    make(chan struct{}),
@@ -148,18 +158,26 @@ func (s *Subscription) pop() *Delivery {
 				return nil
 			}
 		}
-		s.ready = s.ready[1:]
+		if s.ready = s.ready[1:]; delivery.Receipt == "" {
+			s.readyAtMostOnce--
+		}
 		if len(s.ready) > 0 {
 			notify(s.readable)
 		}
-		if len(s.ready) <= s.readyMax {
+		if !s.isFull() {
 			notify(s.writable)
 		}
 		if taken {
+			s.busySlots.Add(1)
 			return delivery
 		}
 	}
 	return nil
+}
+
+// isFull reports whether the stream should pause. The caller holds the mutex.
+func (s *Subscription) isFull() bool {
+	return s.readyAtMostOnce > s.readyMax || len(s.ready) > s.readyMax+int(s.request.GetMaxPrefetch())
 }
 
 // All iterates over deliveries until the subscription ends. If an error ends it, the last pair has that
@@ -196,7 +214,7 @@ func (s *Subscription) Close() {
 func (s *Subscription) discard() {
 	s.mutex.Lock()
 	discarded := slices.DeleteFunc(s.ready, func(delivery *Delivery) bool { return delivery.Receipt != "" })
-	s.ready = nil
+	s.ready, s.readyAtMostOnce = nil, 0
 	s.mutex.Unlock()
 	if len(discarded) > 0 {
 		slog.Warn("bbq: at-most-once messages were received but not handled before the stop, and are lost",
@@ -457,7 +475,7 @@ func (s *Subscription) awaitSpace(ctx context.Context, call subscribeCall) {
 	mustWait := func() bool {
 		s.mutex.Lock()
 		defer s.mutex.Unlock()
-		return len(s.ready) > s.readyMax && call.generation >= s.confirmed && !link.isFailing()
+		return s.isFull() && call.generation >= s.confirmed && !link.isFailing()
 	}
 	if !mustWait() {
 		return
@@ -477,23 +495,27 @@ func (s *Subscription) awaitSpace(ctx context.Context, call subscribeCall) {
 func (s *Subscription) buffer(response *bbqv1.SubscribeResponse, generation int) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
+	now := time.Now()
 	for _, wire := range response.GetDeliveries() {
 		delivery := s.client.delivery(s.request.GetQueue(), wire, s.leases)
 		if delivery.Receipt == "" {
 			s.hasAtMostOnce.Store(true)
+			s.readyAtMostOnce++
 		} else {
 			s.hasLeased.Store(true)
 			if s.stopping.Err() != nil || generation != s.generation {
 				continue
 			}
+			delivery.bufferedAt = now
 			s.leases.hold(delivery, wire)
+			s.watchBuffer(s.waitMax)
 		}
 		s.ready = append(s.ready, delivery)
 	}
 	for _, failure := range response.GetLost() {
 		s.leases.lose(receiptError(failure))
 	}
-	if len(s.ready) > s.readyMax {
+	if s.isFull() {
 		s.ready = slices.DeleteFunc(s.ready, (*Delivery).Lost)
 	}
 	notify(s.readable)

@@ -37,6 +37,8 @@ func TestABrokenStreamKeepsTakenAndBufferedMessages(t *testing.T) {
 func TestMain(m *testing.M) {
 	// So that pending acks precede the end of a session on a slow machine too.
 	closeTimeout = 10 * time.Second
+	// So that a worker returns no messages just because the machine is slow.
+	prefetchWait = time.Hour
 	m.Run()
 }
 

@@ -87,14 +87,18 @@ func (c *Client) DeleteBinding(ctx context.Context, topic string, binding Bindin
 }
 
 // PublishToTopic publishes one message and returns the queues that received it: none if no binding matched.
+// Concurrent publishes with the same topic and routing key share calls, as in [Client.Publish].
 func (c *Client) PublishToTopic(
 	ctx context.Context, topic, routingKey string, message Message,
 ) ([]Routed, error) {
-	routed, err := c.PublishAllToTopic(ctx, topic, routingKey, message)
+	protos, err := toProtos(message)
 	if err != nil {
 		return nil, err
 	}
-	return routed[0], nil
+	ctx, span := startSend(ctx, topic, protos, false)
+	result, err := c.publishOne(ctx, target{name: topic, routingKey: routingKey, isTopic: true}, protos[0])
+	span.end(err)
+	return queuesOf(result), err
 }
 
 // PublishAllToTopic publishes up to 10,000 messages atomically, and returns for each the queues that received
@@ -119,11 +123,14 @@ func toTopic(topic, routingKey string, messages []*bbqv1.Message) *bbqv1.Publish
 
 func toRouted(results []*bbqv1.PublishResult) (routed [][]Routed) {
 	for _, result := range results {
-		var queues []Routed
-		for _, one := range result.GetRouted() {
-			queues = append(queues, Routed{one.GetQueue(), one.GetSequence()})
-		}
-		routed = append(routed, queues)
+		routed = append(routed, queuesOf(result))
 	}
 	return routed
+}
+
+func queuesOf(result *bbqv1.PublishResult) (queues []Routed) {
+	for _, one := range result.GetRouted() {
+		queues = append(queues, Routed{one.GetQueue(), one.GetSequence()})
+	}
+	return queues
 }

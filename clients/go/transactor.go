@@ -137,7 +137,7 @@ func (t *transactor) callAll(batch []*transaction) []outcome[struct{}] {
 func (t *transactor) call(all []*transaction) error {
 	ctx := trace.ContextWithSpanContext(context.Background(), trace.SpanContextFromContext(all[0].ctx))
 	var last time.Time
-	var budgets []*budget
+	var budgets []postponer
 	for _, one := range all {
 		if end := deadlineOf(one.ctx); end.After(last) {
 			last = end

@@ -28,6 +28,10 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 // the frames of a panic, and the wrapped errors. If the handler settles the delivery itself, Work does
 // nothing more. [Middleware] runs around the handler.
 //
+// The next handler starts as soon as one returns, without waiting for the ack's confirmation. While jobs are
+// fast, the server sends more than the [Concurrency]. Once one of those has waited 50 ms for a handler, Work
+// returns all that it cannot start, without using an attempt. [MaxInFlight] sets a fixed limit instead.
+//
 // If the lease is lost, the handler's context is cancelled. A cancelled handler's result settles nothing,
 // even if it is nil: the message is redelivered, unless the handler has settled it itself. It no longer
 // counts towards the [Concurrency], even if it keeps running.
@@ -49,7 +53,7 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 		return err
 	}
 	if opts.inFlight == 0 {
-		opts.inFlight = opts.concurrency + opts.concurrency/4
+		opts.inFlight, opts.prefetch = opts.concurrency, prefetchMax
 	}
 	c.mutex.Lock()
 	if c.closed {
@@ -92,13 +96,17 @@ type worker struct {
 	subscription *Subscription
 	handler      Handler
 	transactor   *transactor
+	// settling counts the results of handlers that the server has not confirmed yet.
+	settling sync.WaitGroup
 	// Cancelling ctx cancels all handlers.
 	ctx context.Context
 }
 
-// run starts a handler for each message until the subscription stops, and closes finished once all end.
+// run starts a handler for each message until the subscription stops. It closes finished once all have ended
+// and their settlements have an outcome.
 func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
 	defer close(finished)
+	defer w.awaitSettlements()
 	var running sync.WaitGroup
 	defer running.Wait()
 	for slots := make(chan struct{}, concurrency); ; {
@@ -109,7 +117,24 @@ func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
 		if err != nil {
 			return
 		}
-		running.Go(func() { w.process(job, sync.OnceFunc(func() { <-slots })) })
+		running.Go(func() {
+			w.process(job, sync.OnceFunc(func() {
+				w.subscription.busySlots.Add(-1)
+				<-slots
+			}))
+		})
+	}
+}
+
+func (w *worker) awaitSettlements() {
+	settled := make(chan struct{})
+	go func() {
+		w.settling.Wait()
+		close(settled)
+	}()
+	select {
+	case <-settled:
+	case <-w.ctx.Done():
 	}
 }
 
@@ -135,7 +160,7 @@ func (w *worker) process(job *Delivery, freeSlot func()) {
 	w.settle(ctx, job, failure)
 }
 
-// settle reports a handler's result to the server, and waits for the response.
+// settle reports a handler's result to the server, without waiting for the response.
 func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
 	disposition := disposition{ack: true}
 	if ctx.Err() != nil {
@@ -149,11 +174,11 @@ func (w *worker) settle(ctx context.Context, job *Delivery, failure *report) {
 	if job.Receipt == "" || job.Settled() {
 		return
 	}
-	settled := job.startSettlement(ctx, disposition, func(err error) { job.logUnsettled(ctx, err) })
-	select {
-	case <-settled.done:
-	case <-w.ctx.Done():
-	}
+	w.settling.Add(1)
+	job.startSettlement(ctx, disposition, func(err error) {
+		job.logUnsettled(ctx, err)
+		w.settling.Done()
+	})
 }
 
 // handleFailure logs a handler's error and chooses the nack for it.

@@ -146,24 +146,6 @@ func TestGoexitFailsTheMessageAndTheWorkerGoesOn(t *testing.T) {
 	working.end(t)
 }
 
-func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
-	server := newServer()
-	client := server.serve(t)
-	for i, expected := range []struct {
-		options               []WorkOption
-		concurrency, inFlight uint32
-	}{{nil, 8, 10}, {[]WorkOption{Concurrency(1)}, 1, 1}, {[]WorkOption{Concurrency(4), MaxInFlight(9)}, 4,
-		9}} {
-		working := begin(t, client, succeed, expected.options...)
-		until(t, "it subscribes", func() bool { return len(server.subscriptions()) > i })
-		working.end(t)
-		request := server.subscriptions()[i]
-		if request.GetConcurrency() != expected.concurrency || request.GetMaxInFlight() != expected.inFlight {
-			t.Fatal(request)
-		}
-	}
-}
-
 func TestACancelledHandlerIsSettledOnlyByItsOwnCall(t *testing.T) {
 	logs, server := logged(t), newServer()
 	began, causes := make(chan struct{}, 3), make(chan error, 3)
