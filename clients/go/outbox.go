@@ -75,6 +75,8 @@ type pending struct {
 	done    chan struct{}
 	outcome outcome[*bbqv1.PublishResult]
 
+	// batch counts the callers of the message's batch that have not resumed. It is nil while the message waits.
+	batch *sync.WaitGroup
 	// call is the latest call with this message, or nil.
 	call       *sharedCall
 	isFinished bool
@@ -117,7 +119,9 @@ func (c *Client) publishOne(
 		defaultDeadline: time.Now().Add(Deadline - time.Duration(box.transferTime.Load()))}
 	box.waiting = append(box.waiting, own)
 	c.outboxes.mutex.Unlock()
-	box.wait(own)
+	if box.wait(own); own.batch != nil {
+		own.batch.Done()
+	}
 	return own.outcome.result, own.outcome.err
 }
 
@@ -209,8 +213,11 @@ func (p *pending) finish(result *bbqv1.PublishResult, err error) {
 
 // run sends batches until nothing waits.
 func (o *outbox) run() {
+	var callers sync.WaitGroup
 	for {
-		// Callers that the last call has woken may publish again. Without yielding, they would miss this batch.
+		// The callers of the last call may publish again. If they missed this batch, they would split into
+		// groups that take turns. Yielding is not enough, because an idle thread resumes this goroutine at once.
+		callers.Wait()
 		runtime.Gosched()
 		o.mutex.Lock()
 		if o.removeIfEmpty() {
@@ -221,6 +228,10 @@ func (o *outbox) run() {
 			func(p *pending) int { return p.size })
 		batch := o.waiting[:count:count]
 		o.waiting = o.waiting[count:]
+		callers.Add(count)
+		for _, p := range batch {
+			p.batch = &callers
+		}
 		o.mutex.Unlock()
 		o.send(batch, new(noRoom))
 	}
