@@ -150,7 +150,8 @@ func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
 		b.running--
 		return 0, nil
 	}
-	count := batchLength(b.waiting, b.itemsMax, b.bytesMax, func(e entry[Item, Result]) int { return e.size })
+	count := batchLength(b.waiting, b.itemsMax, b.bytesMax,
+		func(e entry[Item, Result]) int { return e.size })
 	batch := b.waiting[:count:count]
 	b.waiting = b.waiting[count:]
 	first := b.sent
@@ -159,7 +160,7 @@ func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
 	return first, batch
 }
 
-// batchLength returns how many of the waiting items fit a batch: at least one. A bytesMax of 0 means no limit.
+// batchLength returns how many of the waiting items fit a batch: at least one. A bytesMax of 0 is no limit.
 func batchLength[Item any](waiting []Item, itemsMax, bytesMax int, size func(Item) int) int {
 	count, bytes := 0, 0
 	for count < len(waiting) && count < itemsMax {

@@ -25,7 +25,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// sharedBytesMax is the encoded size from which a message gets a call of its own, so that it delays no others.
+// sharedBytesMax is the encoded size from which a message gets a call of its own, to delay no others.
 const sharedBytesMax = 64 << 10
 
 // noRoomReasons reject a call although some of its messages may fit.
@@ -75,7 +75,7 @@ type pending struct {
 	done    chan struct{}
 	outcome outcome[*bbqv1.PublishResult]
 
-	// batch counts the callers of the message's batch that have not resumed. It is nil while the message waits.
+	// batch counts the callers of the message's batch that have not resumed. It is nil before there is one.
 	batch *sync.WaitGroup
 	// call is the latest call with this message, or nil.
 	call       *sharedCall
@@ -216,7 +216,7 @@ func (o *outbox) run() {
 	var callers sync.WaitGroup
 	for {
 		// The callers of the last call may publish again. If they missed this batch, they would split into
-		// groups that take turns. Yielding is not enough, because an idle thread resumes this goroutine at once.
+		// groups that take turns. A yield alone is too short, because an idle thread resumes it at once.
 		callers.Wait()
 		runtime.Gosched()
 		o.mutex.Lock()

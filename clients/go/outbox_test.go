@@ -387,7 +387,8 @@ func TestEachMessageOfASharedCallHasItsOwnSpan(t *testing.T) {
 	}
 	messages := s.server.calls[1].GetMessages()
 	for i, message := range messages {
-		if got := ids[message.GetAttributes()["traceparent"]]; !strings.Contains(got, fmt.Sprint("id=", i+1)) {
+		got := ids[message.GetAttributes()["traceparent"]]
+		if !strings.Contains(got, fmt.Sprint("id=", i+1)) {
 			t.Fatal(i, got)
 		}
 	}

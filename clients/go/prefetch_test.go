@@ -171,7 +171,8 @@ func TestTheNextHandlerStartsBeforeAnAckIsConfirmedButWorkWaitsForIt(t *testing.
 	working.stop()
 	until(t, "the last stream", func() bool { return len(server.subscriptions()) == 2 })
 	same(t, "kept", slices.Sorted(slices.Values(server.subscriptions()[1].GetReceipts())), []string{"a", "b"})
-	until(t, "it waits for the acks", func() bool { return strings.Contains(goroutines(), "awaitSettlements") })
+	until(t, "it waits for the acks",
+		func() bool { return strings.Contains(goroutines(), "awaitSettlements") })
 	release()
 	working.wait(t)
 	server.leftAfter(t, "ack a", "ack b")

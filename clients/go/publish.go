@@ -88,7 +88,8 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 		return nil, err
 	}
 	defer producer.end(sequence)
-	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = producer.id, sequence, first
+	request.ProducerId = producer.id
+	request.RequestSequence, request.FirstUnconfirmedSequence = sequence, first
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err
@@ -107,8 +108,8 @@ const unconfirmedMax = 10_000
 // producerIdleMax is how long the server remembers a producer after its last request.
 const producerIdleMax = 10 * time.Minute
 
-// producers has a producer for each namespace, because each may be on another cluster. A call that is stuck in
-// one must not use up the window of the others.
+// producers has a producer for each namespace, because each may be on another cluster. A call that is stuck
+// in one must not use up the window of the others.
 type producers struct {
 	closed <-chan struct{}
 

@@ -86,7 +86,8 @@ var messageReasons = map[string]bool{
 
 // Publisher returns a publisher that batches messages for one queue.
 func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher {
-	limits := limits{callMessages: callMessagesDefault, callBytes: callBytesDefault, calls: 1, unconfirmed: 10_000}
+	limits := limits{callMessages: callMessagesDefault, callBytes: callBytesDefault, calls: 1,
+		unconfirmed: 10_000}
 	for _, option := range options {
 		option.limit(&limits)
 	}
