@@ -38,6 +38,8 @@ public final class CallException extends BbqException {
       "REQUEST_TOO_LARGE",
       "TOO_MANY_DELAYED_MESSAGES",
       "TOO_MANY_DEDUPLICATION_IDS");
+  /** Reasons for which a smaller request may still be stored. */
+  private static final Set<String> NO_ROOM_REASONS = Set.of("QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW");
   private final Status.Code code;
   private final FailureInfo info;
 
@@ -182,6 +184,12 @@ public final class CallException extends BbqException {
     return new CallException(code, getMessage(), info.withUnknownOutcome(), getCause());
   }
 
+  /** Returns a copy that is marked unprocessed, for a request that was never sent. */
+  CallException unsent() {
+    FailureInfo unprocessed = new FailureInfo(info.reason(), info.retryAfter(), true, info.retry());
+    return new CallException(code, getMessage(), unprocessed, getCause());
+  }
+
   /** Returns a copy that is transient, because the refused credential may be renewed. */
   CallException awaitingRenewal() {
     FailureInfo renewable =
@@ -252,7 +260,13 @@ public final class CallException extends BbqException {
    * Whether individual messages caused the rejection, so that the rest of the batch may succeed without them.
    */
   boolean isCausedByMessage() {
-    return code == Status.Code.INVALID_ARGUMENT || reason().map(MESSAGE_REASONS::contains).orElse(false);
+    return (code == Status.Code.INVALID_ARGUMENT && !"NAMESPACE_MISMATCH".equals(info.reason()))
+        || reason().map(MESSAGE_REASONS::contains).orElse(false);
+  }
+
+  /** Whether a queue, a quota or the disk had no room for the messages. */
+  boolean isNoRoom() {
+    return reason().map(NO_ROOM_REASONS::contains).orElse(false);
   }
 
   /** Whether the server rejected the last attempt. An earlier attempt may still have taken effect. */

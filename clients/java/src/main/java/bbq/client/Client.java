@@ -43,6 +43,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
 /**
  * A client of one server or cluster. Thread-safe.
@@ -70,15 +71,18 @@ public final class Client implements AutoCloseable {
   private static final Duration CLOSE_CANCELLED = Duration.ofSeconds(1);
 
   private final Connection connection;
-  private final Producer producer;
+  private final Producers producers;
+  private final PublishBatcher batcher;
   private final Timeout timeout;
   private final Outstanding outstanding;
   /** Keyed by queue name. Each client has its own, so that settlements use this client's deadline. */
   private final Map<String, Settler> settlers = new ConcurrentHashMap<>();
 
-  private Client(Connection connection, Producer producer, Timeout timeout, Outstanding outstanding) {
+  private Client(Connection connection, Producers producers, PublishBatcher batcher, Timeout timeout,
+      Outstanding outstanding) {
     this.connection = connection;
-    this.producer = producer;
+    this.producers = producers;
+    this.batcher = batcher;
     this.timeout = timeout;
     this.outstanding = outstanding;
   }
@@ -115,7 +119,9 @@ public final class Client implements AutoCloseable {
   /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
     Connection connection = new Connection(profile);
-    return new Client(connection, new Producer(connection), Timeout.DEFAULT, new Outstanding());
+    Producers producers = new Producers(connection, System::nanoTime);
+    PublishBatcher batcher = new PublishBatcher(connection, producers);
+    return new Client(connection, producers, batcher, Timeout.DEFAULT, new Outstanding());
   }
 
   /**
@@ -123,7 +129,7 @@ public final class Client implements AutoCloseable {
    * the default one, it also ends a call that is still moving.
    */
   public Client withDeadline(Duration other) {
-    return new Client(connection, producer, Timeout.absolute(other), outstanding);
+    return new Client(connection, producers, batcher, Timeout.absolute(other), outstanding);
   }
 
   /** Returns the profile's URL. */
@@ -204,9 +210,15 @@ public final class Client implements AutoCloseable {
     admin(calls -> calls.deleteBinding(request));
   }
 
-  /** Publishes one message, waits for the confirmation, and returns the message's sequence number. */
+  /**
+   * Publishes one message, waits for the confirmation, and returns the message's sequence number.
+   *
+   * <p>Concurrent publishes to one queue share a call: while one is in flight, the messages of other threads
+   * collect for the next. Each keeps its own result, deadline and span. A message of 64 KiB or more gets a
+   * call of its own.
+   */
   public long publish(String queue, Message message) {
-    return publish(PublishRequest.newBuilder().setQueue(queue), List.of(message), false).get(0).sequence();
+    return publishOne(PublishRequest.newBuilder().setQueue(queue), message).sequence();
   }
 
   /** Publishes a message with this UTF-8 body and returns its sequence number. */
@@ -224,13 +236,15 @@ public final class Client implements AutoCloseable {
    * messages and the server's {@code limits.request_bytes}.
    */
   public List<Published> publishAll(String queue, List<Message> messages) {
-    return publish(PublishRequest.newBuilder().setQueue(queue), messages, true);
+    return publishAll(PublishRequest.newBuilder().setQueue(queue), messages);
   }
 
-  /** Publishes one message to a topic. The result lists the queues that received it. */
+  /**
+   * Publishes one message to a topic. The result lists the queues that received it. Concurrent publishes with
+   * the same topic and routing key share a call, as in {@link #publish(String, Message)}.
+   */
   public Published publishToTopic(String topic, String routingKey, Message message) {
-    PublishRequest.Builder request = PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey);
-    return publish(request, List.of(message), false).get(0);
+    return publishOne(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
   }
 
   /**
@@ -238,18 +252,25 @@ public final class Client implements AutoCloseable {
    * received the message.
    */
   public List<Published> publishAllToTopic(String topic, String routingKey, List<Message> messages) {
-    return publish(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages, true);
+    return publishAll(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages);
   }
 
-  private List<Published> publish(PublishRequest.Builder request, List<Message> messages, boolean isBatch) {
-    Tracing.Span span = TRACING.send(destination(request), messages, isBatch);
+  private Published publishOne(PublishRequest.Builder request, Message message) {
+    List<Message> messages = List.of(message);
+    Tracing.Span span = TRACING.send(destination(request), messages, false);
     return span.during(() -> {
-      List<Published> published = publishInSpan(request, span.injectInto(messages));
-      if (!isBatch && !request.hasTopic()) {
-        span.setMessageId(published.get(0).sequence());
+      Message traced = span.injectInto(messages).get(0);
+      Published published = storing(() -> batcher.publish(request.build(), traced, span, timeout.start()));
+      if (!request.hasTopic()) {
+        span.setMessageId(published.sequence());
       }
       return published;
     });
+  }
+
+  private List<Published> publishAll(PublishRequest.Builder request, List<Message> messages) {
+    Tracing.Span span = TRACING.send(destination(request), messages, true);
+    return span.during(() -> publishInSpan(request, span.injectInto(messages)));
   }
 
   static String destination(PublishRequest.Builder request) {
@@ -259,7 +280,16 @@ public final class Client implements AutoCloseable {
   /** Publishes without starting a span; the caller has already started one. */
   List<Published> publishInSpan(PublishRequest.Builder request, List<Message> messages) {
     messages.forEach(message -> request.addMessages(message.wire()));
-    return connection.writing(() -> producer.publish(request, timeout.start()));
+    return storing(() -> producers.publish(request, timeout.start(), error -> {}));
+  }
+
+  /** Runs a publish that {@code close} waits for, and whose error says whether anything was stored. */
+  private <R> R storing(Supplier<R> publish) {
+    try {
+      return connection.writing(publish);
+    } catch (CallException error) {
+      throw error.withStorageOutcome();
+    }
   }
 
   /** Returns a publisher that batches messages for one queue, with default options. */
@@ -323,8 +353,8 @@ public final class Client implements AutoCloseable {
     // A null handler would fail, and so use up, every attempt of every message.
     Objects.requireNonNull(handler, "handler");
     Settler settler = newSettler(queue, withDeadline(WORKER_SETTLE_DEADLINE));
-    Subscription subscription =
-        new Subscription(this, connection, settler, options.subscription(), outstanding.subscriptions);
+    Subscription subscription = new Subscription(
+        this, connection, settler, options.subscription(), options.maxPrefetch(), outstanding.subscriptions);
     Worker worker = new Worker(settler, subscription, new Transactor(connection, timeout), handler, options);
     outstanding.workers.add(worker);
     try {
@@ -341,7 +371,7 @@ public final class Client implements AutoCloseable {
 
   /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return new Subscription(this, connection, settler(queue), options, outstanding.subscriptions)
+    return new Subscription(this, connection, settler(queue), options, 0, outstanding.subscriptions)
         .open(timeout.start());
   }
 

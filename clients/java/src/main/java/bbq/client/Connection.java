@@ -31,6 +31,7 @@ import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
 
 /**
@@ -91,6 +92,7 @@ final class Connection {
   private static final Set<MethodDescriptor<?, ?>> WRITES = Set.of(
       QueueServiceGrpc.getPublishMethod(), QueueServiceGrpc.getAckMethod(), QueueServiceGrpc.getNackMethod(),
       QueueServiceGrpc.getTransactMethod());
+  private static final Namespaces NAMESPACES = new Namespaces();
 
   final String url;
   /**
@@ -139,7 +141,7 @@ final class Connection {
     if (!first.isTransient() || deadline.hasPassed()) {
       throw first;
     }
-    awaitTransport(deadline, first);
+    awaitTransport(deadline, first, error -> {});
   }
 
   /** Like {@link Nodes#transport}. A callback that takes a lock or blocks must run on another thread. */
@@ -162,10 +164,16 @@ final class Connection {
 
   /** Waits for a transport. At the deadline, it throws the most telling reason why there is none. */
   Transport awaitTransport(Deadline deadline) {
-    return awaitTransport(deadline, null);
+    return awaitTransport(deadline, error -> {});
   }
 
-  private Transport awaitTransport(Deadline deadline, CallException earlier) {
+  /** Like {@link #awaitTransport(Deadline)}. {@code onRetry} gets that reason after each failed pass. */
+  Transport awaitTransport(Deadline deadline, Consumer<CallException> onRetry) {
+    return awaitTransport(deadline, null, onRetry);
+  }
+
+  private Transport awaitTransport(
+      Deadline deadline, CallException earlier, Consumer<CallException> onRetry) {
     CallException failure = earlier;
     do {
       CompletableFuture<Transport> waiter = transport();
@@ -177,10 +185,11 @@ final class Connection {
           throw error;
         }
         failure = CallException.moreTelling(failure, error);
+        onRetry.accept(failure);
       } catch (TimeoutException late) {
         failure = CallException.moreTelling(failure, nodes.failure());
       } catch (InterruptedException interrupted) {
-        throw interrupted();
+        throw interrupted().unsent();
       } finally {
         waiter.cancel(false);
       }
@@ -188,9 +197,9 @@ final class Connection {
     throw failure == null ? CallException.connectDeadline(url) : failure;
   }
 
-  /** Returns the channel for calls on a transport. It adds the token and the trace context. */
+  /** Returns the channel for calls on a transport. It adds the token, the namespace and the trace context. */
   Channel channel(Transport transport) {
-    return Tracing.TRACING.propagating(ClientInterceptors.intercept(transport, authorization));
+    return Tracing.TRACING.propagating(ClientInterceptors.intercept(transport, authorization, NAMESPACES));
   }
 
   /** Returns the deadline as renewed by the progress on the current transport. */
@@ -206,7 +215,13 @@ final class Connection {
 
   /** Makes a unary call, retrying as {@code policy} allows until the deadline has passed. */
   <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial) {
-    Supplier<R> call = () -> retry(method, request, policy, initial);
+    return unary(method, request, policy, initial, error -> {});
+  }
+
+  /** The same; {@code onRetry} gets each failure after which the call goes on. */
+  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial,
+      Consumer<CallException> onRetry) {
+    Supplier<R> call = () -> retry(method, request, policy, initial, onRetry);
     return WRITES.contains(method) ? writing(call) : call.get();
   }
 
@@ -247,7 +262,8 @@ final class Connection {
     return running;
   }
 
-  private <Q, R> R retry(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial) {
+  private <Q, R> R retry(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Deadline initial,
+      Consumer<CallException> onRetry) {
     long bytes = DOWNLOADS.contains(method) ? DOWNLOAD_BYTES : ((MessageLite) request).getSerializedSize();
     Deadline limit = initial.limitFor(bytes);
     Deadline deadline = initial;
@@ -257,7 +273,7 @@ final class Connection {
     while (true) {
       Transport transport;
       try {
-        transport = awaitTransport(deadline);
+        transport = awaitTransport(deadline, onRetry);
       } catch (CallException unreachable) {
         throw firstUnknownAt == null ? unreachable : unreachable.afterUnknownOutcome();
       }
@@ -285,6 +301,7 @@ final class Connection {
       if (!policy.allows(error) || delay.isEmpty() || !policy.allowsAfter(since.plus(delay.get()))) {
         throw firstUnknownAt == null ? error : error.afterUnknownOutcome();
       }
+      onRetry.accept(error);
       sleep(delay.get());
     }
   }

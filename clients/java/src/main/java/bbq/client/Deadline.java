@@ -64,6 +64,12 @@ record Deadline(Timeout timeout, long end) {
     return new Deadline(Timeout.absolute(timeout.length().plus(extra)), end + extra.toNanos());
   }
 
+  /** Returns a deadline that ends no earlier than either of the two, whatever the progress. */
+  Deadline atLeast(Deadline other) {
+    Timeout renewal = timeout.kind() == Kind.SINCE_PROGRESS ? timeout : other.timeout;
+    return new Deadline(renewal, other.end - end > 0 ? other.end : end);
+  }
+
   /** Returns the earlier of the two. */
   Deadline atMost(Deadline limit) {
     return limit.end - end < 0 ? limit : this;

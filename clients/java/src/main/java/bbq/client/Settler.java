@@ -85,6 +85,20 @@ final class Settler implements Origin {
     return settled;
   }
 
+  /** Nacks one or more messages that no handler has started. Holding the lock puts them into one call. */
+  synchronized void returnUnstarted(List<String> receipts) {
+    CompletableFuture<Void> last = null;
+    for (String receipt : receipts) {
+      last = settle(receipt, Optional.of(Nack.notStarted()), Tracing.NONE);
+    }
+    last.whenComplete((done, error) -> {
+      if (error instanceof CallException) {
+        Log.warn(receipts.size() + " prefetched messages of " + queue
+            + " could not be returned, and are redelivered when their leases end: " + error.getMessage());
+      }
+    });
+  }
+
   /** Completes when every settlement submitted so far has an outcome. */
   CompletableFuture<Void> flush() {
     return CompletableFuture.allOf(pending.toArray(CompletableFuture[]::new)).exceptionally(failed -> null);

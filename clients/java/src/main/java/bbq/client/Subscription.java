@@ -9,15 +9,15 @@ import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import java.time.Duration;
-import java.util.ArrayDeque;
-import java.util.Deque;
 import java.util.Iterator;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.OptionalLong;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 
 /**
@@ -49,11 +49,15 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final Connection connection;
   private final Settler settler;
   private final SubscribeOptions options;
+  /** Above 0 only in a worker, which then returns the messages that wait too long for a handler. */
+  private final int maxPrefetch;
   /** The client's open subscriptions, including this one. */
   private final Set<Subscription> all;
   private final String session = RandomId.generate();
   private final Leases leases;
-  private final Deque<Delivery> ready = new ArrayDeque<>();
+  private final DeliveryBuffer ready;
+  /** The number of messages that were taken, less the calls of {@link #freeSlot}. */
+  private final AtomicInteger running = new AtomicInteger();
   /** Completes when the session is over. */
   private final CompletableFuture<Void> left = new CompletableFuture<>();
   /** Completes when the first stream has been accepted or has ended. Fails if the subscription has. */
@@ -70,17 +74,21 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private CallException error;
   /** Whether the next stream is waiting for a transport. */
   private boolean isConnecting;
+  private boolean isReturnScheduled;
   /** Whether the latest attempt to open a stream has failed. */
   private volatile boolean isUnreachable;
   /** When the last accepted stream ended. */
   private long brokeAt = System.nanoTime() - RECONNECT_WINDOW.toNanos();
 
   Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options,
-      Set<Subscription> all) {
+      int maxPrefetch, Set<Subscription> all) {
     this.connection = connection;
     this.settler = settler;
     this.options = options;
+    this.maxPrefetch = maxPrefetch;
     this.all = all;
+    ready = new DeliveryBuffer(
+        options.maxInFlight() == 0 ? IN_FLIGHT_DEFAULT : options.maxInFlight(), maxPrefetch);
     consumerName = ConsumerName.orDefault(options.consumerName());
     this.leases = new Leases(
         (receipts, length) -> client.withDeadline(length).extend(settler.queue(), receipts, length),
@@ -137,10 +145,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   synchronized Optional<Delivery> take(Duration timeout) {
     long end = System.nanoTime() + timeout.toNanos();
     while (true) {
-      if (!unwanted.isDone() && !ready.isEmpty() && !leases.isStale(ready.element().receipt())) {
-        Delivery delivery = ready.remove();
+      returnOverdue();
+      if (!unwanted.isDone() && !ready.isEmpty() && !leases.isStale(ready.first().receipt())) {
+        Delivery delivery = ready.removeFirst();
         stream.requestIfReady();
         if (delivery.receipt().isEmpty() || leases.take(delivery.receipt())) {
+          running.incrementAndGet();
           return Optional.of(delivery);
         }
         continue;
@@ -159,6 +169,41 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         throw Connection.interrupted();
       }
     }
+  }
+
+  /** Records that a worker's handler has ended or was cancelled. Takes no lock, so any thread may call it. */
+  void freeSlot() {
+    running.decrementAndGet();
+  }
+
+  private int freeSlots() {
+    return Math.max(0, options.concurrency() - running.get());
+  }
+
+  /** Returns the prefetched messages if one has waited too long, and schedules the next check. */
+  private void returnOverdue() {
+    int freeSlots = freeSlots();
+    long now = System.nanoTime();
+    List<Delivery> overdue = ready.removeOverdue(freeSlots, now);
+    if (!overdue.isEmpty()) {
+      // Released first, so that they expire if the nack fails.
+      overdue.forEach(Delivery::release);
+      settler.returnUnstarted(overdue.stream().map(Delivery::receipt).toList());
+      stream.requestIfReady();
+    }
+    OptionalLong next = isReturnScheduled ? OptionalLong.empty() : ready.overdueAt(freeSlots);
+    if (next.isPresent()) {
+      isReturnScheduled = true;
+      // What is overdue and still here has a free slot, and needs no check at once.
+      long delay = next.getAsLong() - now > 0 ? next.getAsLong() - now : DeliveryBuffer.WAIT_MAX.toNanos();
+      connection.timer.schedule(
+          () -> connection.calls.execute(this::onReturnTimer), delay, TimeUnit.NANOSECONDS);
+    }
+  }
+
+  private synchronized void onReturnTimer() {
+    isReturnScheduled = false;
+    returnOverdue();
   }
 
   private synchronized void wake() {
@@ -301,7 +346,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** At-most-once messages cannot be returned to their queue, so they stay available. */
   private void stopReceiving(Phase next) {
     phase = next;
-    ready.removeIf(delivery -> !delivery.receipt().isEmpty());
+    ready.removeLeasedIf(delivery -> true);
     leases.releaseBuffered();
     notifyAll();
   }
@@ -332,6 +377,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     SubscribeRequest.Builder request = SubscribeRequest.newBuilder()
         .setQueue(settler.queue())
         .setMaxInFlight(options.maxInFlight())
+        .setMaxPrefetch(maxPrefetch)
         .setClosing(phase != Phase.OPEN)
         .setMaxInFlightBytes(options.maxInFlightBytes())
         .setConcurrency(options.concurrency())
@@ -357,27 +403,25 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   private synchronized void buffer(Stream from, SubscribeResponse response) {
+    long now = System.nanoTime();
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
       Delivery delivery = new Delivery(wire, settler, leases);
       if (wire.getReceipt().isEmpty()) {
         from.isAtMostOnce = true;
-        ready.add(delivery);
+        ready.add(delivery, now);
       } else if (phase == Phase.OPEN) {
         leases.hold(delivery, wire);
-        ready.add(delivery);
+        ready.add(delivery, now);
       }
     }
     response.getLostList().forEach(leases::lose);
-    if (isFull()) {
-      ready.removeIf(Delivery::isLost);
+    if (ready.isFull()) {
+      ready.removeLeasedIf(Delivery::isLost);
     }
+    returnOverdue();
     notifyAll();
     from.needsRequest = true;
     from.requestIfReady();
-  }
-
-  private boolean isFull() {
-    return ready.size() > (options.maxInFlight() == 0 ? IN_FLIGHT_DEFAULT : options.maxInFlight());
   }
 
   private synchronized void ended(Stream from, CallException cause) {
@@ -458,7 +502,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
      * this leaves them to HTTP/2 flow control.
      */
     void requestIfReady() {
-      if (needsRequest && !isFull()) {
+      if (needsRequest && !ready.isFull()) {
         needsRequest = false;
         call.request(1);
       }

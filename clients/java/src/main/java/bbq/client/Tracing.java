@@ -50,7 +50,7 @@ class Tracing {
     }
   }
 
-  private static final Span NONE = new Span();
+  static final Span NONE = new Span();
 
   private static Tracing load() {
     try {

@@ -8,8 +8,9 @@ import java.util.stream.Stream;
  * The options of a worker: {@code new WorkOptions().concurrency(20)}.
  *
  * @param concurrency how many handlers run at once; 8 by default
- * @param maxInFlight the most messages leased at once, running or buffered; 0 means 1.25 times
- *     {@code concurrency}
+ * @param maxInFlight the most messages leased at once, running or buffered. 0, the default, means
+ *     {@code concurrency} plus a prefetch of up to 1,000, which the server sizes by how long the jobs take;
+ *     a message that has waited 50 ms for a handler then goes back to the queue without losing an attempt
  * @param lease how long the worker may be disconnected before its messages are redelivered: 1 s to 12 h; null
  *     means the queue's lease duration
  * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
@@ -24,6 +25,8 @@ import java.util.stream.Stream;
 public record WorkOptions(
     int concurrency, int maxInFlight, Duration lease, String consumerName, Duration grace,
     boolean stopsOnSignals, List<Middleware> middleware) {
+  private static final int PREFETCH_MAX = 1_000;
+
   /** Throws {@link IllegalArgumentException} if {@code concurrency} is below 1. */
   public WorkOptions {
     if (concurrency < 1) {
@@ -79,7 +82,11 @@ public record WorkOptions(
   }
 
   SubscribeOptions subscription() {
-    int inFlight = maxInFlight > 0 ? maxInFlight : concurrency + concurrency / 4;
+    int inFlight = maxInFlight > 0 ? maxInFlight : concurrency;
     return new SubscribeOptions(inFlight, 0, concurrency, lease, consumerName);
+  }
+
+  int maxPrefetch() {
+    return maxInFlight > 0 ? 0 : PREFETCH_MAX;
   }
 }

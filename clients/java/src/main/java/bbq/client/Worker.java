@@ -200,6 +200,7 @@ final class Worker {
       if (thread != null) {
         thread.interrupt();
         thread = null;
+        subscription.freeSlot();
         startThread();
       }
     }
@@ -209,6 +210,9 @@ final class Worker {
       Thread.interrupted();
       boolean wasRunning = thread != null;
       thread = null;
+      if (wasRunning) {
+        subscription.freeSlot();
+      }
       return wasRunning;
     }
   }

@@ -5,11 +5,13 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import bbq.v1.PublishRequest;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicLong;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
@@ -33,7 +35,7 @@ class ProducerTest {
     try (Server server = Server.gated(); Client client = server.client()) {
       CompletableFuture<Long> first = CompletableFuture.supplyAsync(() -> client.publish("q", "a"));
       assertTrue(server.arrived.await(60, TimeUnit.SECONDS));
-      CompletableFuture<Long> second = CompletableFuture.supplyAsync(() -> client.publish("q", "b"));
+      CompletableFuture<Long> second = CompletableFuture.supplyAsync(() -> client.publish("other", "b"));
       while (server.calls.size() < 2) {
         Thread.onSpinWait();
       }
@@ -42,6 +44,22 @@ class ProducerTest {
       second.get(60, TimeUnit.SECONDS);
       client.publish("q", "c");
       assertEquals(List.of("1/1", "2/1", "3/3"), List.copyOf(server.calls));
+    }
+  }
+
+  @Test
+  void aNamespaceKeepsItsProducerUntilTheServerHasForgottenIt() throws Exception {
+    try (Server server = Server.open()) {
+      Connection connection = new Connection(Profile.of("http://127.0.0.1:" + server.port(), null, null));
+      AtomicLong clock = new AtomicLong();
+      Producers producers = new Producers(connection, clock::get);
+      for (String queue : List.of("a/q", "b/q", "a/other", "a/q", "b/q")) {
+        clock.addAndGet(Duration.ofMinutes(4).toNanos());
+        producers.publish(PublishRequest.newBuilder().setQueue(queue).addMessages(Message.of("x").wire()),
+            Deadline.after(Duration.ofHours(1)), error -> {});
+      }
+      connection.close();
+      assertEquals(List.of("1/1", "1/1", "2/2", "3/3", "1/1"), List.copyOf(server.calls));
     }
   }
 

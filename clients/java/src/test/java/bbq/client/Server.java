@@ -77,6 +77,10 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   final Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
   /** If set, subscriptions are put here for the test to drive. */
   BlockingQueue<ServerStream> streams;
+  /** If set, publishes are put here for the test to complete. */
+  volatile BlockingQueue<PublishCall> unansweredPublishes;
+  /** The method and the namespace header of each call. */
+  final Queue<String> namespaces = new ConcurrentLinkedQueue<>();
   /** If set, transactions are put here for the test to complete. */
   BlockingQueue<TransactCall> unansweredTransactions;
   final BlockingQueue<AckRequest> acks = new LinkedBlockingQueue<>();
@@ -130,6 +134,18 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     public ServerMethodDefinition<?, ?> lookupMethod(String method, String authority) {
       probes.release();
       return null;
+    }
+  }
+
+  /** {@code timeLeft} is the time from the call's arrival to its deadline. */
+  record PublishCall(PublishRequest request, Duration timeLeft, StreamObserver<PublishResponse> answer) {
+    /** Numbers the messages from 1. */
+    void confirm() {
+      PublishResponse.Builder response = PublishResponse.newBuilder();
+      for (int sequence = 1; sequence <= request.getMessagesCount(); sequence++) {
+        response.addResultsBuilder().setSequence(sequence);
+      }
+      Server.answer(answer, response.build());
     }
   }
 
@@ -195,6 +211,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
       public <Q, R> ServerCall.Listener<Q> interceptCall(
           ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
         authorization = headers.get(Authorization.HEADER);
+        namespaces.add(call.getMethodDescriptor().getBareMethodName() + " "
+            + headers.get(Metadata.Key.of("bbq-namespace", Metadata.ASCII_STRING_MARSHALLER)));
         String trace = headers.get(Metadata.Key.of("traceparent", Metadata.ASCII_STRING_MARSHALLER));
         if (trace != null) {
           traces.add(trace);
@@ -259,6 +277,11 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void publish(PublishRequest request, StreamObserver<PublishResponse> answer) {
+    if (unansweredPublishes != null) {
+      Duration left = Duration.ofSeconds(Context.current().getDeadline().timeRemaining(TimeUnit.SECONDS));
+      unansweredPublishes.add(new PublishCall(request, left, answer));
+      return;
+    }
     List<String> bodies =
         request.getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList();
     publishes.add(bodies);

@@ -8,6 +8,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import bbq.client.Server.ServerStream;
 import bbq.v1.NackRequest;
 import bbq.v1.SubscribeRequest;
+import bbq.v1.SubscribeResponse;
+import com.google.protobuf.Timestamp;
 import io.grpc.Status;
 import java.io.IOException;
 import java.time.Duration;
@@ -187,7 +189,7 @@ class WorkerTest {
 
   @Test
   void permanentDeadLettersAndRetryAfterSetsTheDelay() throws Exception {
-    work(OPTIONS.concurrency(1), job -> {
+    work(OPTIONS.concurrency(1).maxInFlight(2), job -> {
       throw job.text().equals("r1")
           ? new Permanent("no such customer") : new RetryAfter(Duration.ofMinutes(5), "closed");
     });
@@ -254,7 +256,7 @@ class WorkerTest {
 
   @Test
   void aMessageSettledByItsHandlerIsNotSettledAgain() throws Exception {
-    work(OPTIONS.concurrency(1), job -> {
+    work(OPTIONS.concurrency(1).maxInFlight(3), job -> {
       if (job.text().equals("r1")) {
         job.ackAndPublish("results", "done");
       } else if (job.text().equals("r2")) {
@@ -339,6 +341,84 @@ class WorkerTest {
   }
 
   @Test
+  void messagesBehindASlowHandlerAreReturnedInOneCallAndGivenUpEvenIfItFails() throws Exception {
+    server.unanswered = true;
+    BlockingQueue<String> began = new LinkedBlockingQueue<>();
+    CountDownLatch gate = new CountDownLatch(1);
+    work(OPTIONS.concurrency(1), job -> {
+      began.add(job.text());
+      gate.await();
+    });
+    ServerStream first = Server.takeNext(server.streams);
+    SubscribeRequest request = first.request();
+    assertEquals(List.of(1, 1_000), List.of(request.getMaxInFlight(), request.getMaxPrefetch()));
+    first.deliver("r1");
+    assertEquals("r1", Server.takeNext(began));
+    for (String round : List.of("a", "b")) {
+      first.deliver(round + 1, round + 2, round + 3);
+      NackRequest nack = Server.takeNext(server.nacks);
+      assertEquals(List.of(round + 1, round + 2, round + 3), nack.getReceiptsList());
+      assertTrue(nack.getUnstarted());
+      assertTrue(Server.takeNext(warnings).startsWith("3 prefetched messages of q could not be returned"));
+    }
+    first.end(Status.UNAVAILABLE);
+    ServerStream second = Server.takeNext(server.streams);
+    assertEquals(List.of("r1"), second.request().getReceiptsList());
+    gate.countDown();
+    assertEquals(Set.of("r1"), acked(1));
+    second.deliver("r2");
+    assertEquals("r2", Server.takeNext(began));
+    stop();
+  }
+
+  @Test
+  void theSlotOfAFinishedOrCancelledHandlerKeepsAMessageThatAwaitsItsLeaseConfirmation() throws Exception {
+    server.ignoresExtensions = true;
+    CountDownLatch began = new CountDownLatch(1);
+    work(OPTIONS.concurrency(1), job -> {
+      if (job.text().equals("cancelled")) {
+        began.countDown();
+        new CountDownLatch(1).await();
+      }
+    });
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("cancelled");
+    began.await();
+    stream.lose("cancelled");
+    assertTrue(Server.takeNext(warnings).contains("lease is lost"));
+    assertTrue(Server.takeNext(warnings).contains("its outcome is ignored"));
+    stream.deliver("finished");
+    assertEquals(Set.of("finished"), acked(1));
+    stream.answer().onNext(SubscribeResponse.newBuilder()
+        .addDeliveries(Server.delivery("late", Duration.ofHours(1)).toBuilder()
+            .setLeaseExpiresAt(Timestamp.newBuilder().setSeconds(1)))
+        .addDeliveries(Server.delivery("surplus", Duration.ofHours(1)))
+        .build());
+    assertEquals(List.of("surplus"), Server.takeNext(server.nacks).getReceiptsList());
+    stop();
+  }
+
+  @Test
+  void aSlotIsFreeBeforeItsAckIsConfirmedAndTheLeaseIsKeptUntilThen() throws Exception {
+    try (Server gated = Server.gated()) {
+      gated.streams = new LinkedBlockingQueue<>();
+      try (Client slow = gated.client()) {
+        BlockingQueue<String> began = new LinkedBlockingQueue<>();
+        work(slow, OPTIONS.concurrency(1), job -> began.add(job.text()));
+        ServerStream stream = Server.takeNext(gated.streams);
+        stream.deliver("r1");
+        Server.takeNext(gated.acks);
+        stream.deliver("r2");
+        assertEquals(List.of("r1", "r2"), List.of(Server.takeNext(began), Server.takeNext(began)));
+        stream.end(Status.UNAVAILABLE);
+        assertEquals(List.of("r1", "r2"), Server.takeNext(gated.streams).request().getReceiptsList());
+        gated.gate.countDown();
+        stop();
+      }
+    }
+  }
+
+  @Test
   void aNewStreamTakesOverTheLeasesWhileHandlersContinue() throws Exception {
     CountDownLatch gate = new CountDownLatch(1);
     CountDownLatch began = new CountDownLatch(2);
@@ -348,6 +428,7 @@ class WorkerTest {
     });
     ServerStream first = Server.takeNext(server.streams);
     assertEquals(List.of(3, 2), List.of(first.request().getMaxInFlight(), first.request().getConcurrency()));
+    assertEquals(0, first.request().getMaxPrefetch());
     first.deliver("r1", "r2", "r3");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     first.end(Status.UNAVAILABLE);
@@ -370,7 +451,7 @@ class WorkerTest {
   void aStoppingWorkerReturnsUnstartedMessagesAndFinishesTheRest() throws Exception {
     CountDownLatch gate = new CountDownLatch(1);
     CountDownLatch began = new CountDownLatch(2);
-    work(OPTIONS, job -> {
+    work(OPTIONS.maxInFlight(3), job -> {
       began.countDown();
       gate.await();
     });

@@ -1,0 +1,301 @@
+package bbq.client;
+
+import bbq.v1.PublishRequest;
+import com.google.protobuf.CodedOutputStream;
+import io.grpc.Context;
+import io.grpc.Contexts;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * Lets concurrent publishes of single messages share a call. Per target, one call is in flight, and the
+ * messages that arrive meanwhile go into the next. A message that finds no call in flight is sent at once, by
+ * its caller's thread. Shared calls run on a pool thread, so that any caller can stop waiting.
+ *
+ * <p>Invariants: a caller's deadline, interrupt or rejected message never fails another caller. A message is
+ * put into a new request only if the previous one certainly stored nothing. An idle target has no state.
+ */
+final class PublishBatcher {
+  private static final int BATCH_MESSAGES_MAX = 1_000;
+  private static final int BATCH_BYTES_MAX = 1024 * 1024;
+  /** A message of this size gains little from sharing a call, and would delay the others. */
+  private static final int LARGE_BYTES = 64 * 1024;
+  /** Bounds the wait for woken callers, which a busy scheduler may not run for long. */
+  private static final Duration RESUME_MAX = Duration.ofMillis(1);
+
+  private final Connection connection;
+  private final Producers producers;
+  /** The targets with a call in flight, keyed by their request without messages. */
+  private final Map<PublishRequest, Target> targets = new HashMap<>();
+
+  PublishBatcher(Connection connection, Producers producers) {
+    this.connection = connection;
+    this.producers = producers;
+  }
+
+  /** Publishes a message to the queue, or the topic and routing key, of {@code destination}. */
+  Published publish(PublishRequest destination, Message message, Tracing.Span span, Deadline deadline) {
+    if (Thread.currentThread().isInterrupted()) {
+      throw Connection.interrupted().unsent();
+    }
+    int bytes = CodedOutputStream.computeMessageSize(PublishRequest.MESSAGES_FIELD_NUMBER, message.wire());
+    if (bytes >= LARGE_BYTES) {
+      return producers.publish(destination.toBuilder().addMessages(message.wire()), deadline, error -> {})
+          .get(0);
+    }
+    Target target;
+    Entry entry = null;
+    synchronized (this) {
+      target = targets.get(destination);
+      if (target == null) {
+        target = new Target(destination, bytes);
+        targets.put(destination, target);
+      } else {
+        entry = new Entry(target, message, bytes, span, deadline);
+        target.waiting.add(entry);
+      }
+    }
+    return entry == null ? target.sendAlone(message, deadline) : entry.await();
+  }
+
+  /** Returns the number of targets that have state. */
+  synchronized int targets() {
+    return targets.size();
+  }
+
+  /** A message whose caller waits for a shared call. */
+  private final class Entry {
+    final Target target;
+    final Message message;
+    final int bytes;
+    final Tracing.Span span;
+    final CompletableFuture<Published> result = new CompletableFuture<>();
+    /** Completes when the caller has stopped waiting. */
+    final CompletableFuture<Void> resumed = new CompletableFuture<>();
+    /** Whether the message is in a call that may store it. Guarded by the batcher's lock. */
+    boolean isSent;
+    private final Deadline initial;
+    /** The bytes of the target's calls that had ended when the message arrived. */
+    private final long bytesBefore;
+
+    Entry(Target target, Message message, int bytes, Tracing.Span span, Deadline initial) {
+      this.target = target;
+      this.message = message;
+      this.bytes = bytes;
+      this.span = span;
+      this.initial = initial;
+      bytesBefore = target.endedBytes;
+    }
+
+    /** Progress renews the default deadline for as long as the calls up to this message's may need. */
+    Deadline deadline() {
+      return connection.renewed(initial).atMost(initial.limitFor(target.startedBytes - bytesBefore));
+    }
+
+    Published await() {
+      // A call on the caller's own thread would end with its gRPC context too.
+      Context context = Context.current();
+      Context.CancellationListener onCancel = cancelled ->
+          giveUp(CallException.from(Contexts.statusFromCancelled(cancelled).asRuntimeException()));
+      context.addListener(onCancel, Runnable::run);
+      try {
+        while (!result.isDone()) {
+          Client.awaitQuietly(deadline().left(), result);
+          if (Thread.currentThread().isInterrupted()) {
+            giveUp(Connection.interrupted());
+          } else if (!result.isDone()) {
+            giveUpIfExpired();
+          }
+        }
+        return Client.await(result);
+      } finally {
+        context.removeListener(onCancel);
+        resumed.complete(null);
+      }
+    }
+
+    void giveUpIfExpired() {
+      if (deadline().hasPassed()) {
+        CallException retried = target.retried;
+        giveUp(retried != null ? retried : new CallException(
+            Status.Code.DEADLINE_EXCEEDED, "no response from " + connection.url + " before the deadline"));
+      }
+    }
+
+    private void giveUp(CallException why) {
+      synchronized (PublishBatcher.this) {
+        target.waiting.remove(this);
+        result.completeExceptionally(isSent ? why.afterUnknownOutcome() : why.unsent());
+      }
+    }
+  }
+
+  /** A queue, or a topic and routing key, with a call in flight. One thread at a time makes its calls. */
+  private final class Target {
+    /** Guarded by the batcher's lock. */
+    final Deque<Entry> waiting = new ArrayDeque<>();
+    /** The size of all batches so far, with and without the current one. */
+    volatile long startedBytes;
+    volatile long endedBytes;
+    /** Why the call in flight is being retried, or null. It is the error of callers that time out. */
+    volatile CallException retried;
+    private final PublishRequest destination;
+
+    Target(PublishRequest destination, int firstBytes) {
+      this.destination = destination;
+      startedBytes = firstBytes;
+    }
+
+    Published sendAlone(Message message, Deadline deadline) {
+      try {
+        return producers.publish(destination.toBuilder().addMessages(message.wire()), deadline, this::onRetry)
+            .get(0);
+      } finally {
+        if (!endIfIdle()) {
+          connection.calls.execute(this::sendWaiting);
+        }
+      }
+    }
+
+    private void onRetry(CallException error) {
+      retried = error;
+    }
+
+    /** Records the end of a batch. Returns true if nothing waits; this object is then no longer used. */
+    private boolean endIfIdle() {
+      synchronized (PublishBatcher.this) {
+        endedBytes = startedBytes;
+        retried = null;
+        return waiting.isEmpty() && targets.remove(destination, this);
+      }
+    }
+
+    private void sendWaiting() {
+      do {
+        List<Entry> batch = nextBatch();
+        new Batch(this).send(batch);
+        // Callers that publish in a loop would otherwise miss the next call and split into two groups. A
+        // single one is better off finding the target idle.
+        if (batch.size() + waitingCount() > 1) {
+          Client.awaitQuietly(RESUME_MAX, Outstanding.futures(batch, entry -> entry.resumed));
+          Thread.yield();
+        }
+      } while (!endIfIdle());
+    }
+
+    private int waitingCount() {
+      synchronized (PublishBatcher.this) {
+        return waiting.size();
+      }
+    }
+
+    private List<Entry> nextBatch() {
+      List<Entry> batch = new ArrayList<>();
+      int bytes = 0;
+      synchronized (PublishBatcher.this) {
+        while (!waiting.isEmpty() && batch.size() < BATCH_MESSAGES_MAX
+            && bytes + waiting.element().bytes <= BATCH_BYTES_MAX) {
+          bytes += waiting.element().bytes;
+          batch.add(waiting.remove());
+        }
+        startedBytes += bytes;
+      }
+      return batch;
+    }
+  }
+
+  /** Sends the messages of one batch: in one call, or in several if the server rejects some of them. */
+  private final class Batch {
+    private final Target target;
+    /** The refusal of the smallest message that had no room by itself, or null, and its size. */
+    private CallException noRoom;
+    private int noRoomBytes = Integer.MAX_VALUE;
+
+    Batch(Target target) {
+      this.target = target;
+    }
+
+    void send(List<Entry> entries) {
+      List<Entry> part = stillWanted(entries);
+      if (part.isEmpty()) {
+        return;
+      }
+      try {
+        // Until there is a connection, a caller that gives up can still be left out of the request.
+        connection.awaitTransport(latestDeadline(part), target::onRetry);
+        target.retried = null;
+        synchronized (PublishBatcher.this) {
+          part = stillWanted(part);
+          part.forEach(entry -> entry.isSent = true);
+        }
+        if (!part.isEmpty()) {
+          call(part);
+        }
+      } catch (CallException error) {
+        rejected(part, error);
+      } catch (RuntimeException | Error unexpected) {
+        part.forEach(entry -> entry.result.completeExceptionally(unexpected));
+      }
+    }
+
+    /** Fails the entries that need no call, and returns the others. */
+    private List<Entry> stillWanted(List<Entry> entries) {
+      List<Entry> wanted = new ArrayList<>(entries.size());
+      for (Entry entry : entries) {
+        entry.giveUpIfExpired();
+        // This keeps a full queue from costing two calls per message. A duplicate needs no room.
+        if (entry.bytes >= noRoomBytes && entry.message.deduplicationId().isEmpty()) {
+          entry.result.completeExceptionally(noRoom);
+        }
+        if (!entry.result.isDone()) {
+          wanted.add(entry);
+        }
+      }
+      return wanted;
+    }
+
+    private Deadline latestDeadline(List<Entry> part) {
+      return part.stream().map(Entry::deadline).reduce(Deadline::atLeast).orElseThrow();
+    }
+
+    /** The call belongs to the trace of its first message, and is cancelled once no caller waits for it. */
+    private void call(List<Entry> part) {
+      PublishRequest.Builder request = target.destination.toBuilder();
+      part.forEach(entry -> request.addMessages(entry.message.wire()));
+      Context.CancellableContext context = Context.ROOT.withCancellation();
+      CompletableFuture.allOf(part.stream().map(entry -> entry.result).toArray(CompletableFuture[]::new))
+          .whenComplete((done, error) -> context.close());
+      context.run(() -> {
+        List<Published> results =
+            part.get(0).span.within(() -> producers.publish(request, latestDeadline(part), target::onRetry));
+        for (int i = 0; i < part.size(); i++) {
+          part.get(i).result.complete(results.get(i));
+        }
+      });
+    }
+
+    private void rejected(List<Entry> part, CallException error) {
+      boolean mayFitInParts = error.isUnprocessed() && (error.isCausedByMessage() || error.isNoRoom());
+      if (mayFitInParts && part.size() > 1) {
+        synchronized (PublishBatcher.this) {
+          part.forEach(entry -> entry.isSent = false);
+        }
+        send(part.subList(0, part.size() / 2));
+        send(part.subList(part.size() / 2, part.size()));
+        return;
+      }
+      if (mayFitInParts && error.isNoRoom() && part.get(0).bytes < noRoomBytes) {
+        noRoom = error;
+        noRoomBytes = part.get(0).bytes;
+      }
+      part.forEach(entry -> entry.result.completeExceptionally(error));
+    }
+  }
+}

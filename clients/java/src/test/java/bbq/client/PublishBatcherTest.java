@@ -1,0 +1,250 @@
+package bbq.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import bbq.client.Server.PublishCall;
+import bbq.v1.PublishRequest;
+import io.grpc.Context;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.function.Supplier;
+import java.util.stream.IntStream;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+
+/** Tests which publishes share a call. Each test starts with a call to the queue {@code q} in flight. */
+@Timeout(300)
+class PublishBatcherTest {
+  private static final Duration LONG = Duration.ofHours(1);
+  private Server server;
+  private Client client;
+  private PublishCall first;
+
+  private record Caller(Thread thread, CompletableFuture<Object> result) {
+    Object value() {
+      return Client.await(result);
+    }
+
+    CallException error() {
+      return assertThrows(CallException.class, this::value);
+    }
+
+    CallException interrupt() {
+      thread.interrupt();
+      return error();
+    }
+  }
+
+  @BeforeEach
+  void begin() throws Exception {
+    server = Server.open();
+    server.unansweredPublishes = new LinkedBlockingQueue<>();
+    client = server.client().withDeadline(LONG);
+    start(() -> client.publish("q", "first"));
+    first = called("first");
+  }
+
+  @AfterEach
+  void end() {
+    client.close(Duration.ZERO);
+    server.close();
+  }
+
+  @Test
+  void waitingMessagesShareOneCallWhoseRetryIsIdenticalEvenIfACallerHasLeft() throws Exception {
+    Caller a = add("a");
+    Caller b = add("b");
+    Caller c = add("c");
+    first.confirm();
+    PublishCall lost = called("a", "b", "c");
+    assertFalse(a.interrupt().isUnprocessed());
+    lost.answer().onError(Status.UNAVAILABLE.asRuntimeException());
+    PublishCall again = called("a", "b", "c");
+    assertEquals(lost.request(), again.request());
+    again.confirm();
+    assertEquals(List.of(2L, 3L), List.of(b.value(), c.value()));
+  }
+
+  @Test
+  void otherTargetsLargeMessagesAndAtomicBatchesDoNotWait() throws Exception {
+    String large = "x".repeat(64 * 1024);
+    start(() -> client.publish("other", "a"));
+    called("a");
+    start(() -> client.publishToTopic("q", "one", Message.of("b")));
+    called("b");
+    start(() -> client.publishToTopic("q", "two", Message.of("c")));
+    called("c");
+    start(() -> client.publishAll("q", List.of(Message.of("d"))));
+    called("d");
+    start(() -> client.publish("q", large));
+    called(large);
+    first.confirm();
+    start(() -> client.publish("q", "e"));
+    called("e");
+  }
+
+  @Test
+  void aCallHasAtMostOneMebibyte() throws Exception {
+    IntStream.range(0, 20).forEach(i -> add("x".repeat(60_000)));
+    first.confirm();
+    for (int count : List.of(17, 3)) {
+      PublishCall call = Server.takeNext(server.unansweredPublishes);
+      assertEquals(count, call.request().getMessagesCount());
+      call.confirm();
+    }
+  }
+
+  @Test
+  void aMessageWhoseCallerGivesUpBeforeItsCallIsNotSent() throws Exception {
+    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    CallException expired = assertThrows(CallException.class, () -> hasty.publish("q", "expired"));
+    assertEquals(Status.Code.DEADLINE_EXCEEDED, expired.code());
+    CallException interrupted = add("interrupted").interrupt();
+    Context.CancellableContext context = Context.ROOT.withCancellation();
+    Caller cancelled = waiting(() -> {
+      context.attach();
+      return client.publish("q", "cancelled");
+    });
+    context.cancel(null);
+    for (CallException error : List.of(expired, interrupted, cancelled.error())) {
+      assertTrue(error.getMessage().endsWith("; nothing was stored"), error.getMessage());
+    }
+    add("a");
+    first.confirm();
+    called("a");
+  }
+
+  @Test
+  void aCallerThatTimesOutBehindARetriedCallGetsItsError() throws Exception {
+    first.answer().onError(Server.rejection(Status.Code.UNAVAILABLE, "LEADER_CHANGED"));
+    called("first");
+    Client hasty = client.withDeadline(Duration.ofMillis(1));
+    assertEquals("LEADER_CHANGED; nothing was stored",
+        assertThrows(CallException.class, () -> hasty.publish("q", "a")).getMessage());
+  }
+
+  @Test
+  void aSharedCallHasTheLatestDeadlineAndEndsWithItsLastCaller() throws Exception {
+    Client shorter = client.withDeadline(Duration.ofMinutes(10));
+    List<Caller> callers =
+        List.of(waiting(() -> shorter.publish("q", "a")), add("b"), waiting(() -> shorter.publish("q", "c")));
+    first.confirm();
+    assertTrue(called("a", "b", "c").timeLeft().toMinutes() > 10);
+    add("d");
+    callers.forEach(Caller::interrupt);
+    called("d");
+  }
+
+  @ParameterizedTest
+  @CsvSource({
+    "INVALID_ARGUMENT, INVALID_FIELD", "RESOURCE_EXHAUSTED, QUEUE_FULL", "RESOURCE_EXHAUSTED, QUOTA_EXCEEDED",
+    "RESOURCE_EXHAUSTED, DISK_LOW"})
+  void aRejectedMessageFailsOnlyItsOwnCaller(Status.Code code, String reason) throws Exception {
+    List<Caller> callers = Stream.of("a", "rejected", "b").map(this::add).toList();
+    first.confirm();
+    called("a", "rejected", "b").answer().onError(Server.rejection(code, reason));
+    called("a").confirm();
+    called("rejected", "b").answer().onError(Server.rejection(code, reason));
+    called("rejected").answer().onError(Server.rejection(code, reason));
+    called("b").confirm();
+    assertEquals(reason + "; nothing was stored", callers.get(1).error().getMessage());
+    assertEquals(List.of(1L, 1L), List.of(callers.get(0).value(), callers.get(2).value()));
+  }
+
+  @Test
+  void aFullQueueIsAskedAgainOnlyForPossibleDuplicates() throws Exception {
+    List<Caller> refused = Stream.of("a", "b", "c").map(this::add).toList();
+    Caller duplicate = waiting(() -> client.publish("q", Message.of("d").deduplicationId("id")));
+    first.confirm();
+    Throwable full = Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL");
+    called("a", "b", "c", "d").answer().onError(full);
+    called("a", "b").answer().onError(full);
+    called("a").answer().onError(full);
+    called("d").confirm();
+    refused.forEach(caller -> assertEquals("QUEUE_FULL; nothing was stored", caller.error().getMessage()));
+    assertEquals(1L, duplicate.value());
+  }
+
+  @Test
+  void messagesThatMayHaveBeenStoredAreNotSentInANewRequest() throws Exception {
+    List<Caller> callers = List.of(add("a"), add("b"));
+    first.confirm();
+    called("a", "b").answer().onError(Status.UNAVAILABLE.asRuntimeException());
+    called("a", "b").answer().onError(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
+    start(() -> client.publish("q", "c"));
+    called("c");
+    callers.forEach(caller -> assertFalse(caller.error().isUnprocessed()));
+  }
+
+  @Test
+  void closeWaitsForAMessageThatHasNoCallYet() throws Exception {
+    Caller a = add("a");
+    Caller closing = waiting(() -> {
+      client.close(LONG);
+      return "closed";
+    });
+    first.confirm();
+    called("a").confirm();
+    assertEquals(List.of(1L, "closed"), List.of(a.value(), closing.value()));
+  }
+
+  @Test
+  void anIdleTargetHasNoState() throws Exception {
+    Connection connection = new Connection(Profile.of("http://127.0.0.1:" + server.port(), null, null));
+    try {
+      PublishBatcher batcher = new PublishBatcher(connection, new Producers(connection, System::nanoTime));
+      PublishRequest queue = PublishRequest.newBuilder().setQueue("q").build();
+      Supplier<Object> publish =
+          () -> batcher.publish(queue, Message.of("a"), Tracing.NONE, Deadline.after(LONG));
+      start(publish);
+      PublishCall alone = called("a");
+      waiting(publish);
+      alone.confirm();
+      called("a").confirm();
+      while (batcher.targets() > 0 && !Thread.currentThread().isInterrupted()) {
+        Thread.yield();
+      }
+      assertEquals(0, batcher.targets());
+    } finally {
+      connection.close();
+    }
+  }
+
+  private Caller add(String body) {
+    return waiting(() -> client.publish("q", body));
+  }
+
+  /** Returns once the caller waits for a shared call. */
+  private static Caller waiting(Supplier<Object> work) {
+    Caller caller = start(work);
+    while (caller.thread().getState() != Thread.State.TIMED_WAITING && caller.thread().isAlive()) {
+      Thread.yield();
+    }
+    return caller;
+  }
+
+  private static Caller start(Supplier<Object> work) {
+    CompletableFuture<Object> result = new CompletableFuture<>();
+    Thread thread = new Thread(() -> result.completeAsync(work, Runnable::run));
+    thread.start();
+    return new Caller(thread, result);
+  }
+
+  private PublishCall called(String... bodies) throws InterruptedException {
+    PublishCall call = Server.takeNext(server.unansweredPublishes);
+    assertEquals(List.of(bodies),
+        call.request().getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList());
+    return call;
+  }
+}
