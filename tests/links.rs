@@ -18,13 +18,15 @@ fn relative_links_resolve() {
 fn every_code_block_has_a_test_marker() {
     let is_marker = |marker: &str| {
         let name = marker.strip_prefix("<!-- test:").and_then(|rest| rest.strip_suffix(" -->"));
-        // `elsewhere` marks a block that CI runs, and `client` one that a client's own tests or runner do.
+        // `elsewhere` marks a block that CI runs, `client` one that a client's own tests or runner do, and
+        // `deploy` one that deploy/tests does.
         let known = [
             "run",
             "quick-start",
             "cluster",
             "elsewhere",
             "client",
+            "deploy",
             "grpcurl",
             "buf",
             "session",
