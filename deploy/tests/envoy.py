@@ -17,13 +17,62 @@ def _address(port):
     return {"address": {"socket_address": {"address": HOST, "port_value": port}}}
 
 
+def _manager(listener):
+    return listener["filter_chains"][0]["filters"][0]["typed_config"]
+
+
+def routes(listener):
+    return _manager(listener)["route_config"]["virtual_hosts"][0]["routes"]
+
+
+def _count(admin_port, name):
+    return int(fetch(admin_port, f"/stats?filter=^{name}$", timeout=PATIENCE).split()[-1])
+
+
 def _keep_only_defaults(listener, cluster):
     route = {"match": {"prefix": "/"}, "route": {"cluster": "bbq", "timeout": "0s"}}
-    manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
-    manager["route_config"] = {"virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]}
+    _manager(listener)["route_config"] = {"virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]}
     del cluster["connect_timeout"], cluster["outlier_detection"]
     (options,) = cluster["typed_extension_protocol_options"].values()
     options["explicit_http_config"] = dict.fromkeys(options["explicit_http_config"], {})
+
+
+def _endpoints(ports):
+    return [{"lb_endpoints": [{"endpoint": _address(port)} for port in ports]}]
+
+
+def _start(config, admin_port, cleanup):
+    """Returns the process once it is ready."""
+    config = json.dumps(config | {"admin": _address(admin_port)})
+    flags = "--concurrency 1 --disable-hot-restart --drain-strategy immediate --log-level warning".split()
+    process = cleanup.enter_context(subprocess.Popen(["envoy", *flags, "--config-yaml", config]))
+    cleanup.callback(process.kill)
+    until("Envoy", lambda: process.poll() is not None or fetch(admin_port, "/ready"))
+    assert process.poll() is None, "Envoy refused its configuration"
+    return process
+
+
+def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE_SET"):
+    """Applies the settings in docs/mesh.md. Envoy's own certificate is for `identity`."""
+    key, certificate = ({"inline_string": pem.decode()} for pem in authority.issue(identity))
+    own = {"tls_certificates": [{"certificate_chain": certificate, "private_key": key}]}
+    trusted = {"trusted_ca": {"filename": str(authority.file)}}
+    (chain,) = listener["filter_chains"]
+    chain["transport_socket"] = {
+        "name": "envoy.transport_sockets.tls",
+        "typed_config": {
+            "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext",
+            "require_client_certificate": True,
+            "common_tls_context": own | {"alpn_protocols": ["h2"], "validation_context": trusted},
+        },
+    }
+    chain["filters"][0]["typed_config"] |= {
+        "forward_client_cert_details": forwarding,
+        "set_current_client_cert_details": {"uri": True, "dns": True},
+    }
+    for cluster in clusters:
+        upstream = cluster["transport_socket"]["typed_config"]
+        upstream.get("upstream_tls_context", upstream)["common_tls_context"] |= own
 
 
 class Envoy:
@@ -35,18 +84,13 @@ class Envoy:
         text = (FILES / f"{self.protocol}.yaml").read_text()
         config = yaml.safe_load(text.replace("/etc/bbq/ca.pem", str(release.ca)).replace("sni: bbq", f"sni: {name}"))
         (listener,), (cluster,) = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
-        config["admin"] = _address(self._admin)
         listener |= _address(port)
         ports = ports or [pod.port for pod in release.pods]
-        cluster["load_assignment"]["endpoints"] = [{"lb_endpoints": [{"endpoint": _address(port)} for port in ports]}]
+        cluster["load_assignment"]["endpoints"] = _endpoints(ports)
         if defaults:
             _keep_only_defaults(listener, cluster)
         self._adjust(listener, cluster)
-        flags = "--concurrency 1 --disable-hot-restart --drain-strategy immediate --log-level warning".split()
-        process = cleanup.enter_context(subprocess.Popen(["envoy", *flags, "--config-yaml", json.dumps(config)]))
-        cleanup.callback(process.kill)
-        until("Envoy", lambda: process.poll() is not None or fetch(self._admin, "/ready"))
-        assert process.poll() is None, "Envoy refused its configuration"
+        _start(config, self._admin, cleanup)
         self.profile = Profile(f"http://{HOST}:{port}", token=release.profile.token)
         # Plain gRPC, because our client would hide failures by trying again.
         self._channel = cleanup.enter_context(grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_retries", 0)]))
@@ -66,7 +110,7 @@ class Envoy:
         return call(proto.SubscribeRequest(queue="jobs", **fields).SerializeToString(), **self._options)
 
     def count(self, name):
-        return int(fetch(self._admin, f"/stats?filter=^{name}$").split()[-1])
+        return _count(self._admin, name)
 
     def node(self, pod, key):
         """Returns what Envoy knows about one node."""
@@ -84,24 +128,7 @@ class MutualEnvoy(Envoy):
         super().__init__(kind, release, cleanup)
 
     def _adjust(self, listener, cluster):
-        key, certificate = ({"inline_string": pem.decode()} for pem in self._authority.issue(self._identity))
-        own = {"tls_certificates": [{"certificate_chain": certificate, "private_key": key}]}
-        trusted = {"trusted_ca": {"filename": str(self._authority.file)}}
-        (chain,) = listener["filter_chains"]
-        chain["transport_socket"] = {
-            "name": "envoy.transport_sockets.tls",
-            "typed_config": {
-                "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext",
-                "require_client_certificate": True,
-                "common_tls_context": own | {"alpn_protocols": ["h2"], "validation_context": trusted},
-            },
-        }
-        chain["filters"][0]["typed_config"] |= {
-            "forward_client_cert_details": self._forwarding,
-            "set_current_client_cert_details": {"uri": True, "dns": True},
-        }
-        upstream = cluster["transport_socket"]["typed_config"]
-        upstream.get("upstream_tls_context", upstream)["common_tls_context"] |= own
+        end_mutual_tls(listener, [cluster], self._authority, self._identity, self._forwarding)
 
     def publish_as(self, name, queue="jobs", forged=None):
         """Publishes with a certificate for `name` and no secret. Returns the name of the status."""
@@ -110,3 +137,39 @@ class MutualEnvoy(Envoy):
         metadata = [("x-forwarded-client-cert", f"URI={forged}")] if forged else []
         with grpc.secure_channel(self.profile.url.removeprefix("http://"), credentials) as channel:
             return channel.unary_unary("/bbq.v1.QueueService/Publish").future(request, PATIENCE, metadata).code().name
+
+
+class RoutingEnvoy:
+    """Runs namespaces.yaml. `default` and `second` have a `ca`, and `pods` with a `port`.
+
+    Without `second`, that cluster and its routes are left out. `adjust(listener, clusters)` may change the rest.
+    """
+
+    def __init__(self, cleanup, default, second=None, adjust=None):
+        self._cleanup, self._port, self._admin, self._process = cleanup, free_port(), free_port(), None
+        self.address = f"{HOST}:{self._port}"
+        self.restart(default, second, adjust)
+
+    def restart(self, default, second=None, adjust=None):
+        # The round trip through JSON gives each YAML alias a copy of its own.
+        config = json.loads(json.dumps(yaml.safe_load((FILES / "namespaces.yaml").read_text())))
+        (listener,), clusters = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
+        listener |= _address(self._port)
+        if not second:
+            clusters.pop()
+            routes(listener)[:] = [route for route in routes(listener) if route["route"]["cluster"] == "default"]
+        for cluster, release in zip(clusters, [default, second]):
+            cluster["load_assignment"]["endpoints"] = _endpoints(pod.port for pod in release.pods)
+            tls = cluster["transport_socket"]["typed_config"]
+            tls["sni"] = "bbq"
+            tls["common_tls_context"]["validation_context"]["trusted_ca"]["filename"] = str(release.ca)
+        if adjust:
+            adjust(listener, clusters)
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+        self._process = _start(config, self._admin, self._cleanup)
+        self.streams_max = _manager(listener)["http2_protocol_options"]["max_concurrent_streams"]
+
+    def count(self, name):
+        return _count(self._admin, name)
