@@ -97,7 +97,8 @@ async function endings(task: Task): Promise<void> {
   await client.ensureQueue(queue, { maxAttempts: 1 });
   await client.publishAll(queue, Object.keys(handlers));
   await workOff(task, (job) => handlers[job.text()]!(job));
-  assert.deepEqual(finished, Object.keys(successes));
+  // A prefetched message that is returned may be overtaken.
+  assert.deepEqual(finished.sort(), Object.keys(successes).sort());
   const dead = await deadLetters(client, queue, Object.keys(failures).length);
   assert.deepEqual([...dead.keys()].sort(), Object.keys(failures).sort());
   for (const [body, { error }] of dead) assert.notEqual(error, "", `${body} has no reason`);

@@ -17,6 +17,7 @@ import {
   type QueueSettings as WireSettings,
   QueueSettingsSchema,
 } from "./gen/bbq/v1/queue_pb.js";
+import { namespaceHeaders, requestNamespace } from "./namespace.js";
 import { duration } from "./time.js";
 import { isRecord } from "./validation.js";
 
@@ -31,8 +32,15 @@ export function adminClient(connection: Connection, timeout: Timeout): AdminClie
       return (request: never) =>
         withCallerStack(connection.unary(method, request, { deadline: new Deadline(timeout) }));
     const stream = generated[method.localName as "watchStats"];
-    const responses = (request: never, options?: CallOptions) =>
-      connection.runStream((signal) => stream(request, { ...options, signal }), options?.signal);
+    const responses = (request: never, options?: CallOptions) => {
+      const headers = new Headers(options?.headers);
+      for (const header of Object.entries(namespaceHeaders(requestNamespace(method, request))))
+        headers.set(...header);
+      return connection.runStream(
+        (signal) => stream(request, { ...options, headers, signal }),
+        options?.signal,
+      );
+    };
     if (method !== AdminService.method.watchStats) return responses;
     return (request: never, options?: CallOptions) => withoutHeartbeats(responses(request, options));
   });

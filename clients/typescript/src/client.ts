@@ -4,6 +4,7 @@
 // down in order. They call the server through a `QueueStub` and never refer back to the client.
 
 import { type AdminClient, adminClient, ensureQueue, type QueueSettings } from "./admin.js";
+import { Coalescer } from "./coalescer.js";
 import { Connection } from "./connection.js";
 import { Deadline } from "./deadline.js";
 import { Delivery } from "./delivery.js";
@@ -15,7 +16,7 @@ import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { Settler } from "./settler.js";
 import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
-import { defaultConsumerName, type SubscribeOptions, Subscription } from "./subscription.js";
+import { defaultConsumerName, type Prefetcher, type SubscribeOptions, Subscription } from "./subscription.js";
 import { duration, waitUpTo } from "./time.js";
 import * as tracing from "./tracing.js";
 import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
@@ -71,6 +72,8 @@ class Shared {
   readonly publishing = new Set<Promise<unknown>>();
   readonly settling = new Set<Promise<unknown>>();
   isClosing = false;
+
+  constructor(readonly coalescer: Coalescer) {}
 }
 
 /**
@@ -84,8 +87,6 @@ export class Client implements AsyncDisposable {
   #admin: AdminClient | undefined;
   /** By queue. Not shared, so that a settlement has the deadline of the client that received its message. */
   readonly #settlers = new Map<string, Settler>();
-  /** By target: the publishers that batch concurrent calls of `publish`. */
-  readonly #coalescers = new Map<string, Publisher>();
 
   private constructor(
     private readonly stub: QueueStub,
@@ -111,7 +112,8 @@ export class Client implements AsyncDisposable {
   /** Like `connect`, but returns immediately and connects on the first call. */
   static connectLazily(profile: Profile | string = findProfile()): Client {
     const connection = new Connection(typeof profile === "string" ? profileFor(profile) : profile);
-    return new Client(new QueueStub(connection, { ms: DEADLINE_MS, limits: "stall" }), new Shared());
+    const stub = new QueueStub(connection, { ms: DEADLINE_MS, limits: "stall" });
+    return new Client(stub, new Shared(new Coalescer(stub)));
   }
 
   /** Connects now, unless it is connected. Waits up to `waitMs` (default 30 s), then throws UNAVAILABLE. */
@@ -136,20 +138,15 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Publishes one message and resolves when it is confirmed. Publishes in the same tick share a call.
+   * Publishes one message and resolves when it is confirmed. Concurrent publishes to one target share a
+   * call, but each has its own result and deadline. A lone one is sent at once.
    * Throws INVALID_ARGUMENT, before sending anything, for a value that is not a `Publishable`.
    */
   async publish(to: Target, message: Publishable): Promise<Published> {
     checkArgumentCount(arguments, 2);
     checkTarget(to);
-    const key = typeof to === "string" ? to : JSON.stringify([to.topic, to.routingKey]);
-    const active = {
-      add: (publisher: Publisher) => this.#coalescers.set(key, publisher),
-      delete: () => this.#coalescers.delete(key),
-    };
-    const publisher =
-      this.#coalescers.get(key) ?? new Publisher(this.stub, active, to, { callsInFlight: Infinity });
-    return this.#write("publishing", () => publisher.publishAwaited(message));
+    if (this.shared.isClosing) throw closed("client");
+    return this.shared.coalescer.publish(to, message, this.stub.timeout, new Error());
   }
 
   /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */
@@ -186,7 +183,8 @@ export class Client implements AsyncDisposable {
    * aborts when the lease is lost or the grace period ends; the handler's outcome then settles nothing.
    */
   work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<void> {
-    const subscribe = (subscribeOptions: SubscribeOptions) => this.subscribe(queue, subscribeOptions);
+    const subscribe = (subscribeOptions: SubscribeOptions, prefetcher?: Prefetcher) =>
+      new Subscription(this.#settler(queue), this.shared.subscriptions, subscribeOptions, prefetcher);
     return withCallerStack(work(subscribe, queue, handler, options));
   }
 
@@ -288,13 +286,13 @@ export class Client implements AsyncDisposable {
    * pending in a publisher failed.
    */
   async close(): Promise<void> {
-    const { publishers, settlers, subscriptions, publishing, settling } = this.shared;
+    const { coalescer, publishers, settlers, subscriptions, publishing, settling } = this.shared;
     this.shared.isClosing = true;
     const published = Promise.all([...publishers].map((publisher) => publisher.drain()));
     const flushed = [...settlers].map((settler) => settler.flush());
     const settled = waitUpTo(Promise.allSettled([...flushed, ...settling]), FLUSH_TIMEOUT_MS);
     await Promise.all([
-      waitUpTo(Promise.allSettled([published, ...publishing]), FLUSH_TIMEOUT_MS),
+      waitUpTo(Promise.allSettled([published, coalescer.flush(), ...publishing]), FLUSH_TIMEOUT_MS),
       settled,
       ...[...subscriptions].map((subscription) => subscription.closeAfter(settled)),
     ]);

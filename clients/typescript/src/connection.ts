@@ -22,7 +22,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { parseAddresses } from "./address.js";
 import { Credentials } from "./credentials.js";
-import { Deadline, type Progress } from "./deadline.js";
+import { Attempts, Deadline, type Progress } from "./deadline.js";
 import {
   BbqError,
   closed,
@@ -32,6 +32,7 @@ import {
   deadlineBeforeSend,
 } from "./error.js";
 import { HANDSHAKE_TIMEOUT_MS, type Http2Connection } from "./http2.js";
+import { namespaceHeaders, requestNamespace } from "./namespace.js";
 import { Nodes } from "./nodes.js";
 import { checkProfile, type Profile } from "./profile.js";
 import { openStream } from "./stream.js";
@@ -45,6 +46,8 @@ export interface CallLimits {
   deadline: Deadline;
   /** How long the server deduplicates retries. Without it, the method's `idempotency_level` decides. */
   retryWindowMs?: number;
+  /** Lets the caller watch the call, and withdraw it. */
+  attempts?: Attempts | undefined;
 }
 
 /** `grpc-timeout` has at most eight digits. */
@@ -84,6 +87,10 @@ export class Connection {
     });
   }
 
+  get isConnected(): boolean {
+    return this.#nodes.current !== undefined;
+  }
+
   /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
   async connectWithRetries(waitMs: number): Promise<void> {
     const end = performance.now() + waitMs;
@@ -118,22 +125,12 @@ export class Connection {
   /** Waits for `work`, until the deadline has passed or the connection is closed. */
   #within<T>(work: Promise<T>, deadline: Deadline, progress?: Progress): Promise<T | "timeout"> {
     return new Promise((resolve, reject) => {
-      let timer: NodeJS.Timeout;
       const end = () => {
-        clearTimeout(timer);
+        stopTimer();
         this.#waits.delete(end);
         resolve("timeout");
       };
-      const wait = (ms: number) => {
-        const onTimeout = () => {
-          const overtimeMs = ms > TIMER_MAX_MS ? deadline.leftMs : deadline.overtimeMs(progress);
-          if (overtimeMs > 0) wait(overtimeMs);
-          else end();
-        };
-        timer = setTimeout(onTimeout, Math.min(Math.ceil(ms), TIMER_MAX_MS));
-        if (deadline.mode === "background") timer.unref();
-      };
-      wait(deadline.leftMs);
+      const stopTimer = deadline.onExpiry(end, progress);
       this.#waits.add(end);
       void work.then(resolve, reject).then(end);
       if (this.#closing.signal.aborted) end();
@@ -144,29 +141,34 @@ export class Connection {
   async unary<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
-    { deadline, retryWindowMs }: CallLimits,
+    { deadline, retryWindowMs, attempts = new Attempts() }: CallLimits,
   ): Promise<MessageShape<O>> {
     const windowMs = retryWindowMs ?? (method.idempotency === Idempotency.IDEMPOTENCY_UNKNOWN ? 0 : Infinity);
     const backoff = new Backoff();
-    // The start of the first failed attempt that may have been processed.
-    let uncertainSince: number | undefined;
-    const isInWindow = (at: number) => uncertainSince === undefined || at - uncertainSince < windowMs;
+    const namespace = requestNamespace(method, request);
+    const isInWindow = (at: number) =>
+      attempts.uncertainSince === undefined || at - attempts.uncertainSince < windowMs;
+    const goOnAfter = (error: BbqError) => (attempts.failure = error).transient;
     for (;;) {
       let started = performance.now();
       try {
-        const connection = await this.#connect(deadline, (error) => error.transient);
+        const connection = await this.#connect(deadline, goOnAfter);
         started = performance.now();
-        if (!isInWindow(started)) throw deadlineBeforeSend(`no connection to ${this.url}`);
-        return await this.#attempt(new UnaryCall(this.#nodes, connection, method), request, deadline);
+        if (attempts.isWithdrawn || !isInWindow(started))
+          throw deadlineBeforeSend(`no connection to ${this.url}`);
+        const call = new UnaryCall(this.#nodes, connection, method, namespace);
+        attempts.started(call);
+        return await this.#attempt(call, request, deadline);
       } catch (reason) {
         const error = this.#convertError(reason, method.input, request);
-        if (!error.unprocessed) uncertainSince ??= started;
+        attempts.failed(error, started);
+        deadline.credit(attempts);
         const delay = backoff.delayWithin(deadline.leftMs, error);
         if (!error.transient || delay === undefined || !isInWindow(performance.now() + delay)) {
           if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
           throw error.withOutcome(
             retryWindowMs === undefined ? "changed" : "stored",
-            uncertainSince !== undefined,
+            attempts.uncertainSince !== undefined,
           );
         }
         const options = { signal: this.#closing.signal, ref: deadline.mode === "foreground" };
@@ -180,11 +182,9 @@ export class Connection {
     request: MessageInitShape<I>,
     deadline: Deadline,
   ): Promise<MessageShape<O>> {
-    const headers: Record<string, string> = {};
+    const headers = this.#headers(call.namespace);
     const leftMs = Math.max(Math.ceil(deadline.leftMs), 1);
     if (deadline.isAbsolute && leftMs <= GRPC_TIMEOUT_MAX) headers["grpc-timeout"] = `${leftMs}m`;
-    const token = this.#credentials.token();
-    if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
     injectHeaders(headers);
     try {
       const response = await this.#within(call.send(request, headers), deadline, call);
@@ -193,9 +193,15 @@ export class Connection {
       return response;
     } catch (error) {
       call.cancel();
-      deadline.credit(call);
       throw error;
     }
+  }
+
+  #headers(namespace: string): Record<string, string> {
+    const headers = namespaceHeaders(namespace);
+    const token = this.#credentials.token();
+    if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
+    return headers;
   }
 
   /** Opens a server stream within `deadlineMs`. The stream then runs until `signal` aborts. */
@@ -210,8 +216,7 @@ export class Connection {
     const combined = AbortSignal.any([signal, this.#closing.signal, timeout.signal]);
     try {
       await this.#connect(new Deadline({ ms: deadlineMs, limits: "total" }), () => false);
-      const token = this.#credentials.token();
-      const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token}` };
+      const headers = this.#headers(requestNamespace(method, request));
       const responses = await openStream(this.#nodes, method, request, headers, combined);
       this.#credentials.accepted();
       return this.#convertErrors(responses);

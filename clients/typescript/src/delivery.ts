@@ -16,6 +16,8 @@ import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 import { Watched } from "./watched.js";
 
+const UTF8 = new TextDecoder();
+
 /** Where a delivery's settlement goes: to the server, or to a test's record. */
 export interface Settlements extends Pick<Settler, "queue" | "settle" | "track"> {
   readonly stub: Pick<QueueStub, "extend" | "transact">;
@@ -48,6 +50,8 @@ export class Delivery {
   #settlement: Watched<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
+  /** @internal When a subscription buffered it, by `performance.now()`. */
+  receivedAt = 0;
   /** @internal Whether a subscription has yielded it. */
   isStarted = false;
   /** @internal Called when `signal` aborts. */
@@ -79,7 +83,7 @@ export class Delivery {
 
   /** The body as UTF-8. */
   text(): string {
-    return new TextDecoder().decode(this.body);
+    return UTF8.decode(this.body);
   }
 
   /**

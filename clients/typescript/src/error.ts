@@ -59,6 +59,9 @@ const PER_MESSAGE_REASONS = new Set([
   "TOO_MANY_DEDUPLICATION_IDS",
 ]);
 
+/** Error reasons that say that the messages did not all fit. Fewer or smaller ones may. */
+const NO_ROOM_REASONS = new Set(["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]);
+
 /** The optional fields of a `BbqError`. */
 export interface ErrorDetails {
   reason?: string | undefined;
@@ -107,7 +110,13 @@ export class BbqError extends Error {
 
   /** @internal Whether some messages of the batch may have caused this, so that bisecting it can help. */
   get mayBePerMessage(): boolean {
-    return this.code === "INVALID_ARGUMENT" || PER_MESSAGE_REASONS.has(this.reason ?? "");
+    if (this.code === "INVALID_ARGUMENT") return this.reason !== "NAMESPACE_MISMATCH";
+    return PER_MESSAGE_REASONS.has(this.reason ?? "");
+  }
+
+  /** @internal Whether a part of the batch might have fit. */
+  get isNoRoom(): boolean {
+    return NO_ROOM_REASONS.has(this.reason ?? "");
   }
 
   /**
@@ -220,18 +229,19 @@ export class ReceiptError extends BbqError {
   }
 }
 
-/**
- * Gives a failure of `call` the stack of the current caller. Its own stack starts at a socket or a timer. The
- * error is copied, because the callers of one batch share it.
- */
+/** Gives a failure of `call` the stack of the current caller. Its own starts at a socket or a timer. */
 export function withCallerStack<T>(call: Promise<T>): Promise<T> {
   const caller = new Error();
   return call.catch((error: unknown) => {
-    if (!(error instanceof BbqError)) throw error;
-    const copy = error.copy();
-    copy.stack = String(caller.stack).replace(/^.*/, () => `${copy.name}: ${copy.message}`);
-    throw copy;
+    throw error instanceof BbqError ? withStackOf(caller, error) : error;
   });
+}
+
+/** A copy of `error` with the stack of `caller`. The callers of one batch share the original. */
+export function withStackOf(caller: Error, error: BbqError): BbqError {
+  const copy = error.copy();
+  copy.stack = String(caller.stack).replace(/^.*/, () => `${copy.name}: ${copy.message}`);
+  return copy;
 }
 
 /** The consumer has lost the lease of a message: for the server's `reason`, or else by the local clock. */

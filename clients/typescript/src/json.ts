@@ -40,11 +40,13 @@ function checkValue(this: Record<string, unknown>, key: string, value: unknown):
   throw new TypeError(`${key === "" ? "it" : `\`${key}\``} is ${typeName(checked)}`);
 }
 
+const UTF8 = new TextDecoder("utf-8", { fatal: true });
+
 /** Decodes a body. Throws `Permanent` if it is not JSON or `parse` throws, because no retry can help. */
 export function parseJson<T>(body: Uint8Array, parse?: (value: unknown) => T): T {
   let problem = "is not JSON";
   try {
-    const value: unknown = JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(body));
+    const value: unknown = JSON.parse(UTF8.decode(body));
     problem = "is not valid";
     return parse === undefined ? (value as T) : parse(value);
   } catch (cause) {

@@ -14,6 +14,9 @@ import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validati
 
 /** An upper bound on the bytes that the tags and lengths of a message and its body add to a request. */
 const FRAME_BYTES = 12;
+/** The size at which messages that are batched automatically are split into another call. */
+export const CALL_MESSAGES_MAX = 1_000;
+export const CALL_BYTES_MAX = 1024 * 1024;
 
 /** A message to publish. */
 export interface Message {
@@ -67,13 +70,26 @@ export function checkTarget(to: Target): void {
   checkShape("the topic target", to, { topic: "a string", routingKey: "a string" }, ["topic"]);
 }
 
+/** A target that the caller can no longer change. */
+export function copyTarget(to: Target): Target {
+  return typeof to === "string" ? to : { topic: to.topic, routingKey: to.routingKey ?? "" };
+}
+
+/** The target, for a message to the user. */
+export function describeTarget(to: Target): string {
+  return typeof to === "string" ? to : `the topic ${to.topic}`;
+}
+
 /** Returns `publishable` as a whole message. Throws INVALID_ARGUMENT if it is not one. */
 export function checkMessage(publishable: Publishable): Message {
   const message = checkTypes(publishable);
   const { body, attributes = {}, orderingKey = "", deduplicationId = "" } = message;
   if (typeof body === "string") checkText("body", body);
   else checkAttached(body);
-  for (const text of Object.entries(attributes).flat()) checkText("attributes", text);
+  for (const [key, value] of Object.entries(attributes)) {
+    checkText("attributes", key);
+    checkText("attributes", value);
+  }
   checkText("orderingKey", orderingKey);
   checkText("deduplicationId", deduplicationId);
   return message;
@@ -147,7 +163,8 @@ export function wireMessage(publishable: Publishable): WireMessage {
   const message = checkMessage(publishable);
   const { body } = message;
   const wire = create(MessageSchema, {
-    body: typeof body === "string" ? new TextEncoder().encode(body) : new Uint8Array(body),
+    // Small buffers come from a pool, which is several times faster than allocating a Uint8Array.
+    body: Buffer.from(body),
     attributes: { ...message.attributes },
     orderingKey: message.orderingKey ?? "",
     priority: message.priority ?? 0,
@@ -160,10 +177,12 @@ export function wireMessage(publishable: Publishable): WireMessage {
 
 /** The message's size in a request, including framing. Throws INVALID_ARGUMENT if it cannot be encoded. */
 export function encodedBytes(message: WireMessage): number {
-  const { body, ...rest } = message;
+  const { body, attributes, orderingKey, priority, delay, timeToLive, deduplicationId } = message;
+  const hasOptions = orderingKey || priority !== 0 || delay || timeToLive || deduplicationId;
+  if (!hasOptions && Object.keys(attributes).length === 0) return body.length + FRAME_BYTES;
   try {
     // Encode without the body, to avoid copying it.
-    return toBinary(MessageSchema, { ...rest, body: new Uint8Array() }).length + body.length + FRAME_BYTES;
+    return toBinary(MessageSchema, { ...message, body: new Uint8Array() }).length + body.length + FRAME_BYTES;
   } catch (error) {
     throw invalidArgument(error);
   }

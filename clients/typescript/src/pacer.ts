@@ -6,6 +6,7 @@
 //
 // Invariant: a chunk is written only while less than a window is unacknowledged. The window is what the link
 // has recently carried in two round trips plus QUEUE_MS, so it grows until the link's queue is that long.
+// A chunk that flow control holds back counts only for its own namespace, whose cluster may be frozen.
 
 /** The queueing delay to aim for. */
 const QUEUE_MS = 300;
@@ -22,8 +23,11 @@ type Write = (maxBytes: number) => void;
 type Ping = (done: (roundTripMs?: number) => void) => void;
 
 export class Pacer {
-  /** In the order of their turns. */
-  readonly #waiting = new Set<Write>();
+  /** In the order of their turns, with their namespaces. */
+  readonly #waiting = new Map<Write, string>();
+  /** By namespace: the bytes that are not in the socket yet. */
+  readonly #unsent = new Map<string, number>();
+  /** Bytes in the socket. */
   #unacknowledged = 0;
   /** Bytes in the socket that no ping follows yet. */
   #unpinged = 0;
@@ -40,15 +44,17 @@ export class Pacer {
   }
 
   /** Calls `write` once, when it is its turn and the window has room. That may be at once. */
-  enqueue(write: Write): void {
-    this.#waiting.add(write);
+  enqueue(write: Write, namespace: string): void {
+    this.#waiting.set(write, namespace);
     this.#takeTurns();
   }
 
   /** Counts a chunk. Call the result when the chunk is in the socket or discarded; repeats are ignored. */
-  track(bytes: number): () => void {
-    this.#unacknowledged += bytes;
+  track(bytes: number, namespace: string): () => void {
+    this.#addUnsent(namespace, bytes);
     return () => {
+      this.#addUnsent(namespace, -bytes);
+      this.#unacknowledged += bytes;
       this.#unpinged += bytes;
       bytes = 0;
       if (this.#unpinged < CHUNK_MIN) return;
@@ -56,6 +62,12 @@ export class Pacer {
       this.#unpinged = 0;
       this.ping((roundTripMs) => this.#acknowledge(covered, roundTripMs));
     };
+  }
+
+  #addUnsent(namespace: string, bytes: number): void {
+    const unsent = (this.#unsent.get(namespace) ?? 0) + bytes;
+    if (unsent > 0) this.#unsent.set(namespace, unsent);
+    else this.#unsent.delete(namespace);
   }
 
   #acknowledge(bytes: number, roundTripMs: number | undefined): void {
@@ -77,8 +89,9 @@ export class Pacer {
   #takeTurns(): void {
     const window = WINDOW_MIN + this.#recentBytes();
     const chunk = Math.min(Math.max(Math.floor(window / 8), CHUNK_MIN), CHUNK_MAX);
-    for (const write of this.#waiting) {
+    for (const [write, namespace] of this.#waiting) {
       if (this.#unacknowledged >= window) return;
+      if (this.#unacknowledged + (this.#unsent.get(namespace) ?? 0) >= window) continue;
       this.#waiting.delete(write);
       write(chunk);
     }

@@ -12,8 +12,12 @@ import { BbqError, closed, withCallerStack } from "./error.js";
 import { flushAdvanced, flushAtExit, flushed, forgetAtExit, reportAtExit } from "./exit.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
 import {
+  CALL_BYTES_MAX,
+  CALL_MESSAGES_MAX,
   checkMessage,
   checkTarget,
+  copyTarget,
+  describeTarget,
   encodedBytes,
   type Publishable,
   type Published,
@@ -44,12 +48,6 @@ const OPTIONS: Shape<PublisherOptions> = {
   callsInFlight: "a number",
   unconfirmedMax: "a number",
 };
-
-/** The set of publishers that have unconfirmed messages. */
-export interface ActiveSet {
-  add(publisher: Publisher): unknown;
-  delete(publisher: Publisher): unknown;
-}
 
 interface Entry {
   message: WireMessage;
@@ -86,14 +84,14 @@ export class Publisher implements AsyncDisposable {
   /** @internal The publisher is in `active` while it has unconfirmed messages. */
   constructor(
     private readonly stub: QueueStub,
-    private readonly active: ActiveSet,
+    private readonly active: Set<Publisher>,
     private readonly to: Target,
     options: PublisherOptions = {},
   ) {
     checkTarget(to);
-    if (typeof to !== "string") this.to = { topic: to.topic, routingKey: to.routingKey ?? "" };
+    this.to = copyTarget(to);
     checkShape("the publisher options", options, OPTIONS);
-    const { callMessagesMax = 1_000, callBytesMax = 1024 * 1024 } = options;
+    const { callMessagesMax = CALL_MESSAGES_MAX, callBytesMax = CALL_BYTES_MAX } = options;
     const { callsInFlight = 1, unconfirmedMax = 10_000 } = options;
     this.#options = { callMessagesMax, callBytesMax, callsInFlight, unconfirmedMax };
   }
@@ -107,12 +105,6 @@ export class Publisher implements AsyncDisposable {
       if (interest.state === "failed") this.#unseenFailures = Math.max(this.#unseenFailures - 1, 0);
       this.#updateProcess();
     });
-  }
-
-  /** @internal Like `publish`, for a caller that awaits the result. */
-  publishAwaited(message: Publishable): Promise<Published> {
-    this.#awaited += 1;
-    return this.#enqueue(message, { isAwaited: true, state: "pending" });
   }
 
   #enqueue(message: Publishable, interest: Interest, args?: IArguments): Promise<Published> {
@@ -191,7 +183,7 @@ export class Publisher implements AsyncDisposable {
 
   /** @internal */
   describeLoss(): string {
-    const target = typeof this.to === "string" ? this.to : `the topic ${this.to.topic}`;
+    const target = describeTarget(this.to);
     const error = this.#unseenFailures > 0 ? ` (${(this.#lastError ?? this.#firstError)?.message})` : "";
     const count = this.#unconfirmed + this.#unseenFailures;
     return `${count} messages for ${target} may not be stored${error}; await close() before exiting`;
@@ -263,9 +255,7 @@ export class Publisher implements AsyncDisposable {
       flushAdvanced();
     } catch (reason) {
       const error = BbqError.from(reason);
-      // The messages of `Client.publish` are independent, so a nearly full queue should take those that fit.
-      const isShared = this.#options.callsInFlight === Infinity;
-      if ((error.mayBePerMessage || (isShared && error.reason === "QUEUE_FULL")) && batch.length > 1) {
+      if (error.mayBePerMessage && batch.length > 1) {
         // A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
         const half = batch.length >> 1;
         await this.#call(batch.slice(0, half), deadline);

@@ -6,7 +6,7 @@
 import { randomBytes } from "node:crypto";
 
 import type { Connection } from "./connection.js";
-import { Deadline, type Timeout } from "./deadline.js";
+import { type Attempts, Deadline, type Timeout } from "./deadline.js";
 import { BbqError, type ReceiptFailure, type ReceiptFailureReason, deadlineBeforeSend } from "./error.js";
 import {
   type Message as WireMessage,
@@ -22,6 +22,7 @@ import {
   wireMessages,
   wireTarget,
 } from "./message.js";
+import { namespaceOf } from "./namespace.js";
 import { duration } from "./time.js";
 import * as tracing from "./tracing.js";
 import { checkReceipts, checkShape, type Shape, truncate } from "./validation.js";
@@ -92,16 +93,16 @@ function checkTransaction(transaction: Transaction): void {
   }
 }
 
-/** Makes calls with one deadline. The stubs that `withDeadline` derives share the producer id. */
+/** Makes calls with one deadline. The stubs that `withDeadline` derives share the producer ids. */
 export class QueueStub {
   constructor(
     readonly connection: Connection,
     readonly timeout: Timeout,
-    private readonly producer = new Producer(),
+    private readonly producers = new Producers(),
   ) {}
 
   withDeadline(deadlineMs: number): QueueStub {
-    return new QueueStub(this.connection, { ms: deadlineMs, limits: "total" }, this.producer);
+    return new QueueStub(this.connection, { ms: deadlineMs, limits: "total" }, this.producers);
   }
 
   /** The deadline of a call that starts now. */
@@ -110,20 +111,26 @@ export class QueueStub {
   }
 
   /** Publishes atomically. */
-  async publish(to: Target, messages: WireMessage[], deadline = this.deadline()): Promise<Published[]> {
+  async publish(
+    to: Target,
+    messages: WireMessage[],
+    deadline = this.deadline(),
+    attempts?: Attempts,
+  ): Promise<Published[]> {
     if (messages.length === 0) return [];
-    const { producer } = this;
-    const target = wireTarget(to);
+    const { target, routingKey } = wireTarget(to);
+    const producer = this.producers.of(namespaceOf(target.value));
     const sequence = await producer.begin(deadline.leftMs);
     try {
       const request = {
-        ...target,
+        target,
+        routingKey,
         messages,
         producerId: producer.id,
         requestSequence: BigInt(sequence),
         firstUnconfirmedSequence: BigInt(producer.firstUnconfirmed),
       };
-      const limits = { deadline, retryWindowMs: PUBLISH_RETRY_WINDOW_MS };
+      const limits = { deadline, retryWindowMs: PUBLISH_RETRY_WINDOW_MS, attempts };
       const { results } = await this.connection.unary(method.publish, request, limits);
       if (results.length === messages.length) return published(results);
     } finally {
@@ -198,9 +205,30 @@ async function inChunks(
 
 /** The number of calls that the server remembers per producer. */
 const UNCONFIRMED_MAX = 10_000;
+/** How long the server remembers an idle producer. */
+const PRODUCER_IDLE_MS = 10 * 60_000;
+
+/** One producer per namespace, so that calls to a lost cluster do not fill the window of another. */
+export class Producers {
+  /** The least recently used first. */
+  readonly #byNamespace = new Map<string, { producer: Producer; usedAt: number }>();
+
+  /** Also drops the producers that the server has forgotten. */
+  of(namespace: string): Producer {
+    const now = performance.now();
+    const producer = this.#byNamespace.get(namespace)?.producer ?? new Producer();
+    this.#byNamespace.delete(namespace);
+    for (const [name, other] of this.#byNamespace) {
+      if (now - other.usedAt < PRODUCER_IDLE_MS) break;
+      if (other.producer.isIdle) this.#byNamespace.delete(name);
+    }
+    this.#byNamespace.set(namespace, { producer, usedAt: now });
+    return producer;
+  }
+}
 
 /**
- * Numbers the Publish calls of a connection, so that the server can deduplicate retries.
+ * Numbers the Publish calls to a namespace, so that the server can deduplicate retries.
  *
  * A call keeps its number across attempts. The numbers from the first unconfirmed call to the newest never
  * span more than the server remembers.
@@ -214,6 +242,10 @@ export class Producer {
 
   /** Only tests pass a smaller limit. */
   constructor(private readonly unconfirmedMax = UNCONFIRMED_MAX) {}
+
+  get isIdle(): boolean {
+    return this.#unconfirmed.size === 0;
+  }
 
   /** The lowest sequence number that may still be retried. */
   get firstUnconfirmed(): number {

@@ -4,11 +4,12 @@
 // - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
 // - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 // - An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
+// - A prefetched message that has been returned is never yielded, and its lease is no longer extended.
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import { basename } from "node:path";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 
 import { Delivery } from "./delivery.js";
 import { BbqError, leaseLost, invalidArgument, type ReceiptFailure } from "./error.js";
@@ -23,6 +24,10 @@ import { checkShape, type Shape, truncate } from "./validation.js";
 
 /** The server's default for a `maxInFlight` of 0. */
 const IN_FLIGHT_DEFAULT = 100;
+/** How many messages the server may send to a worker beyond `maxInFlight`. It chooses the number. */
+const PREFETCH_MAX = 1_000;
+/** Prefetched messages are returned once the oldest has waited this long for a handler. */
+const PREFETCH_WAIT_MS = 50;
 /** A stream that lasted this long resets the backoff. */
 const BACKOFF_RESET_AFTER_MS = 1_000;
 /** The server waits this long for a session whose stream broke. Until then, retries come fast. */
@@ -62,6 +67,12 @@ export const SUBSCRIBE_OPTIONS: Shape<SubscribeOptions> = {
   signal: "an AbortSignal",
 };
 
+/** A worker that lets the server prefetch. */
+export interface Prefetcher {
+  /** How many more messages it can hold within its concurrency. */
+  room(): number;
+}
+
 /**
  * An async iterator over a queue's deliveries: `for await (const job of client.subscribe("jobs"))`.
  *
@@ -72,6 +83,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   readonly #settler: Settler;
   readonly #active: Set<Subscription>;
   readonly #options: SubscribeOptions;
+  readonly #prefetcher: Prefetcher | undefined;
   readonly #session = randomBytes(16).toString("hex");
   readonly #leases: Leases<Delivery>;
   /** The first is the current reader's. The others end when the server hands the session to its stream. */
@@ -79,6 +91,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   #isOpen = false;
   #isUnreachable = false;
   #buffer: Delivery[] = [];
+  #returnTimer: NodeJS.Timeout | undefined;
   /** Set once no more leased messages are taken or yielded. */
   #isClosing = false;
   /** Set once at-most-once messages are not yielded either. */
@@ -101,11 +114,12 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   outlivesClose = false;
 
   /** @internal The subscription is in `active` until it is closed. */
-  constructor(settler: Settler, active: Set<Subscription>, options: SubscribeOptions) {
+  constructor(settler: Settler, active: Set<Subscription>, options: SubscribeOptions, prefetcher?: Prefetcher) {
     checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
     this.#settler = settler;
     this.#active = active;
     this.#options = options;
+    this.#prefetcher = prefetcher;
     const extend = (receipts: string[], lengthMs: number) =>
       settler.stub.withDeadline(lengthMs).extend(settler.queue, receipts, lengthMs);
     this.#leases = new Leases({
@@ -130,7 +144,12 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   /** @internal Like `next`, without the receive span: a worker records its own. */
   async take(): Promise<IteratorResult<Delivery>> {
     while (!this.#isStopped) {
-      const [delivery] = this.#buffer;
+      // Handlers that never wait for I/O starve the timer, and would hold up the nack too.
+      if (this.#returnOverdue()) {
+        await nextTurn();
+        continue;
+      }
+      const delivery = this.#buffer[0];
       // An at-most-once delivery has no receipt and no lease.
       if (delivery !== undefined && (delivery.receipt === "" || this.#leases.confirm(delivery.receipt))) {
         this.#buffer.shift();
@@ -211,6 +230,47 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   get #awaitsAtMostOnce(): boolean {
     return this.#isAtMostOnce && this.#delivering > 0;
+  }
+
+  /** Returns the prefetched messages if the oldest has waited too long. True if there were any. */
+  #returnOverdue(): boolean {
+    if (this.#prefetcher === undefined || this.#untilOverdueMs() > 0) return false;
+    const excess = this.#buffer.splice(Math.max(this.#prefetcher.room(), 0));
+    const receipts: string[] = [];
+    for (const delivery of excess) {
+      if (delivery.receipt === "") this.#buffer.push(delivery);
+      else receipts.push(delivery.receipt);
+      delivery.abandon();
+    }
+    if (receipts.length === 0) return false;
+    const { stub, queue } = this.#settler;
+    const failed = (error: BbqError) => {
+      const messages = `${receipts.length} prefetched messages of ${queue}`;
+      if (!this.#isClosing) console.error(`bbq: cannot return ${messages}: ${error.message}`);
+    };
+    // Not batched by the settler, where it would wait for the acks in flight.
+    void this.#settler.track(stub.nack(queue, receipts, { unstarted: true }).then(() => {}, failed));
+    this.#notify();
+    return true;
+  }
+
+  /** How much longer the oldest leased message may wait. Infinity if none is buffered. */
+  #untilOverdueMs(): number {
+    const oldest = this.#isAtMostOnce ? this.#buffer.find(({ receipt }) => receipt !== "") : this.#buffer[0];
+    return oldest === undefined ? Infinity : oldest.receivedAt + PREFETCH_WAIT_MS - performance.now();
+  }
+
+  /** Keeps one timer running while leased messages are buffered. */
+  #scheduleReturn(): void {
+    if (this.#prefetcher === undefined || this.#returnTimer !== undefined) return;
+    const leftMs = this.#untilOverdueMs();
+    if (leftMs === Infinity) return;
+    const onTimer = () => {
+      this.#returnTimer = undefined;
+      this.#returnOverdue();
+      this.#scheduleReturn();
+    };
+    this.#returnTimer = setTimeout(onTimer, leftMs > 0 ? Math.ceil(leftMs) : PREFETCH_WAIT_MS).unref();
   }
 
   #stopLeasing(): void {
@@ -311,10 +371,19 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       this.#leases.heardAt = performance.now();
       for (const wire of deliveries) if (wire.receipt === "" || !this.#isClosing) this.#receive(wire);
       this.#onAnswer(failures(lost));
-      // Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead.
-      const limit = this.#options.maxInFlight || IN_FLIGHT_DEFAULT;
-      while (this.#buffer.length > limit && !this.#isFlowStopped && !signal.aborted) await this.#nextChange();
+      this.#scheduleReturn();
+      while (this.#isBufferFull && !this.#isFlowStopped && !signal.aborted) await this.#nextChange();
     }
+  }
+
+  /** Credit bounds leased messages only. At-most-once messages need backpressure on the stream instead. */
+  get #isBufferFull(): boolean {
+    const prefetch = this.#buffer.at(-1)?.receipt === "" ? 0 : this.#prefetchMax;
+    return this.#buffer.length > (this.#options.maxInFlight || IN_FLIGHT_DEFAULT) + prefetch;
+  }
+
+  get #prefetchMax(): number {
+    return this.#prefetcher === undefined ? 0 : PREFETCH_MAX;
   }
 
   #request() {
@@ -327,6 +396,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       concurrency: options.concurrency ?? 1,
       consumerName: options.consumerName ?? defaultConsumerName(),
       maxInFlight: options.maxInFlight ?? 0,
+      maxPrefetch: this.#prefetchMax,
       maxInFlightBytes: byteLimit(options.maxInFlightBytes),
       ...(options.leaseDurationMs === undefined ? {} : { leaseDuration: duration(options.leaseDurationMs) }),
     };
@@ -336,6 +406,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     const { receipt, leaseDuration: length, leaseRemaining: remaining } = wire;
     const delivery = new Delivery(wire, this.#settler, this.#leases);
     const expiry = delivery.leaseExpiresAt;
+    delivery.receivedAt = this.#leases.heardAt;
     if (receipt === "") this.#isAtMostOnce = true;
     else this.#leases.hold(receipt, delivery, durationMs(length), durationMs(remaining), expiry);
     this.#buffer.push(delivery);

@@ -68,7 +68,10 @@ export class TestDelivery extends Delivery {
     const publishedAt = timestampFromDate(options.publishedAt ?? new Date());
     const recorder = new Recorder(queue);
     const fields = { receipt: "test", attempt, lastAttempt, sequence, publishedAt };
-    super(create(DeliverySchema, { ...fields, message: wireMessage(message) }), recorder);
+    const wire = wireMessage(message);
+    // A received body is no Buffer.
+    wire.body = new Uint8Array(wire.body);
+    super(create(DeliverySchema, { ...fields, message: wire }), recorder);
     this.#recorder = recorder;
   }
 

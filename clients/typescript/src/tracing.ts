@@ -1,7 +1,7 @@
 // OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
 //
-// Everything here is a no-op unless `@opentelemetry/api` is installed. Background work, such as extending
-// leases, has no spans.
+// Everything here is a no-op unless `@opentelemetry/api` is installed and has a provider or a propagator.
+// Background work, such as extending leases, has no spans.
 
 import { createRequire } from "node:module";
 
@@ -35,6 +35,15 @@ function load(): typeof import("@opentelemetry/api") | undefined {
 }
 
 const tracer = api?.trace.getTracer("bbq-client");
+const noProvider = api && new api.ProxyTracerProvider().getDelegate();
+
+/** Whether spans would be neither recorded nor propagated. An application may register either at any time. */
+function isOff(): boolean {
+  if (api === undefined) return true;
+  const provider = api.trace.getTracerProvider();
+  const hasNoProvider = provider instanceof api.ProxyTracerProvider && provider.getDelegate() === noProvider;
+  return hasNoProvider && api.propagation.fields().length === 0;
+}
 
 /** A span, or a no-op without a context. */
 export class Span {
@@ -102,7 +111,7 @@ const NO_SPAN = new Span();
  * for the batch APIs, even with a single message.
  */
 export function send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
-  if (api === undefined) return NO_SPAN;
+  if (api === undefined || isOff()) return NO_SPAN;
   const existing = messages.map(({ attributes }) => creationContext(attributes));
   const kind =
     existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
@@ -147,7 +156,7 @@ export function settle(operation: "ack" | "nack", message: Incoming): Span {
 
 /** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
 export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
-  return api === undefined
+  return api === undefined || isOff()
     ? work()
     : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
 }
@@ -159,6 +168,7 @@ export function injectHeaders(headers: Carrier): void {
 
 /** Starts a span linked to the message's send span, which is also its parent if no span is current. */
 function messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
+  if (isOff()) return NO_SPAN;
   const active = api!.context.active();
   const parent =
     api!.trace.getSpanContext(active) === undefined

@@ -19,7 +19,7 @@ import { Code, ConnectError } from "@connectrpc/connect";
 import { validateResponse, validateTrailer } from "@connectrpc/connect/protocol-grpc";
 import { type ClientHttp2Stream, constants, type IncomingHttpHeaders } from "node:http2";
 
-import type { Progress } from "./deadline.js";
+import type { Attempt } from "./deadline.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Http2Connection } from "./http2.js";
 import type { Nodes } from "./nodes.js";
@@ -34,7 +34,7 @@ export const GRPC_HEADERS = { "content-type": "application/grpc+proto", te: "tra
 /** The calls that carry messages. The others are small or urgent, and overtake them. */
 const PACED = new Set<unknown>([QueueService.method.publish, QueueService.method.transact]);
 
-export class UnaryCall<I extends DescMessage, O extends DescMessage> implements Progress {
+export class UnaryCall<I extends DescMessage, O extends DescMessage> implements Attempt {
   #stream: ClientHttp2Stream | undefined;
   #isCancelled = false;
   #isUploading = false;
@@ -45,6 +45,7 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> implements 
     private readonly nodes: Nodes,
     private readonly connection: Http2Connection,
     private readonly method: DescMethodUnary<I, O>,
+    readonly namespace: string,
   ) {}
 
   get bytes(): number {
@@ -93,10 +94,10 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> implements 
       const chunk = body.subarray(offset, offset + maxBytes);
       if (offset > 0) this.#moved(chunk.length);
       offset += chunk.length;
-      onWritten = pacer.track(chunk.length);
+      onWritten = pacer.track(chunk.length, this.namespace);
       stream.write(chunk, () => {
         onWritten();
-        if (offset < body.length) pacer.enqueue(write);
+        if (offset < body.length) pacer.enqueue(write, this.namespace);
       });
       if (offset < body.length) return;
       stream.end();
@@ -104,7 +105,7 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> implements 
       this.#isUploading = false;
     };
     this.#isUploading = true;
-    pacer.enqueue(write);
+    pacer.enqueue(write, this.namespace);
   }
 
   #moved(bytes: number): void {

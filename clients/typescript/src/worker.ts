@@ -14,7 +14,7 @@ import { forgetAtExit, reportAtExit } from "./exit.js";
 import { describe, nackFor } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import type { Nack } from "./stub.js";
-import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
+import { type Prefetcher, SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
 import { Backoff, waitUpTo } from "./time.js";
 import { process as processing, type Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -29,7 +29,10 @@ const IN_FLIGHT_MAX = 10_000;
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
   /** How many handlers run at once, not counting cancelled ones. Default: 8. */
   concurrency?: number;
-  /** The maximum number of unsettled messages, including buffered ones. Default: 1.25 times `concurrency`. */
+  /**
+   * A hard limit on the unsettled messages, including buffered ones: 1 to 10,000. Default: `concurrency`,
+   * plus up to 1,000 that the server prefetches while jobs are fast. Those are returned after waiting 50 ms.
+   */
   maxInFlight?: number;
   /** Stops the worker. Default: SIGTERM and SIGINT stop it. */
   signal?: AbortSignal;
@@ -50,7 +53,7 @@ const OPTIONS: Shape<WorkOptions> = {
 
 /** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
 export async function work(
-  subscribe: (options: SubscribeOptions) => Subscription,
+  subscribe: (options: SubscribeOptions, prefetcher?: Prefetcher) => Subscription,
   queue: string,
   handler: Handler,
   options: WorkOptions,
@@ -61,8 +64,9 @@ export async function work(
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1)
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
-  const maxInFlight = options.maxInFlight ?? Math.min(concurrency + (concurrency >> 2), IN_FLIGHT_MAX);
-  const subscription = subscribe({ ...rest, concurrency, maxInFlight });
+  const maxInFlight = options.maxInFlight ?? Math.min(concurrency, IN_FLIGHT_MAX);
+  const prefetcher = options.maxInFlight === undefined ? { room: () => concurrency - jobs.leased } : undefined;
+  const subscription = subscribe({ ...rest, concurrency, maxInFlight }, prefetcher);
   subscription.outlivesClose = true;
   subscription.onOutage = (error) =>
     console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
@@ -127,6 +131,14 @@ export class Jobs {
   /** The number of running handlers, including cancelled ones. */
   get running(): number {
     return this.#running.size;
+  }
+
+  /**
+   * The number of running handlers that hold a lease. For one that has settled its message and runs on, the
+   * server sends another, and would send it again at once if it were returned.
+   */
+  get leased(): number {
+    return [...this.#active].filter((job) => !job.settled).length;
   }
 
   /** Aborts the signals of all running handlers. */

@@ -36,7 +36,7 @@ test("a retried publish keeps its sequence number", async (context) => {
   await client.close();
 });
 
-test("a publish carries the first unconfirmed sequence number of its connection", async (context) => {
+test("a publish carries the first unconfirmed sequence number of its namespace", async (context) => {
   const { opened, open } = gate();
   const seen = new Map<string, [bigint, bigint]>();
   const slow = gate();
@@ -54,7 +54,7 @@ test("a publish carries the first unconfirmed sequence number of its connection"
   await client.publish("q", "a");
   const late = client.publish("q", "slow");
   await slow.opened;
-  await client.withDeadline(60_000).publish("q", "b");
+  await client.withDeadline(60_000).publish("other", "b");
   open();
   await late;
   await client.publish("q", "c");

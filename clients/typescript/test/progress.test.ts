@@ -3,7 +3,8 @@
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
 
-import { Deadline } from "../src/deadline.js";
+import { Attempts, Deadline } from "../src/deadline.js";
+import { deadlineExceeded } from "../src/error.js";
 import { Pacer } from "../src/pacer.js";
 import { connect, published, serve, serveStreams } from "./server.js";
 
@@ -28,10 +29,10 @@ function simulate(clock: { now: number }, bytesPerMs: number, roundTripMs: numbe
     freeAt = Math.max(freeAt, clock.now) + bytes / bytesPerMs;
     queueMaxMs = Math.max(queueMaxMs, freeAt - clock.now);
     sent += bytes;
-    pacer.track(bytes)();
-    pacer.enqueue(write);
+    pacer.track(bytes, "")();
+    pacer.enqueue(write, "");
   };
-  pacer.enqueue(write);
+  pacer.enqueue(write, "");
   while (clock.now < start + durationMs) {
     const { at, done } = answers.shift()!;
     clock.now = at;
@@ -48,6 +49,17 @@ test("an upload fills a link of any speed, and queues for less than a second", (
       assert(used > 0.9 && queueMaxMs < 1_000, `${bytesPerMs} kB/s: ${used} used, ${queueMaxMs} ms queued`);
     }
   }
+});
+
+test("chunks that flow control holds back block only their own namespace", () => {
+  const pacer = new Pacer(() => {});
+  const turns: string[] = [];
+  const written = pacer.track(256 * 1024, "frozen");
+  for (const namespace of ["frozen", "well"]) pacer.enqueue(() => turns.push(namespace), namespace);
+  assert.deepEqual(turns, ["well"]);
+  written();
+  pacer.enqueue(() => turns.push("beyond the window"), "well");
+  assert.deepEqual(turns, ["well"]);
 });
 
 test("only the default deadline gives way to progress", (context) => {
@@ -67,9 +79,12 @@ test("only the default deadline gives way to progress", (context) => {
 test("attempts that keep failing at the same point do not extend a deadline", (context) => {
   const clock = mockClock(context);
   const deadline = new Deadline({ ms: 30_000, limits: "stall" });
+  const attempts = new Attempts();
   const left = [20_000, 40_000].map((movedAt) => {
     clock.now = movedAt;
-    deadline.credit({ bytes: 500, movedAt });
+    attempts.started({ bytes: 500, movedAt });
+    attempts.failed(deadlineExceeded(), 0);
+    deadline.credit(attempts);
     return deadline.leftMs;
   });
   assert.deepEqual(left, [30_000, 10_000]);

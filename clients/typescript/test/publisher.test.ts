@@ -6,16 +6,8 @@ import { test } from "node:test";
 import { Code } from "@connectrpc/connect";
 
 import { Client } from "../src/client.js";
-import { encodedBytes, type Published, wireMessage } from "../src/message.js";
-import { bodies, gate, published, statusError, serve } from "./server.js";
-
-/** Each message's sequence number, or the reason or code of its error. */
-async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> {
-  const settled = await Promise.allSettled(confirmations);
-  return settled.map((one) =>
-    one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code),
-  );
-}
+import { encodedBytes, wireMessage } from "../src/message.js";
+import { bodies, gate, outcomes, published, statusError, serve } from "./server.js";
 
 for (const [code, reason] of [
   [Code.InvalidArgument, "DELAY_NOT_SUPPORTED"],

@@ -19,6 +19,7 @@ import {
   type SubscribeResponseSchema,
 } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
+import type { Published } from "../src/message.js";
 import type { Profile } from "../src/profile.js";
 import { duration } from "../src/time.js";
 import type { Identity } from "./certificates.js";
@@ -212,6 +213,25 @@ export function published(
   return create(PublishResponseSchema, {
     results: request.messages.map((_, index) => ({ sequence: BigInt(first + index) })),
   });
+}
+
+/** Each message's sequence number, or the reason or code of its error. */
+export async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> {
+  const settled = await Promise.allSettled(confirmations);
+  return settled.map((one) =>
+    one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code),
+  );
+}
+
+/** Stops `performance.now()` at 0, and `setTimeout` with it. The result advances both. */
+export function mockTime(context: TestContext): (ms: number) => void {
+  let now = 0;
+  context.mock.method(performance, "now", () => now);
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  return (ms) => {
+    now += ms;
+    context.mock.timers.tick(ms);
+  };
 }
 
 /** A promise and its resolver. */

@@ -59,7 +59,8 @@ async function working(
   const client = await connect(context, url);
   const reported: string[] = [];
   const onError = (error: unknown, job: Delivery) => void reported.push(`${job.receipt} ${String(error)}`);
-  const done = client.work("q", handler, { onError, leaseDurationMs: 600_000, ...options });
+  // With a `maxInFlight`, messages are not returned however long they wait.
+  const done = client.work("q", handler, { onError, leaseDurationMs: 600_000, maxInFlight: 100, ...options });
   const until = async (count: number) => {
     while (settled.length < count) await new Promise<void>((resolve) => waiting.push(resolve));
   };
@@ -225,7 +226,7 @@ test("an async `onError` that rejects is logged and does not end the process", T
   await done;
 });
 
-test("a worker runs `concurrency` handlers and prefetches a quarter more", TIMEOUT, async (context) => {
+test("a worker runs `concurrency` handlers at once", TIMEOUT, async (context) => {
   const stop = new AbortController();
   const { opened, open } = gate();
   const full = gate();
@@ -238,7 +239,7 @@ test("a worker runs `concurrency` handlers and prefetches a quarter more", TIMEO
     running -= 1;
   };
   const { stream, until, done } = await working(context, handler, { concurrency: 4, signal: stop.signal });
-  assert.deepEqual([stream.request.concurrency, stream.request.maxInFlight], [4, 5]);
+  assert.equal(stream.request.concurrency, 4);
   stream.deliver("a", "b", "c", "d", "e");
   await full.opened;
   open();
