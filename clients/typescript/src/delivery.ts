@@ -47,7 +47,7 @@ export class Delivery {
   readonly publishedAt: Date | undefined;
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
-  #settlement: Watched<void> | undefined;
+  #settlement: Promise<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
   /** @internal When a subscription buffered it, by `performance.now()`. */
@@ -123,9 +123,12 @@ export class Delivery {
     return this.#settle("nack", (span) => withCallerStack(this.settler.settle(this.receipt, options, span)));
   }
 
-  /** @internal Acks or nacks for a worker, which saves the cost of recording its stack. */
+  /** @internal Acks or nacks for a worker, which needs no stack and reports failures itself. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
-    return this.#settle(nack ? "nack" : "ack", (span) => this.settler.settle(this.receipt, nack, span));
+    if (this.receipt === "") return Promise.resolve();
+    if (this.#settlement !== undefined) return this.#settlement;
+    const span = settle(nack ? "nack" : "ack", this);
+    return (this.#settlement = this.#follow(span.endWith(this.settler.settle(this.receipt, nack, span))));
   }
 
   /** Requeues the message after `delayMs`, without counting the attempt. See `ack`. */
@@ -226,18 +229,22 @@ export class Delivery {
     if (this.receipt === "") return Promise.resolve();
     if (this.#settlement !== undefined) return this.#settlement;
     const span = settle(operation, this);
-    const outcome = span.endWith(begin(span));
+    const outcome = this.#follow(span.endWith(begin(span)));
     const settlement = Watched.of(outcome);
-    // The lease is extended until the settlement succeeds or the receipt turns out to be stale.
+    outcome.catch((error: unknown) => settlement.isWatched || logFailure(error, this));
+    return (this.#settlement = settlement);
+  }
+
+  /** The lease is extended until the settlement succeeds or the receipt turns out to be stale. */
+  #follow(outcome: Promise<void>): Promise<void> {
     outcome.then(
       () => this.abandon(),
       (error: BbqError) => {
         if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.abandon();
         else this.#settlement = undefined;
-        if (!settlement.isWatched) logFailure(error, this);
       },
     );
-    return (this.#settlement = settlement);
+    return outcome;
   }
 }
 

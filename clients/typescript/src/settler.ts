@@ -18,10 +18,13 @@ interface Group {
   entries: Entry[];
   /** The call belongs to the trace of its first receipt. */
   span: Span | undefined;
+  /** Tells `flush` that all entries have their outcome. */
+  done: () => void;
 }
 
 export class Settler implements Unfinished {
-  readonly #pending = new Set<Promise<void>>();
+  /** What `flush` waits for: a promise per group, and those of `track`. Each with its settlements. */
+  readonly #pending = new Map<Promise<void>, { readonly length: number }>();
   #next = new Map<string | undefined, Group>();
   #running = false;
 
@@ -34,20 +37,16 @@ export class Settler implements Unfinished {
 
   /** Enqueues a nack, or an ack if `nack` is undefined. */
   settle(receipt: string, nack?: Nack, span?: Span): Promise<void> {
-    const settled = new Promise<void>((resolve, reject) => {
-      // Settlements with the same key can share a call.
-      const key = nack && JSON.stringify({ ...nack, delayMs: String(nack.delayMs) });
-      const group = this.#next.get(key) ?? { nack, entries: [], span };
-      group.entries.push({ receipt, resolve, reject });
-      this.#next.set(key, group);
-    });
+    // Settlements with the same key can share a call.
+    const key = nack && JSON.stringify({ ...nack, delayMs: String(nack.delayMs) });
+    const { entries } = this.#next.get(key) ?? this.#addGroup(key, nack, span);
     if (!this.#running) void this.#run();
-    return this.track(settled);
+    return new Promise((resolve, reject) => entries.push({ receipt, resolve, reject }));
   }
 
-  /** Makes `flush` wait for a settlement. */
-  track(settled: Promise<void>): Promise<void> {
-    this.#pending.add(settled);
+  /** Makes `flush` wait for a call. The report at exit counts its `receipts`, by default one. */
+  track(settled: Promise<void>, receipts: { readonly length: number } = { length: 1 }): Promise<void> {
+    this.#pending.set(settled, receipts);
     this.active.add(this);
     reportAtExit(this);
     // This also marks a rejection as handled, for callers that do not await the promise.
@@ -63,12 +62,20 @@ export class Settler implements Unfinished {
 
   /** Waits for all pending settlements. */
   async flush(): Promise<void> {
-    await Promise.allSettled(this.#pending);
+    await Promise.allSettled(this.#pending.keys());
   }
 
   describeLoss(): string {
-    const pending = `${this.#pending.size} acks or nacks for ${this.queue} are unconfirmed`;
+    const count = [...this.#pending.values()].reduce((sum, { length }) => sum + length, 0);
+    const pending = `${count} acks or nacks for ${this.queue} are unconfirmed`;
     return `${pending}, so their messages may be redelivered; await client.close() first`;
+  }
+
+  #addGroup(key: string | undefined, nack: Nack | undefined, span: Span | undefined): Group {
+    const group: Group = { nack, entries: [], span, done: () => {} };
+    void this.track(new Promise((resolve) => (group.done = resolve)), group.entries);
+    this.#next.set(key, group);
+    return group;
   }
 
   async #run(): Promise<void> {
@@ -83,7 +90,7 @@ export class Settler implements Unfinished {
     this.#running = false;
   }
 
-  async #settle({ nack, entries, span }: Group): Promise<void> {
+  async #settle({ nack, entries, span, done }: Group): Promise<void> {
     const receipts = entries.map((entry) => entry.receipt);
     try {
       const call = () =>
@@ -98,5 +105,6 @@ export class Settler implements Unfinished {
     } catch (error) {
       for (const entry of entries) entry.reject(error);
     }
+    done();
   }
 }

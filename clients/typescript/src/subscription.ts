@@ -249,7 +249,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       if (!this.#isClosing) console.error(`bbq: cannot return ${messages}: ${error.message}`);
     };
     // Not batched by the settler, where it would wait for the acks in flight.
-    void this.#settler.track(stub.nack(queue, receipts, { unstarted: true }).then(() => {}, failed));
+    const nacked = stub.nack(queue, receipts, { unstarted: true }).then(() => {}, failed);
+    void this.#settler.track(nacked, receipts);
     this.#notify();
     return true;
   }
@@ -422,7 +423,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
         this.#buffer.splice(this.#buffer.indexOf(delivery), 1);
         // Refunds the attempt, unless another consumer has the message by now.
         if (reason === "EXPIRED" || reason === "TIMED_OUT")
-          void this.#settler.settle(receipt, { unstarted: true });
+          this.#settler.settle(receipt, { unstarted: true }).catch(() => {});
       }
     }
     this.#notify();

@@ -97,7 +97,9 @@ export class Jobs {
   /** Those of `#running` that are not cancelled. */
   readonly #active = new Set<Delivery>();
   #onChange = () => {};
-  readonly #settling = new Set<Promise<void>>();
+  /** The number of pending settlements. */
+  #settling = 0;
+  #onSettled = () => {};
 
   constructor(
     private readonly handler: Run,
@@ -109,16 +111,14 @@ export class Jobs {
    * message is taken while an earlier handler blocks the event loop.
    */
   async run(subscription: Subscription, concurrency: number): Promise<void> {
-    const untilAtMost = async (jobs: Set<Delivery>, count: number) => {
-      while (jobs.size > count) await new Promise<void>((resolve) => (this.#onChange = resolve));
-    };
+    const nextChange = () => new Promise<void>((resolve) => (this.#onChange = resolve));
     try {
       for (let next = await subscription.take(); !next.done; next = await subscription.take()) {
-        void this.handle(next.value).then(() => this.#onChange());
-        await untilAtMost(this.#active, concurrency - 1);
+        void this.handle(next.value);
+        while (this.#active.size >= concurrency) await nextChange();
       }
     } finally {
-      await untilAtMost(this.#running, 0);
+      while (this.#running.size > 0) await nextChange();
     }
   }
 
@@ -147,9 +147,9 @@ export class Jobs {
     for (const job of this.#running) job.cancel(reason);
   }
 
-  /** Waits for all pending settlements. */
+  /** Waits for all pending settlements. For one caller at a time. */
   async settled(): Promise<void> {
-    while (this.#settling.size > 0) await Promise.all(this.#settling);
+    while (this.#settling > 0) await new Promise<void>((resolve) => (this.#onSettled = resolve));
   }
 
   async #handle(span: Span, job: Delivery): Promise<void> {
@@ -172,20 +172,20 @@ export class Jobs {
     }
     this.#running.delete(job);
     this.#active.delete(job);
+    this.#onChange();
     if (job.settled) return;
     if (job.cancelled !== undefined) return job.abandon();
     // Settle in the background, so that the next message can start.
-    const settling = this.#untilSettled(job, nack);
-    this.#settling.add(settling);
-    void settling.then(() => this.#settling.delete(settling));
+    void this.#untilSettled(job, nack);
   }
 
   /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
   async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
-    const backoff = new Backoff();
-    for (;;) {
+    this.#settling += 1;
+    for (let backoff: Backoff | undefined; ; ) {
       try {
-        return await job.settleForWorker(nack);
+        await job.settleForWorker(nack);
+        break;
       } catch (error) {
         const isUnavailable =
           error instanceof BbqError &&
@@ -194,11 +194,14 @@ export class Jobs {
         if (!isUnavailable) {
           this.#report(error, job);
           // Let the lease expire, so that the message is redelivered.
-          return job.abandon();
+          job.abandon();
+          break;
         }
-        await sleep(backoff.delay(error));
+        await sleep((backoff ??= new Backoff()).delay(error));
       }
     }
+    this.#settling -= 1;
+    if (this.#settling === 0) this.#onSettled();
   }
 
   #report(error: unknown, job: Delivery): void {
