@@ -7,7 +7,7 @@ import { Code, ConnectError } from "@connectrpc/connect";
 
 import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js";
 import type { Delivery, Handler, WorkOptions } from "../src/index.js";
-import { connect, delivery, gate, mockTime, serve, Streams } from "./server.js";
+import { connect, delivery, gate, mockTime, serve, statusError, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 
@@ -136,6 +136,19 @@ test("a buffer of prefetched messages does not pause the stream", TIMEOUT, async
   stream.send({ lost: [{ receipt: "a", reason: Reason.TIMED_OUT }] });
   await until("start 0");
   await returned();
+});
+
+test("at-most-once messages pause the stream early, and are not returned", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", () => {});
+  const { stream, events, advance, until, returned } = await working(context, slow, { concurrency: 1 });
+  stream.send({ deliveries: [delivery("a"), { sequence: 2n }, { sequence: 3n }] });
+  stream.send({ lost: [{ receipt: "a", reason: Reason.TIMED_OUT }] });
+  await until("start a");
+  advance(200_000);
+  await until("extend a");
+  assert.deepEqual(events, ["start a", "extend a"]);
+  stream.send(statusError(Code.Aborted, "SESSION_TAKEN"));
+  assert.deepEqual(await returned(), []);
 });
 
 test("a slot is free before the ack is confirmed, and the lease is kept", TIMEOUT, async (context) => {
