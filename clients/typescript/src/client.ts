@@ -146,7 +146,7 @@ export class Client implements AsyncDisposable {
     checkArgumentCount(arguments, 2);
     checkTarget(to);
     if (this.shared.isClosing) throw closed("client");
-    return this.shared.coalescer.publish(to, message, this.stub.timeout, new Error());
+    return await this.shared.coalescer.publish(to, message, this.stub.timeout);
   }
 
   /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */

@@ -33,8 +33,6 @@ interface Entry {
   readonly message: WireMessage;
   readonly bytes: number;
   readonly deadline: Deadline;
-  /** Holds the caller's stack. */
-  readonly caller: Error;
   readonly resolve: (published: Published) => void;
   readonly reject: (error: BbqError) => void;
   readonly stopTimer: () => void;
@@ -48,17 +46,23 @@ export class Coalescer {
 
   constructor(private readonly stub: QueueStub) {}
 
-  /** Resolves when the message is confirmed. Throws INVALID_ARGUMENT at once if it cannot be encoded. */
-  publish(to: Target, publishable: Publishable, timeout: Timeout, caller: Error): Promise<Published> {
+  /** Resolves when the message is confirmed. Throws INVALID_ARGUMENT if it cannot be encoded. */
+  async publish(to: Target, publishable: Publishable, timeout: Timeout): Promise<Published> {
     const message = wireMessage(publishable);
     const span = send(to, [message], false);
+    let caller: Error | undefined;
     try {
       const bytes = encodedBytes(message);
       const queue = this.#queue(bytes < LARGE_BYTES ? targetKey(to) : Symbol(), to);
-      return span.endWith(queue.add(message, bytes, new Deadline(timeout), caller), sequenceOf);
+      // A stack costs more than all else that is done per message, so only the first of a burst records one.
+      // The others get theirs when they fail: V8 then lists the functions that await the result.
+      if (queue.isEmpty) caller = new Error();
+      const published = await queue.add(message, bytes, new Deadline(timeout));
+      span.endWithSequence(published.sequence);
+      return published;
     } catch (error) {
       span.end(error);
-      throw error;
+      throw withStackOf(caller ?? new Error(), BbqError.from(error));
     }
   }
 
@@ -76,8 +80,6 @@ export class Coalescer {
     return queue;
   }
 }
-
-const sequenceOf = ({ sequence }: Published) => sequence;
 
 function targetKey(to: Target): string {
   return typeof to === "string" ? `queue ${to}` : JSON.stringify([to.topic, to.routingKey ?? ""]);
@@ -113,16 +115,20 @@ class SendQueue implements Progress, Unfinished {
     return Math.max(this.#movedAt, this.#call.movedAt);
   }
 
-  add(message: WireMessage, bytes: number, deadline: Deadline, caller: Error): Promise<Published> {
+  get isEmpty(): boolean {
+    return this.#pending.size === 0;
+  }
+
+  add(message: WireMessage, bytes: number, deadline: Deadline): Promise<Published> {
     return new Promise((resolve, reject) => {
       const stopTimer = deadline.onExpiry(() => this.#expire(entry), this);
-      const entry: Entry = { message, bytes, deadline, caller, resolve, reject, stopTimer, call: undefined };
+      const entry: Entry = { message, bytes, deadline, resolve, reject, stopTimer, call: undefined };
       this.#pending.add(entry);
     });
   }
 
   describeLoss(): string | undefined {
-    if (this.#pending.size === 0) return undefined;
+    if (this.isEmpty) return undefined;
     const messages = `${this.#pending.size} messages for ${describeTarget(this.to)}`;
     return `${messages} may not be stored; await close() before exiting`;
   }
@@ -132,7 +138,7 @@ class SendQueue implements Progress, Unfinished {
     for (;;) {
       // Callers that the last call has woken run first, so that their next messages join this batch.
       await new Promise((resolve) => process.nextTick(resolve));
-      if (this.#pending.size === 0) break;
+      if (this.isEmpty) break;
       this.#noRoom = undefined;
       await this.#send(this.#nextBatch());
     }
@@ -203,7 +209,7 @@ class SendQueue implements Progress, Unfinished {
   }
 
   #fail(entry: Entry, error: BbqError): void {
-    if (this.#remove(entry)) entry.reject(withStackOf(entry.caller, error));
+    if (this.#remove(entry)) entry.reject(error);
   }
 
   /** Returns false if the entry already has its result. */

@@ -61,13 +61,16 @@ export class Span {
   /** Ends the span with the promise's outcome. `sequence` extracts the message id from the result. */
   endWith<T>(promise: Promise<T>, sequence: (result: T) => bigint = () => 0n): Promise<T> {
     if (this.#context !== undefined) {
-      const ended = (result: T) => {
-        if (sequence(result) > 0n) this.#span?.setAttribute("messaging.message.id", String(sequence(result)));
-        this.end();
-      };
+      const ended = (result: T) => this.endWithSequence(sequence(result));
       promise.then(ended, (error: unknown) => this.end(error));
     }
     return promise;
+  }
+
+  /** Ends the span as successful. `sequence` is the message id, unless it is 0. */
+  endWithSequence(sequence: bigint): void {
+    if (sequence > 0n) this.#span?.setAttribute("messaging.message.id", String(sequence));
+    this.end();
   }
 
   /** Records the number of received messages and links to the spans that sent them. */

@@ -7,7 +7,7 @@ import { setImmediate as turn } from "node:timers/promises";
 import { Code, ConnectError } from "@connectrpc/connect";
 
 import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
-import { type BbqError, Client } from "../src/index.js";
+import { Client } from "../src/index.js";
 import { bodies, connect, gate, mockTime, outcomes, published, serve, statusError } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
@@ -85,10 +85,12 @@ test("an invalid message fails alone, with its caller's stack", TIMEOUT, async (
   const { client } = await served(context, (request) => {
     if (bodies(request).includes("bad")) throw statusError(Code.InvalidArgument, "INVALID_FIELD");
   });
-  const placeOrder = (body: string) => client.publish("q", body);
-  const results = ["a", "bad", "c"].map(placeOrder);
-  assert.deepEqual(await outcomes(results), ["1", "INVALID_FIELD", "1"]);
-  await assert.rejects(results[1]!, (error: BbqError) => error.stack!.includes("placeOrder"));
+  const first = () => client.publish("q", "bad");
+  const awaiting = async () => await client.publish("q", "bad");
+  const results = [first(), client.publish("q", "a"), awaiting(), client.publish("q", "b")];
+  assert.deepEqual(await outcomes(results), ["INVALID_FIELD", "1", "INVALID_FIELD", "1"]);
+  await assert.rejects(results[0]!, { stack: /at first / });
+  await assert.rejects(results[2]!, { stack: /at async awaiting / });
 });
 
 for (const reason of ["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]) {
