@@ -188,7 +188,7 @@ class SendQueue implements Progress, Unfinished {
     }
   }
 
-  /** Spares the call for a message whose timer is overdue, or that is no smaller than one that did not fit. */
+  /** Fails a message without a call if it is overdue, or no smaller than one that did not fit. */
   #failIfHopeless(entry: Entry, now: number): void {
     if (entry.deadline.isAbsolute && entry.deadline.end <= now) return this.#expire(entry);
     if (this.#noRoom === undefined || entry.bytes < this.#noRoom.bytes) return;

@@ -114,7 +114,12 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   outlivesClose = false;
 
   /** @internal The subscription is in `active` until it is closed. */
-  constructor(settler: Settler, active: Set<Subscription>, options: SubscribeOptions, prefetcher?: Prefetcher) {
+  constructor(
+    settler: Settler,
+    active: Set<Subscription>,
+    options: SubscribeOptions,
+    prefetcher?: Prefetcher,
+  ) {
     checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
     this.#settler = settler;
     this.#active = active;

@@ -14,7 +14,12 @@ import { forgetAtExit, reportAtExit } from "./exit.js";
 import { describe, nackFor } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import type { Nack } from "./stub.js";
-import { type Prefetcher, SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
+import {
+  type Prefetcher,
+  SUBSCRIBE_OPTIONS,
+  type SubscribeOptions,
+  type Subscription,
+} from "./subscription.js";
 import { Backoff, waitUpTo } from "./time.js";
 import { process as processing, type Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -65,7 +70,8 @@ export async function work(
   if (!Number.isInteger(concurrency) || concurrency < 1)
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
   const maxInFlight = options.maxInFlight ?? Math.min(concurrency, IN_FLIGHT_MAX);
-  const prefetcher = options.maxInFlight === undefined ? { room: () => concurrency - jobs.leased } : undefined;
+  const prefetcher =
+    options.maxInFlight === undefined ? { room: () => concurrency - jobs.leased } : undefined;
   const subscription = subscribe({ ...rest, concurrency, maxInFlight }, prefetcher);
   subscription.outlivesClose = true;
   subscription.onOutage = (error) =>
@@ -182,7 +188,7 @@ export class Jobs {
   /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
   async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
     this.#settling += 1;
-    for (let backoff: Backoff | undefined; ; ) {
+    for (let backoff: Backoff | undefined; ;) {
       try {
         await job.settleForWorker(nack);
         break;

@@ -30,7 +30,10 @@ test("every call that names a namespace repeats it in a header", TIMEOUT, async 
     (name) => client.nack(name, ["r"]),
     (name) => client.extend(name, ["r"]),
     (queue) =>
-      client.transact({ acks: [{ queue, receipts: ["r"] }], publishes: [{ to: "other/q", messages: ["x"] }] }),
+      client.transact({
+        acks: [{ queue, receipts: ["r"] }],
+        publishes: [{ to: "other/q", messages: ["x"] }],
+      }),
     (to) => client.transact({ publishes: [{ to, messages: ["x"] }] }),
     (name) => client.ensureQueue(name),
     (name) => client.createTopic(name),
