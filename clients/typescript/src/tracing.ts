@@ -1,7 +1,7 @@
 // OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
 //
-// Everything here is a no-op unless `@opentelemetry/api` is installed. Background work, such as extending
-// leases, has no spans.
+// Everything here is a no-op unless `@opentelemetry/api` is installed and has a provider or a propagator.
+// Background work, such as extending leases, has no spans.
 
 import { createRequire } from "node:module";
 
@@ -35,6 +35,15 @@ function load(): typeof import("@opentelemetry/api") | undefined {
 }
 
 const tracer = api?.trace.getTracer("bbq-client");
+const noProvider = api && new api.ProxyTracerProvider().getDelegate();
+
+/** Whether spans would be neither recorded nor propagated. An application may register either at any time. */
+function isOff(): boolean {
+  if (api === undefined) return true;
+  const provider = api.trace.getTracerProvider();
+  const hasNoProvider = provider instanceof api.ProxyTracerProvider && provider.getDelegate() === noProvider;
+  return hasNoProvider && api.propagation.fields().length === 0;
+}
 
 /** A span, or a no-op without a context. */
 export class Span {
@@ -52,13 +61,16 @@ export class Span {
   /** Ends the span with the promise's outcome. `sequence` extracts the message id from the result. */
   endWith<T>(promise: Promise<T>, sequence: (result: T) => bigint = () => 0n): Promise<T> {
     if (this.#context !== undefined) {
-      const ended = (result: T) => {
-        if (sequence(result) > 0n) this.#span?.setAttribute("messaging.message.id", String(sequence(result)));
-        this.end();
-      };
+      const ended = (result: T) => this.endWithSequence(sequence(result));
       promise.then(ended, (error: unknown) => this.end(error));
     }
     return promise;
+  }
+
+  /** Ends the span as successful. `sequence` is the message id, unless it is 0. */
+  endWithSequence(sequence: bigint): void {
+    if (sequence > 0n) this.#span?.setAttribute("messaging.message.id", String(sequence));
+    this.end();
   }
 
   /** Records the number of received messages and links to the spans that sent them. */
@@ -102,7 +114,7 @@ const NO_SPAN = new Span();
  * for the batch APIs, even with a single message.
  */
 export function send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
-  if (api === undefined) return NO_SPAN;
+  if (api === undefined || isOff()) return NO_SPAN;
   const existing = messages.map(({ attributes }) => creationContext(attributes));
   const kind =
     existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
@@ -147,7 +159,7 @@ export function settle(operation: "ack" | "nack", message: Incoming): Span {
 
 /** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
 export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
-  return api === undefined
+  return api === undefined || isOff()
     ? work()
     : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
 }
@@ -159,6 +171,7 @@ export function injectHeaders(headers: Carrier): void {
 
 /** Starts a span linked to the message's send span, which is also its parent if no span is current. */
 function messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
+  if (isOff()) return NO_SPAN;
   const active = api!.context.active();
   const parent =
     api!.trace.getSpanContext(active) === undefined

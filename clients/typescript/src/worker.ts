@@ -14,7 +14,12 @@ import { forgetAtExit, reportAtExit } from "./exit.js";
 import { describe, nackFor } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import type { Nack } from "./stub.js";
-import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
+import {
+  type Prefetcher,
+  SUBSCRIBE_OPTIONS,
+  type SubscribeOptions,
+  type Subscription,
+} from "./subscription.js";
 import { Backoff, waitUpTo } from "./time.js";
 import { process as processing, type Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -29,7 +34,10 @@ const IN_FLIGHT_MAX = 10_000;
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
   /** How many handlers run at once, not counting cancelled ones. Default: 8. */
   concurrency?: number;
-  /** The maximum number of unsettled messages, including buffered ones. Default: 1.25 times `concurrency`. */
+  /**
+   * A hard limit on the unsettled messages, including buffered ones: 1 to 10,000. Default: `concurrency`,
+   * plus up to 1,000 that the server prefetches while jobs are fast. Those are returned after waiting 50 ms.
+   */
   maxInFlight?: number;
   /** Stops the worker. Default: SIGTERM and SIGINT stop it. */
   signal?: AbortSignal;
@@ -50,7 +58,7 @@ const OPTIONS: Shape<WorkOptions> = {
 
 /** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
 export async function work(
-  subscribe: (options: SubscribeOptions) => Subscription,
+  subscribe: (options: SubscribeOptions, prefetcher?: Prefetcher) => Subscription,
   queue: string,
   handler: Handler,
   options: WorkOptions,
@@ -61,8 +69,10 @@ export async function work(
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1)
     throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
-  const maxInFlight = options.maxInFlight ?? Math.min(concurrency + (concurrency >> 2), IN_FLIGHT_MAX);
-  const subscription = subscribe({ ...rest, concurrency, maxInFlight });
+  const maxInFlight = options.maxInFlight ?? Math.min(concurrency, IN_FLIGHT_MAX);
+  const prefetcher =
+    options.maxInFlight === undefined ? { room: () => concurrency - jobs.leased } : undefined;
+  const subscription = subscribe({ ...rest, concurrency, maxInFlight }, prefetcher);
   subscription.outlivesClose = true;
   subscription.onOutage = (error) =>
     console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
@@ -93,7 +103,9 @@ export class Jobs {
   /** Those of `#running` that are not cancelled. */
   readonly #active = new Set<Delivery>();
   #onChange = () => {};
-  readonly #settling = new Set<Promise<void>>();
+  /** The number of pending settlements. */
+  #settling = 0;
+  #onSettled = () => {};
 
   constructor(
     private readonly handler: Run,
@@ -105,16 +117,14 @@ export class Jobs {
    * message is taken while an earlier handler blocks the event loop.
    */
   async run(subscription: Subscription, concurrency: number): Promise<void> {
-    const untilAtMost = async (jobs: Set<Delivery>, count: number) => {
-      while (jobs.size > count) await new Promise<void>((resolve) => (this.#onChange = resolve));
-    };
+    const nextChange = () => new Promise<void>((resolve) => (this.#onChange = resolve));
     try {
       for (let next = await subscription.take(); !next.done; next = await subscription.take()) {
-        void this.handle(next.value).then(() => this.#onChange());
-        await untilAtMost(this.#active, concurrency - 1);
+        void this.handle(next.value);
+        while (this.#active.size >= concurrency) await nextChange();
       }
     } finally {
-      await untilAtMost(this.#running, 0);
+      while (this.#running.size > 0) await nextChange();
     }
   }
 
@@ -129,15 +139,23 @@ export class Jobs {
     return this.#running.size;
   }
 
+  /**
+   * The number of running handlers that hold a lease. For one that has settled its message and runs on, the
+   * server sends another, and would send it again at once if it were returned.
+   */
+  get leased(): number {
+    return [...this.#active].filter((job) => !job.settled).length;
+  }
+
   /** Aborts the signals of all running handlers. */
   cancel(): void {
     const reason = new BbqError("CANCELLED", "the worker is stopping, and its grace period has ended");
     for (const job of this.#running) job.cancel(reason);
   }
 
-  /** Waits for all pending settlements. */
+  /** Waits for all pending settlements. For one caller at a time. */
   async settled(): Promise<void> {
-    while (this.#settling.size > 0) await Promise.all(this.#settling);
+    while (this.#settling > 0) await new Promise<void>((resolve) => (this.#onSettled = resolve));
   }
 
   async #handle(span: Span, job: Delivery): Promise<void> {
@@ -160,20 +178,20 @@ export class Jobs {
     }
     this.#running.delete(job);
     this.#active.delete(job);
+    this.#onChange();
     if (job.settled) return;
     if (job.cancelled !== undefined) return job.abandon();
     // Settle in the background, so that the next message can start.
-    const settling = this.#untilSettled(job, nack);
-    this.#settling.add(settling);
-    void settling.then(() => this.#settling.delete(settling));
+    void this.#untilSettled(job, nack);
   }
 
   /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
   async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
-    const backoff = new Backoff();
-    for (;;) {
+    this.#settling += 1;
+    for (let backoff: Backoff | undefined; ;) {
       try {
-        return await job.settleForWorker(nack);
+        await job.settleForWorker(nack);
+        break;
       } catch (error) {
         const isUnavailable =
           error instanceof BbqError &&
@@ -182,11 +200,14 @@ export class Jobs {
         if (!isUnavailable) {
           this.#report(error, job);
           // Let the lease expire, so that the message is redelivered.
-          return job.abandon();
+          job.abandon();
+          break;
         }
-        await sleep(backoff.delay(error));
+        await sleep((backoff ??= new Backoff()).delay(error));
       }
     }
+    this.#settling -= 1;
+    if (this.#settling === 0) this.#onSettled();
   }
 
   #report(error: unknown, job: Delivery): void {
