@@ -51,6 +51,8 @@ SCENARIOS ?= all
 RTT ?=
 # Flags of `make bench-peers`; PEERS=--help lists them.
 PEERS ?=
+# Flags of `make bench-applications`; APPLICATIONS=--help lists them.
+APPLICATIONS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
@@ -61,7 +63,7 @@ BINARY ?=
 RELEASE_BINARY = $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/bbq)
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers pictures build release sbom checksums fmt tools clean
+.PHONY: help check test test-clients test-network packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-network bench-idle bench-peers bench-applications pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
@@ -153,19 +155,25 @@ bench-idle: $(if $(BINARY),,build) ## Measure the server's CPU time for 10,000 i
 	$(abspath $(RELEASE_BINARY)) bench idle
 	BBQ_QUIC__PROBE_INTERVAL_MS=3600000 $(abspath $(RELEASE_BINARY)) bench idle
 
-bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` beside other queues and write docs/benchmarks.md; needs Debian's packages of them
+bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` beside other queues and write docs/benchmarks.md, then without PEERS also bench-applications; needs Debian's packages of them
 	$(STEP) 'peers: servers' benches/peers/install $(PEERS_NATS)
 	$(STEP) 'peers: driver' cargo build --locked --release --manifest-path benches/peers/Cargo.toml --target-dir target/peers
 	target/peers/release/bbq-peers --bbq $(or $(BINARY),target/packages/bbq) --nats-server $(PEERS_NATS)/bin/nats-server $(PEERS)
+	$(if $(PEERS),,@$(MAKE) bench-applications BINARY=$(or $(BINARY),target/packages/bbq))
+
+bench-applications: $(if $(BINARY),,release) ## Measure the Node.js, Python and Go clients beside those languages' job queues and write docs/benchmarks-applications.md; needs Redis and PostgreSQL
+	$(STEP) 'applications: tests' python3 -B -m unittest discover benches/applications/driver
+	$(STEP) 'applications: programs' benches/applications/install target/applications
+	BBQ_TOOLS=$(BBQ_TOOLS) python3 -B benches/applications/driver --bbq $(or $(BINARY),target/packages/bbq) $(APPLICATIONS)
 
 pictures: ## Regenerate the screenshots in docs/web.md
 	BBQ_PICTURES=$(CURDIR)/docs cargo test --locked --test suite browser::the_web_page_passes
 
 build: ## The release binary, target/release/bbq
-	cargo build --locked --release
+	@BBQ_TOOLS=$(BBQ_TOOLS) tools/provenance record $(or $(CARGO_TARGET_DIR),target)/release/bbq cargo build --locked --release
 
 release: ## The binary to publish, target/packages/bbq: with LTO and PGO, with SBOM and checksums
-	@BBQ_TOOLS=$(BBQ_TOOLS) tools/release target/packages/bbq
+	@BBQ_TOOLS=$(BBQ_TOOLS) tools/provenance record target/packages/bbq tools/release target/packages/bbq
 	@$(MAKE) checksums
 
 sbom: ## Write the software bill of materials to target/packages/bbq.cdx.json
