@@ -36,7 +36,7 @@ def parse_flags():
     flag("--programs", type=path, default=ROOT / "target/applications", help="where benches/applications/install built")
     flag("--part", choices=["throughput", "mixed"], help="only the jobs a second, or only the mixes of fast and slow jobs")
     flag("--rounds", type=int, default=5, help="how often the rows' throughput is measured in turn (default: 5)")
-    flag("--seconds", type=float, default=1.25, help="about how long a run takes (default: %(default)s)")
+    flag("--seconds", type=float, default=0.8, help="about how long a run measures, after its warm-up (default: %(default)s)")
     flag("--only", type=lambda text: text.split(","), default=[], help="only these rows, such as go or node/bbq,celery/tuned")
     flag("--dir", type=path, help="where the servers keep their data, on a real disk (default: the temporary directory)")
     flag("--out", type=path, default=PAGE, help="the page; docs/benchmarks-applications.md, the default, needs a known commit")
@@ -103,18 +103,18 @@ def main():
                     with run(row, f"round {number}") as start_program:
                         throughput.measure(row, rates[row], start_program, flags.seconds)
                         print(*(f"{runs[-1]:9,.0f}" for runs in rates[row].values()), end="")
-        if flags.part != "throughput":
-            print("ms that a job waited while a slot was free, for each mix")
-            for row in (row for row in rows if row.is_bbq):
+        if flags.part != "throughput" and (bbq_rows := [row for row in rows if row.is_bbq]):
+            print("ms that a job waited while a slot was free (while a worker was not full), for each mix")
+            for row in bbq_rows:
                 with run(row, "mixed") as start_program:
                     waits[row] = mixed.measure(start_program)
-                    print(*(f"{wait_ms:6,.0f}" for wait_ms in waits[row].values()), end="")
+                    print(*(f"{mix.slot_free_ms:5.0f} ({mix.worker_not_full_ms:.0f})" for mix in waits[row].values()), end="")
 
     flags.out.write_text(page.render(results, flags=flags, commit=commit, rows=rows, servers=servers, machine=machine))
     print(f"wrote {flags.out}")
     if failures:
         sys.exit(f"{len(failures)} runs failed")
-    if any(wait_ms > mixed.GOAL_MS for mixes in waits.values() for wait_ms in mixes.values()):
+    if any(mix.slot_free_ms > mixed.GOAL_MS for mixes in waits.values() for mix in mixes.values()):
         sys.exit(f"a job waited for over {mixed.GOAL_MS} ms while a slot was free")
 
 

@@ -1,8 +1,7 @@
 """Jobs of 1 ms, 100 ms and 10 s on four BBQ workers with default settings: does a job wait while a slot is free?
 
-A job waits from the confirmation of its publish until its handler starts. A worker has a free slot from its call of
-`work`, whenever fewer handlers run than its concurrency. A mix's result is the longest time for which one job waited
-while one worker had a free slot without interruption.
+A job waits from the confirmation of its publish until its handler starts. A worker's slots are free from its call
+of `work`, except while they run a handler. `Waits` has the two ways to compare these periods.
 
 Each mix has its own queue and its own four workers, one in each of four processes. A mix is over when all its jobs
 have started, so the next one runs while the 10 s jobs of the earlier ones still sleep.
@@ -12,6 +11,7 @@ import contextlib
 import math
 import random
 import time
+from collections import deque
 from dataclasses import dataclass
 
 from processes import Failure
@@ -33,6 +33,17 @@ class Step:
     publish: tuple[int, ...] = ()
     #: The number of workers that start afterwards.
     join: int = 0
+
+
+@dataclass(frozen=True)
+class Waits:
+    """The longest time for which one job waited, in milliseconds, under each of two conditions."""
+
+    #: One slot stayed free, if each handler takes the slot that has been free longest. The goal applies to this.
+    slot_free_ms: float
+    #: One worker never had all slots taken. That includes a worker that keeps starting fast jobs, but lacks the CPU
+    #: time to run SLOTS of them at once.
+    worker_not_full_ms: float
 
 
 def jobs(*groups):
@@ -90,7 +101,7 @@ class Mix:
                 self.joined[worker] = worker.ask("work", queue, jobs=len(durations), durations_ms=durations)["at"]
 
     def finish(self):
-        """Waits until every job has started, and returns the result in milliseconds."""
+        """Waits until every job has started, and returns the `Waits`."""
         deadline = time.monotonic() + MIX_MAX_S
         while True:
             time.sleep(0.25)
@@ -102,21 +113,24 @@ class Mix:
                 break
             if time.monotonic() > deadline:
                 raise Failure(f"{runs.count(0)} of {len(runs)} jobs did not start in {MIX_MAX_S} s")
-        waits, free = [], []
+        waits, free, not_full = [], [], []
         for worker, (starts, ends) in times.items():
             waits += [(published, start) for published, start in zip(self.published, starts) if start]
             handlers = [(start, end or math.inf) for start, end in zip(starts, ends) if start]
             free += free_periods(self.joined[worker], handlers, SLOTS)
-        return 1000 * longest_overlap(waits, free)
+            not_full += not_full_periods(self.joined[worker], handlers, SLOTS)
+        return Waits(1000 * longest_overlap(waits, free), 1000 * longest_overlap(waits, not_full))
 
 
 def measure(start_program):
-    """Runs all mixes, and returns each one's result in milliseconds."""
+    """Runs all mixes, and returns each one's `Waits`."""
     with contextlib.ExitStack() as programs:
         producer = programs.enter_context(start_program("producer"))
         workers = [programs.enter_context(start_program(f"worker{number}")) for number in range(WORKERS)]
         for worker in workers:
             worker.wait_until_connected()
+        # A process's first jobs would measure how long it takes to load and compile the worker's code.
+        Mix("warm-up", [Step(0, jobs((2000, FAST)), join=WORKERS)], producer, workers).finish()
         (long_name, long_steps), *others = MIXES.items()
         long_mix = Mix("long", long_steps, producer, workers)
         # Let its fast jobs pass before the next mix competes for the CPU.
@@ -127,11 +141,28 @@ def measure(start_program):
         return {long_name: long_mix.finish(), **results}
 
 
+def changes(handlers):
+    """The times at which the number of running handlers changed, and by how much. A handler is (start, end)."""
+    return sorted([(start, 1) for start, _ in handlers] + [(end, -1) for _, end in handlers])
+
+
 def free_periods(joined, handlers, slots):
-    """The periods in which a worker ran fewer than `slots` handlers. Periods and handlers are (start, end)."""
-    changes = sorted([(start, 1) for start, _ in handlers] + [(end, -1) for _, end in handlers])
+    """The periods (start, end) in which each slot of a worker was free."""
+    periods, free_since = [], deque([joined] * slots)
+    for at, change in changes(handlers):
+        if change < 0:
+            free_since.append(at)
+        elif free_since:
+            periods.append((free_since.popleft(), at))
+        else:
+            raise Failure(f"a worker ran more than {slots} handlers at once")
+    return periods + [(since, math.inf) for since in free_since]
+
+
+def not_full_periods(joined, handlers, slots):
+    """The periods (start, end) in which a worker ran fewer than `slots` handlers."""
     periods, running, since = [], 0, joined
-    for at, change in changes:
+    for at, change in changes(handlers):
         running += change
         if (running, change) == (slots, 1):
             periods.append((since, at))

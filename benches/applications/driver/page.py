@@ -28,7 +28,7 @@ NOISE_MAX = 0.1
 class Results:
     #: By row and case: the jobs a second of each round.
     rates: dict = field(default_factory=dict)
-    #: By row and mix: the longest wait in milliseconds.
+    #: By row and mix: its `mixed.Waits`.
     waits: dict = field(default_factory=dict)
     failures: list = field(default_factory=list)
     #: For each turn of a row: the part of the machine's CPU that other programs used.
@@ -106,15 +106,18 @@ def throughput_section(language, rates):
 
 
 def mixed_section(waits):
-    def cell(wait_ms):
-        return f"{wait_ms:.0f}" if wait_ms <= mixed.GOAL_MS else f"**{wait_ms:,.0f}, over the goal**"
+    def cell(result):
+        verdict = ", over the goal" if result.slot_free_ms > mixed.GOAL_MS else ""
+        return f"**{result.slot_free_ms:,.0f}**{verdict} ({result.worker_not_full_ms:,.0f})"
 
     header = ["ms", *(LANGUAGES[row.language] + row.label.removeprefix("BBQ") for row in waits)]
     lines = [[name, *(cell(results[name]) for results in waits.values())] for name in mixed.MIXES]
     return f"""## Jobs of 1 ms, 100 ms and 10 s
 
-{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. Each figure is the longest time for which \
-a published job had not started while a worker had a free slot, in one run. The goal is {mixed.GOAL_MS} ms at most.
+{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. The **first figure** is the longest time for which \
+a published job had not started while a slot stayed free, in one run after a warm-up. The goal is {mixed.GOAL_MS} ms at most.
+A handler counts as taking the slot of its worker that has been free longest. The figure in parentheses is stricter: the longest time for which a job \
+waited while one worker never had all slots taken at once. It also grows when a worker keeps starting 1 ms jobs but lacks CPU time.
 
 {table(header, lines)}"""
 
@@ -125,7 +128,7 @@ def method_section(flags):
 - **Jobs** are 200 bytes: an id and random text. The peers add their own envelope. Both Python peers parse Redis's replies with hiredis, also in the rows with defaults.
 - **Publish.** One process has {throughput.TASKS} tasks, goroutines or threads. Each publishes one job and waits for its confirmation. Dramatiq and Celery use threads.
 - **Worker.** One worker process drains a backlog, while nothing is published. Its handler only notes the job's id and the time. The figure counts handler starts, so it leaves out the start of the process and the last acks.
-- **Runs** take about {flags.seconds:g} s, of which the first {100 * throughput.WARM_UP:.0f} % are a warm-up. A backlog is sized by the worker's speed in the previous round, up to {throughput.BACKLOG_MAX:,} jobs. Rows take turns, each with a restarted, empty server. Short runs can miss later work, such as compaction, checkpoints and vacuum.
+- **Runs** measure about {flags.seconds:g} s. A warm-up comes first: {throughput.WARM_UP["node"] * flags.seconds:g} s in Node.js, for its JIT compiler, and {throughput.WARM_UP["go"] * flags.seconds:g} s otherwise. A backlog is sized by the worker's speed in the previous round, up to {throughput.BACKLOG_MAX:,} jobs. Rows take turns, each with a restarted, empty server. Short runs can miss later work, such as compaction, checkpoints and vacuum, and Node.js may still be getting faster.
 - **Checks.** After publishing, the server must hold as many jobs as were confirmed. A worker must handle every job of its backlog, and leave none without an ack.
 - **Durability.** BBQ, River and the tuned rows fsync a job before they confirm it, and ack it after its handler. Redis by default only writes occasional snapshots, so a crash loses confirmed jobs in the rows that say "no fsync".
 - **Connections** are on loopback: with TLS for BBQ, in plaintext for the others.

@@ -34,7 +34,7 @@ class Row:
 
 
 ROWS = [
-    Row("node", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/2 with TLS", (30_000, 40_000)),
+    Row("node", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/2 with TLS", (40_000, 45_000)),
     Row(
         "node", "bullmq", "tuned", "redis", "BullMQ, tuned",
         "`enableAutoPipelining` of ioredis in the producer, `removeOnComplete: { count: 0 }` in the worker",
@@ -49,7 +49,7 @@ ROWS = [
     Row(
         "python", "bbq-threads", "defaults", "bbq", "BBQ, threads",
         "`Client` with defaults; HTTP/3 with TLS",
-        (8_000, 10_000),
+        (6_000, 10_000),
     ),
     Row(
         "python", "dramatiq", "tuned", "redis", "Dramatiq, tuned",
@@ -69,17 +69,17 @@ ROWS = [
         "defaults: one child process for each slot, and a job is acked before it runs",
         (900, 900),
     ),
-    Row("go", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/3 with TLS", (60_000, 80_000)),
+    Row("go", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/3 with TLS", (75_000, 75_000)),
     Row(
         "go", "asynq", "tuned", "redis", "asynq, tuned",
         "`PoolSize: 80`, `TaskCheckInterval: 10ms`",
-        (2_500, 2_500),
+        (2_300, 2_300),
     ),
     Row("go", "asynq", "defaults", "redis", "asynq, defaults, no fsync", "defaults", (10_000, 10_000)),
     Row(
         "go", "river", "tuned", "postgres", "River, tuned",
         "`FetchCooldown: 1ms` (the minimum) and `FetchPollInterval: 5ms` in the worker, 16 connections",
-        (4_000, 15_000),
+        (3_000, 11_000),
     ),
     Row(
         "go", "river", "defaults", "postgres", "River, defaults",

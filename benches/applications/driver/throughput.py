@@ -12,8 +12,8 @@ from processes import Failure
 TASKS = 16
 CONCURRENCIES = (8, 64)
 CASES = ("publish", *CONCURRENCIES)
-#: The part of a run that is not measured: of its time for a producer, and of its jobs for a worker.
-WARM_UP = 0.2
+#: The length of a run's warm-up, as a multiple of its measured part: in time for a producer, and in jobs for a worker.
+WARM_UP = {"node": 1.5, "python": 0.25, "go": 0.25}
 BACKLOG_MAX = 300_000
 #: A worker that acks nothing for this long is stuck.
 STALL_MAX_S = 20
@@ -21,19 +21,19 @@ STALL_MAX_S = 20
 
 def measure(row, rates, start_program, seconds):
     """Runs each case once, and appends its jobs a second to `rates[case]`."""
+    warm_up = WARM_UP[row.language]
     with start_program("producer") as producer:
         # One job from each task opens the connections, which can take a peer longer than the warm-up.
         producer.ask("publish", "connect", tasks=TASKS, warm_up_s=0, measured_s=0)
         queue = "published"
-        measured_s = seconds * (1 - WARM_UP)
-        published = producer.ask("publish", queue, tasks=TASKS, warm_up_s=seconds * WARM_UP, measured_s=measured_s)
+        published = producer.ask("publish", queue, tasks=TASKS, warm_up_s=seconds * warm_up, measured_s=seconds)
         stored = published["jobs"]
         expect_stored(producer, queue, stored)
-        rates["publish"].append(published["measured"] / measured_s)
+        rates["publish"].append(published["measured"] / seconds)
 
         for concurrency, guess in sorted(zip(CONCURRENCIES, row.guess), reverse=True):
             expected_rate = rates[concurrency][-1] if rates[concurrency] else guess
-            jobs = min(max(round(expected_rate * seconds), 5 * concurrency), BACKLOG_MAX)
+            jobs = min(max(round(expected_rate * seconds * (1 + warm_up)), 5 * concurrency), BACKLOG_MAX)
             # The first worker takes over the published jobs, unless they would keep it busy for too long.
             if not 0 < stored <= 1.2 * jobs:
                 queue, stored = f"backlog{concurrency}", 0
@@ -43,7 +43,7 @@ def measure(row, rates, start_program, seconds):
                 expect_stored(producer, queue, jobs)
                 worker.ask("work", queue, jobs=jobs, concurrency=concurrency)
                 wait_until_empty(producer, worker, queue, jobs)
-                rates[concurrency].append(rate(handler_starts(worker, queue)))
+                rates[concurrency].append(rate(handler_starts(worker, queue), warm_up))
             stored = 0
 
 
@@ -79,6 +79,6 @@ def handler_starts(worker, queue):
         time.sleep(0.05)
 
 
-def rate(starts):
-    measured = starts[round(len(starts) * WARM_UP) :]
+def rate(starts, warm_up):
+    measured = starts[round(len(starts) * warm_up / (1 + warm_up)) :]
     return (len(measured) - 1) / (measured[-1] - measured[0])
