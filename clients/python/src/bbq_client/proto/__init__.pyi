@@ -1363,6 +1363,11 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     """Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
     new ones. With no `receipts`, this ends the session: all of its messages are ready at once, no attempt is
     counted, and the stream ends with OK."""
+    max_prefetch: int
+    """How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It
+    sends enough to cover the round trip and about 15 ms of work, and only when no other consumer has room
+    within its `max_in_flight`. The consumer should nack a message as `unstarted` once it has waited 50 ms for
+    a handler, which also resets the prefetch. The sum is cut to `limits.in_flight_messages`. 0 means none."""
     def __init__(
         self,
         *,
@@ -1375,6 +1380,7 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
         session: str = ...,
         receipts: Iterable[str] = ...,
         closing: bool = ...,
+        max_prefetch: int = ...,
     ) -> None: ...
 
 class SubscribeResponse(_Message):
