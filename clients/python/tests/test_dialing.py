@@ -91,10 +91,10 @@ async def test_failover_starts_with_the_next_node(network: Network) -> None:
 async def test_late_reports_about_the_old_connection_do_not_drop_the_new_one(network: Network) -> None:
     channel = Channel(CLUSTER)
     first = await connect(channel)
-    channel.fail_over(first)
-    channel.fail_over(first)
+    channel.fail_over(first, "")
+    channel.fail_over(first, "")
     second = await connect(channel)
-    channel.fail_over(first)
+    channel.fail_over(first, "")
     assert await connect(channel) is second and second.host == TWO
 
 

@@ -91,7 +91,7 @@ class Retries(ClientTest):
                 asyncio.create_task(self.client.publish_all("q", [str(index)])) for index in range(5)
             ]
             await self.until(lambda: len(self.server.published) == 2)
-            self.assertEqual(self.client._rpc.producer._last, 3)
+            self.assertEqual(self.client._rpc._producers[""]._last, 3)
             proceed.set()
             await asyncio.wait_for(asyncio.gather(*publishing), TIMEOUT)
         last = max(self.server.published, key=lambda request: request.request_sequence)

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from contextlib import suppress
 from dataclasses import replace
@@ -31,6 +32,8 @@ UPGRADE_DELAY_MIN, UPGRADE_DELAY_MAX = 5.0, 60.0
 HTTP3_PROVEN_AFTER = 60.0
 # The maximum number of addresses taken from a `bbq-nodes` header.
 DISCOVERED_MAX = 16
+# For this long after it has served one namespace, a proxy is not blamed for the failures of another.
+PROXY_PROVEN_FOR = 2.0
 
 
 class Channel:
@@ -46,6 +49,8 @@ class Channel:
         self._nodes_header = ""
         # The address of the node that was used last. The next round starts after it.
         self._last_used = ""
+        # The namespace of the latest call that succeeded, and the time.
+        self._served = "", -math.inf
         # The connection for new calls. It is alive.
         self._current: Connection | None = None
         # Also those that are draining or abandoned.
@@ -82,9 +87,20 @@ class Channel:
         finally:
             self._waiters.pop(waiter, None)
 
-    def fail_over(self, connection: Connection) -> None:
-        """Reports a node or proxy that cannot serve calls. The next call goes to another, if there is one."""
-        if len(self._nodes) > 1:
+    def on_served(self, namespace: str) -> None:
+        """Reports a call that has succeeded."""
+        self.credentials.were_accepted = True
+        self._served = namespace, asyncio.get_running_loop().time()
+
+    def fail_over(self, connection: Connection, namespace: str) -> None:
+        """Reports a node or proxy that cannot serve a call. The next call goes to another, if there is one.
+
+        A proxy that serves other namespaces is kept: what is lost is one of the clusters behind it. A node,
+        which is known by its `bbq-nodes` header, fails for all namespaces alike.
+        """
+        served, at = self._served
+        serves_others = served != namespace and asyncio.get_running_loop().time() < at + PROXY_PROVEN_FOR
+        if len(self._nodes) > 1 and (self._nodes_header or not serves_others):
             connection.drain()
 
     def on_unauthenticated(self, connection: Connection) -> None:

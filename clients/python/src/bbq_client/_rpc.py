@@ -14,7 +14,7 @@ import math
 import random
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
@@ -23,6 +23,7 @@ from . import _connection, _log, _tracing
 from ._channel import Channel
 from ._connection import Connection
 from ._credentials import Credentials
+from ._namespaces import NAMESPACE_HEADER, namespace_of
 from ._schema import METHODS, Request, StreamRequest
 from .errors import (
     NODES_HEADER,
@@ -46,6 +47,8 @@ _BEFORE_DEDUPLICATION = (Unavailable, DeadlineExceeded, Unauthenticated, Permiss
 # The server deduplicates a publish for 10 minutes and a transaction for an hour. The margin covers transit.
 PUBLISH_RETRY_WINDOW = 9 * 60.0
 TRANSACTION_RETRY_WINDOW = 55 * 60.0
+# Seconds after which the server has forgotten an idle producer, so that the client can forget it too.
+PRODUCER_IDLE_MAX = 10 * 60.0
 # The maximum distance between a producer's first unconfirmed sequence number and its newest.
 UNCONFIRMED_MAX = 10_000
 # A call is not retried with less time left than this, in seconds.
@@ -106,7 +109,7 @@ class Backoff:
 
 
 class Producer:
-    """Numbers a client's Publish calls, so that the server can deduplicate retries."""
+    """Numbers a client's Publish calls to one namespace, so that the server can deduplicate retries."""
 
     def __init__(self) -> None:
         self._id = secrets.token_hex(16)
@@ -114,6 +117,11 @@ class Producer:
         # An ordered set, oldest first.
         self._unconfirmed: dict[int, None] = {}
         self._completed = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._used_at = self._loop.time()
+
+    def is_idle_since(self, time: float) -> bool:
+        return not self._unconfirmed and self._used_at <= time
 
     @asynccontextmanager
     async def sequenced(self, request: PublishRequest) -> AsyncIterator[None]:
@@ -129,18 +137,38 @@ class Producer:
             yield
         finally:
             del self._unconfirmed[sequence]
+            self._used_at = self._loop.time()
             self._completed.set()
 
 
 class Rpc:
-    """The channel and producer id that a client shares with the clients derived from it."""
+    """The channel and the producers that a client shares with the clients derived from it."""
 
     def __init__(self, profile: Profile, credentials: Credentials | None = None) -> None:
         self.channel = Channel(profile, credentials)
-        self.producer = Producer()
+        # One per namespace, so that a call to a lost cluster does not use up the window of the others.
+        self._producers: dict[str, Producer] = {}
+        self._sweep_at = -math.inf
         # When a large request or response last moved, by the loop's clock.
         self.moved_at = -math.inf
         self._warn_at = -math.inf
+
+    def sequenced(self, request: PublishRequest) -> AbstractAsyncContextManager[None]:
+        """See `Producer.sequenced`."""
+        namespace = namespace_of(request)
+        if namespace not in self._producers:
+            self._drop_idle_producers()
+            self._producers[namespace] = Producer()
+        return self._producers[namespace].sequenced(request)
+
+    def _drop_idle_producers(self) -> None:
+        if (now := asyncio.get_running_loop().time()) >= self._sweep_at:
+            self._sweep_at = now + PRODUCER_IDLE_MAX
+            self._producers = {
+                namespace: producer
+                for namespace, producer in self._producers.items()
+                if not producer.is_idle_since(now - PRODUCER_IDLE_MAX)
+            }
 
     async def connect(self, wait: float) -> None:
         """Waits up to `wait` seconds for the first connection. Closes the channel on failure."""
@@ -173,11 +201,11 @@ class Rpc:
 
     async def open(self, request: StreamRequest[Response]) -> Stream[Response]:
         """Opens a stream, without retries, and returns when the server has accepted it."""
-        method, channel = METHODS[type(request)], self.channel
+        method, channel, namespace = METHODS[type(request)], self.channel, namespace_of(request)
         connection = await channel.connect()
         try:
             encoded = request.SerializeToString()
-            response = connection.send(method.path, encoded, channel.credentials.headers())
+            response = connection.send(method.path, encoded, self._headers(namespace))
             try:
                 await response.wait_for_headers()
             except BaseException:
@@ -186,17 +214,22 @@ class Rpc:
             finally:
                 channel.update_nodes(response.header(NODES_HEADER))
         except BbqError as error:
-            raise self._on_error(error, connection) from None
-        channel.credentials.were_accepted = True
-        return Stream(self, connection, response, cast("type[Response]", method.response))
+            raise self._on_error(error, connection, namespace) from None
+        channel.on_served(namespace)
+        return Stream(self, connection, namespace, response, cast("type[Response]", method.response))
 
-    def _on_error(self, error: BbqError, connection: Connection) -> BbqError:
+    def _headers(self, namespace: str) -> tuple[tuple[str, str], ...]:
+        """The headers that every call has."""
+        headers = self.channel.credentials.headers()
+        return (*headers, (NAMESPACE_HEADER, namespace)) if namespace else headers
+
+    def _on_error(self, error: BbqError, connection: Connection, namespace: str) -> BbqError:
         """Tells the channel what a call's error says about its connection. Returns the caller's error."""
         if isinstance(error, Unavailable):
             if self.channel.closed:
                 return Closed("the client was closed", unprocessed=error.is_unprocessed)
             if error._is_leaderless or error.reason is None:
-                self.channel.fail_over(connection)
+                self.channel.fail_over(connection, namespace)
         elif isinstance(error, Unauthenticated):
             self.channel.on_unauthenticated(connection)
         elif error.reason is not None and error.is_unprocessed and error.retry_after is None:
@@ -220,6 +253,7 @@ class Call(Generic[Response]):
         It may change the request, or return False to abandon the call.
         """
         self._rpc, self._request, self._rebuild = rpc, request, rebuild
+        self._namespace = namespace_of(request)
         self._end, self._is_absolute = deadline
         self._moved_at = 0.0
         self._sent = False
@@ -301,12 +335,14 @@ class Call(Generic[Response]):
         except TimeoutError:
             raise DeadlineExceeded("no response before the deadline", unprocessed=not self._sent) from None
         except BbqError as error:
-            raise error if connection is None else self._rpc._on_error(error, connection) from None
-        channel.credentials.were_accepted = True
+            if connection is None:
+                raise
+            raise self._rpc._on_error(error, connection, self._namespace) from None
+        channel.on_served(self._namespace)
         return message
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        metadata = self._rpc.channel.credentials.headers() + _tracing.headers()
+        metadata = self._rpc._headers(self._namespace) + _tracing.headers()
         milliseconds = (self._end - asyncio.get_running_loop().time()) * 1000
         # The server cannot postpone a deadline. Without the header, cancelling the call ends it there.
         if self._is_absolute and milliseconds <= GRPC_TIMEOUT_MAX:
@@ -333,16 +369,22 @@ class Stream(Generic[Response]):
     """The decoded responses of a server stream."""
 
     def __init__(
-        self, rpc: Rpc, connection: Connection, messages: _connection.Response, response: type[Response]
+        self,
+        rpc: Rpc,
+        connection: Connection,
+        namespace: str,
+        messages: _connection.Response,
+        response: type[Response],
     ) -> None:
-        self._rpc, self._connection, self._messages, self._response = rpc, connection, messages, response
+        self._rpc, self._connection, self._namespace = rpc, connection, namespace
+        self._messages, self._response = messages, response
 
     async def __aiter__(self) -> AsyncIterator[Response]:
         try:
             async for message in self._messages:
                 yield self._response.FromString(message)
         except BbqError as error:
-            raise self._rpc._on_error(error, self._connection) from None
+            raise self._rpc._on_error(error, self._connection, self._namespace) from None
 
     def when_moved(self, callback: Callable[[], None]) -> None:
         """Calls `callback` when the client has a better connection. This stream goes on until it is ended."""

@@ -89,7 +89,7 @@ class QueueStub:
     async def publish(self, request: proto.PublishRequest) -> Sequence[proto.PublishResult]:
         if not request.messages:
             return []
-        async with self.rpc.producer.sequenced(request):
+        async with self.rpc.sequenced(request):
             results = (await self.rpc.call(request, self.deadline)).results
         if len(results) != len(request.messages):
             raise Internal("the publish response does not have one result per message")

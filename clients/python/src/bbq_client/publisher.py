@@ -360,7 +360,7 @@ class PublishCoalescer:
         call = Call(self._rpc, request, Deadline(end, is_absolute), rebuild)
         for entry in entries:
             entry.call = call
-        async with self._rpc.producer.sequenced(request):
+        async with self._rpc.sequenced(request):
             with _tracing.use_context(_tracing.context_of(entries[0].message)):
                 results = (await call.run()).results
         if len(results) != len(sent):
