@@ -246,16 +246,17 @@ class Call(Generic[Response]):
         rpc: Rpc,
         request: Request[Response],
         deadline: Deadline,
-        rebuild: Callable[[], bool] | None = None,
+        rebuild: Callable[[], None] | None = None,
     ) -> None:
-        """`rebuild` runs before each attempt until one may have been processed.
+        """`rebuild` runs just before each attempt is sent, until one may have been processed.
 
-        It may change the request, or return False to abandon the call.
+        It may change the request, or raise to abandon the call.
         """
         self._rpc, self._request, self._rebuild = rpc, request, rebuild
         self._namespace = namespace_of(request)
         self._end, self._is_absolute = deadline
         self._moved_at = 0.0
+        self._encoded = request.SerializeToString() if rebuild is None else b""
         self._sent = False
         # Whether an earlier attempt failed without proof that it had no effect.
         self._maybe_processed = False
@@ -266,17 +267,13 @@ class Call(Generic[Response]):
         method = METHODS[type(self._request)]
         retry_window = math.inf if method.idempotent else _retry_window(self._request)
         channel, loop = self._rpc.channel, asyncio.get_running_loop()
-        backoff, encoded = Backoff(), b""
+        backoff = Backoff()
         # The start of the first attempt that may have been processed.
         uncertain_since = math.inf
         while True:
             started = loop.time()
-            if not self._maybe_processed:
-                if self._rebuild is not None and not self._rebuild():
-                    raise self.deadline_error()
-                encoded = self._request.SerializeToString()
             try:
-                return cast(Response, method.response.FromString(await self._attempt(method.path, encoded)))
+                return cast(Response, method.response.FromString(await self._attempt(method.path)))
             except DecodeError:
                 error: BbqError = Internal("cannot decode the response")
             except DeadlineExceeded as late:
@@ -316,7 +313,7 @@ class Call(Generic[Response]):
     def _connect_error(self) -> BbqError | None:
         return None if self._sent else self._rpc.channel.connect_error
 
-    async def _attempt(self, path: str, request: bytes) -> bytes:
+    async def _attempt(self, path: str) -> bytes:
         channel = self._rpc.channel
         connection: Connection | None = None
         if self._end <= asyncio.get_running_loop().time():
@@ -324,7 +321,10 @@ class Call(Generic[Response]):
         try:
             async with asyncio.timeout_at(self._end) as timeout:
                 connection = await channel.connect()
-                response = connection.send(path, request, self._metadata())
+                if self._rebuild is not None and not self._maybe_processed:
+                    self._rebuild()
+                    self._encoded = self._request.SerializeToString()
+                response = connection.send(path, self._encoded, self._metadata())
                 self._sent, self._moved_at = True, asyncio.get_running_loop().time()
                 response.on_progress = lambda: self._on_progress(timeout)
                 try:

@@ -18,12 +18,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import _exit, _log, _process
+from ._coalescer import Coalescers
 from ._credentials import Credentials
 from ._rpc import Rpc
 from ._stub import QueueStub
 from .errors import Closed
 from .profile import Profile
-from .publisher import AsyncPublisher, Pipeline, PublishCoalescer
+from .publisher import AsyncPublisher, Pipeline
 from .subscription import AsyncSubscription
 from .worker import Worker
 
@@ -51,7 +52,7 @@ class LoopState:
         self.rpc = Rpc(identity.profile, identity.credentials)
         identity.credentials = self.rpc.channel.credentials
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
-        self.coalescers: dict[str, PublishCoalescer] = {}
+        self.coalescers = Coalescers(self.rpc, self.stub.writes)
         self.subscriptions: set[AsyncSubscription] = set()
         self.workers: set[Worker] = set()
         self.pipelines: weakref.WeakKeyDictionary[AsyncPublisher, Pipeline] = weakref.WeakKeyDictionary()

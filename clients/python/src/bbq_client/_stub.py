@@ -21,7 +21,7 @@ from .message import Nack, Published, Seconds, duration
 
 # The server's limit on the receipts or messages of one call.
 ITEMS_MAX = 10_000
-# The maximum number of concurrent batched calls per queue, for settlements and for single publishes.
+# The maximum number of concurrent calls for a queue's settlements.
 CALLS_MAX = 4
 # Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
 SETTLEMENT_DEADLINE = 600.0
@@ -45,19 +45,32 @@ class Writes:
         self._running: dict[asyncio.Future[None], Sequence[str]] = {}
         self._is_closed = False
 
-    @contextmanager
-    def track(self, *settled_queues: str) -> Iterator[None]:
-        """Encloses one write. Raises Closed after `close`."""
+    def check_open(self) -> None:
+        """Raises Closed after `close`."""
         if self._is_closed:
             raise Closed("the client is closed; nothing was stored", unprocessed=True)
+
+    def begin(self, *settled_queues: str) -> Callable[[], None]:
+        """Records the start of a write, and returns the function that records its end. See `check_open`."""
+        self.check_open()
         ended = asyncio.get_running_loop().create_future()
         self._running[ended] = settled_queues
-        try:
-            yield
-        finally:
+
+        def end() -> None:
             del self._running[ended]
             if not ended.get_loop().is_closed():
                 ended.set_result(None)
+
+        return end
+
+    @contextmanager
+    def track(self, *settled_queues: str) -> Iterator[None]:
+        """Encloses one write. See `begin`."""
+        end = self.begin(*settled_queues)
+        try:
+            yield
+        finally:
+            end()
 
     def settling(self, queue: str) -> list[asyncio.Future[None]]:
         """The ends of the running writes that settle messages of `queue`."""

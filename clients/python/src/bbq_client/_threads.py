@@ -15,6 +15,7 @@ import select
 import selectors
 import threading
 from _queue import Empty, SimpleQueue
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -39,6 +40,9 @@ class Bridge:
         self.loop, self.process = loop, _process.current()
         self._is_stopped = False
         self._waiters: set[Waiter[Any]] = set()
+        self._calls: deque[tuple[contextvars.Context, Callable[..., object], tuple[object, ...]]] = deque()
+        # Whether `_run_calls` is going to run.
+        self._is_scheduled = False
 
     @property
     def is_on_loop(self) -> bool:
@@ -46,52 +50,89 @@ class Bridge:
         return asyncio._get_running_loop() is self.loop and not self.process.is_inherited
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
+        """Calls `function` on the loop, in order. The loop is woken once for many calls."""
         if self.process.is_inherited:
             raise inherited_error()
-        if not self._is_stopped:
-            with suppress(RuntimeError):
-                self.loop.call_soon_threadsafe(function, *arguments)
-                return
+        if not self._is_stopped and not self.loop.is_closed():
+            self._calls.append((contextvars.copy_context(), function, arguments))
+            try:
+                return self._schedule()
+            except RuntimeError:
+                pass
         raise LoopStopped("the client is closed", unprocessed=True)
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            try:
+                self._is_scheduled = True
+                self.loop.call_soon_threadsafe(self._run_calls)
+            except BaseException:
+                # Also after a KeyboardInterrupt, or no later call would run.
+                self._is_scheduled = False
+                raise
+
+    def _run_calls(self) -> None:
+        # Reset first, so that a call that is appended from now on schedules another run.
+        self._is_scheduled = False
+        try:
+            for _ in range(len(self._calls)):
+                context, function, arguments = self._calls.popleft()
+                context.run(function, *arguments)
+        except BaseException:
+            self._schedule()
+            raise
 
     def start(
         self, coroutine: Coroutine[Any, Any, Result], on_done: Callable[[asyncio.Task[Result]], object]
-    ) -> Callable[[], None]:
-        """Starts a task on the loop. Returns a function that cancels it."""
-        task: asyncio.Task[Result]
-
-        def start() -> None:
-            nonlocal task
-            task = self.loop.create_task(coroutine)
-            task.add_done_callback(on_done)
-
-        def cancel() -> None:
-            with suppress(Closed):
-                self.call_soon(lambda: task.cancel())
-
+    ) -> None:
+        """Starts a task on the loop."""
         try:
-            self.call_soon(start)
+            self.call_soon(lambda: self.loop.create_task(coroutine).add_done_callback(on_done))
         except Closed:
             coroutine.close()
             raise
-        return cancel
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Runs a coroutine on the loop and waits for it. An interrupt cancels the coroutine."""
+        return self.wait(partial(self.loop.create_task, coroutine), coroutine.close)
+
+    def wait(
+        self, begin: Callable[[], asyncio.Future[Result]], on_refusal: Callable[[], object] = lambda: None
+    ) -> Result:
+        """Calls `begin` on the loop, and waits for the future that it returns. An interrupt cancels that.
+
+        If the loop cannot take the call, `on_refusal` is called instead. This is cheaper than
+        `run_coroutine_threadsafe`, which needs a task and chains two futures.
+        """
         if self.is_on_loop:
-            coroutine.close()
+            on_refusal()
             raise RuntimeError(
                 "this call would block the client's event loop; use another thread, or AsyncClient"
             )
-        # Cheaper than `run_coroutine_threadsafe`, which chains two futures. It runs twice per message.
-        waiter: Waiter[asyncio.Task[Result] | None] = Waiter()
+        waiter: Waiter[asyncio.Future[Result] | None] = Waiter()
+        future: asyncio.Future[Result]
+
+        def start() -> None:
+            nonlocal future
+            try:
+                future = begin()
+            except Exception as error:
+                future = self.loop.create_future()
+                future.set_exception(error)
+            future.add_done_callback(waiter.wake)
+
         self._waiters.add(waiter)
         try:
-            cancel = self.start(coroutine, waiter.wake)
+            try:
+                self.call_soon(start)
+            except Closed:
+                on_refusal()
+                raise
             try:
                 done = waiter.wait()
             except BaseException:
-                cancel()
+                with suppress(Closed):
+                    self.call_soon(lambda: future.cancel())
                 raise
         finally:
             self._waiters.discard(waiter)

@@ -13,11 +13,13 @@ import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, _tracing, proto
+from ._coalescer import Target
 from ._handling import Handler, Middleware
 from ._native import Hub, relay
 from ._schema import Request, StreamRequest
@@ -26,7 +28,7 @@ from ._threads import LoopThread, inherited_error
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
 from .errors import Closed, LoopStopped, ReceiptError
-from .message import Message, Nack, Published, Seconds, to_wire
+from .message import Message, Nack, Published, Seconds, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
 from .settings import Settings
@@ -146,7 +148,15 @@ class Client:
 
     def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message, waits for the confirmation and returns its sequence number."""
-        return self._run(self._client.publish(queue, message))
+        wire = to_wire(message)
+        with _tracing.send(queue, [wire]) as span:
+            sequence = self._publish((queue, "", ""), wire).sequence
+            span.set_message_id(sequence)
+        return sequence
+
+    def _publish(self, target: Target, message: proto.Message) -> proto.PublishResult:
+        """Needs no task, and leaves as little as possible to the one thread that all callers share."""
+        return self._thread.wait(partial(self._client._enqueue, target, message))
 
     def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes messages atomically and in order."""
@@ -156,7 +166,9 @@ class Client:
         self, topic: str, routing_key: str, message: Message | bytes | str
     ) -> dict[str, int]:
         """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
-        return self._run(self._client.publish_to_topic(topic, routing_key, message))
+        wire = to_wire(message)
+        with _tracing.send(topic, [wire]):
+            return routes([self._publish(("", topic, routing_key), wire)])[0]
 
     def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]

@@ -17,19 +17,20 @@ from typing import Any, TypeVar, Unpack
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, _tracing, proto, settings
+from ._coalescer import PendingPublish, Target
 from ._handling import Handler, Middleware
 from ._native import Hub
 from ._rpc import Rpc, StallTimeout, Stream
 from ._schema import Request, StreamRequest
 from ._signals import stopped_by_signals
 from ._state import Identity, LoopState
-from ._stub import CALLS_MAX, ITEMS_MAX, QueueStub
+from ._stub import QueueStub
 from ._threads import Bridge
 from .delivery import AsyncDelivery
 from .errors import AlreadyExists, Closed, ReceiptError
 from .message import Message, Nack, Published, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher, Limits, Pipeline, PublishCoalescer
+from .publisher import AsyncPublisher, Limits, Pipeline
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
 from .worker import GRACE, Worker
 
@@ -183,23 +184,17 @@ class AsyncClient:
     async def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message, waits for the confirmation and returns its sequence number.
 
-        Concurrent publishes to the same queue share calls.
+        Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. A
+        message that is cancelled or expires before its call is sent is not stored.
         """
-        wire, state = to_wire(message), self._state
-        coalescer = state.coalescers.get(queue)
-        if coalescer is None:
-            coalescer = state.coalescers[queue] = PublishCoalescer(
-                state.rpc,
-                queue,
-                items_max=ITEMS_MAX,
-                bytes_max=BYTES_MAX,
-                calls_max=CALLS_MAX,
-                on_idle=lambda: state.coalescers.pop(queue),
-            )
-        with state.stub.writes.track(), _tracing.send(queue, [wire]) as span:
-            sequence = (await coalescer.put(wire, self.deadline)).sequence
+        wire = to_wire(message)
+        with _tracing.send(queue, [wire]) as span:
+            sequence = (await self._enqueue((queue, "", ""), wire)).sequence
             span.set_message_id(sequence)
         return sequence
+
+    def _enqueue(self, target: Target, message: proto.Message) -> PendingPublish:
+        return self._state.coalescers.publish(target, message, self._deadline)
 
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order."""
@@ -210,8 +205,13 @@ class AsyncClient:
     async def publish_to_topic(
         self, topic: str, routing_key: str, message: Message | bytes | str
     ) -> dict[str, int]:
-        """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
-        return (await self.publish_all_to_topic(topic, routing_key, [message]))[0]
+        """Publishes one message to a topic. Returns its sequence number in each queue that got it.
+
+        Concurrent publishes with the same topic and routing key share calls; see `publish`.
+        """
+        wire = to_wire(message)
+        with _tracing.send(topic, [wire]):
+            return routes([await self._enqueue(("", topic, routing_key), wire)])[0]
 
     async def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
