@@ -54,7 +54,9 @@ async def peek(client: AsyncClient, queue: str) -> list[proto.PeekedMessage]:
 
 
 async def work_until_empty(harness: Harness, handler: Any, **options: Any) -> None:
-    working = asyncio.create_task(harness.client.work(harness.queue, handler, concurrency=1, **options))
+    """Without a prefetch, so that a message is leased only after the one before it is settled."""
+    work = harness.client.work(harness.queue, handler, concurrency=1, max_in_flight=1, **options)
+    working = asyncio.create_task(work)
     await harness.until(ready=0, leased=0, delayed=0)
     expect_equal("whether the worker has ended by itself", working.done(), False)
     working.cancel()

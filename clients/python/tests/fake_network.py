@@ -18,7 +18,7 @@ from bbq_client import _dial
 from bbq_client._connection import Address, Connection, Headers
 from bbq_client._http2 import Http2
 from bbq_client._http3 import Http3
-from bbq_client.errors import server_certificate_error
+from bbq_client.errors import BbqError, server_certificate_error
 from google.protobuf.message import Message
 
 State = Literal["up", "refusing", "silent", "untrusted"]
@@ -101,6 +101,10 @@ class FakeConnection(Connection):
         if status is not None:
             response.on_headers([(b"grpc-status", b"%d" % status)])
             self._finish(stream_id)
+
+    def reject(self, stream_id: int, error: BbqError) -> None:
+        """Ends a call with `error`, as if its status had said so."""
+        self._finish(stream_id, error)
 
     def _start_stream(self, headers: Headers, body: bytes) -> int:
         self.requests.append((dict(headers), body[5:]))

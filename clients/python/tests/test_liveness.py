@@ -226,12 +226,13 @@ async def test_the_default_deadline_counts_only_time_without_progress(network: N
 
 
 @simulated
-async def test_a_publish_waits_for_the_large_ones_ahead_of_it(network: Network) -> None:
+async def test_a_publish_waits_for_a_large_call_ahead_of_it(network: Network) -> None:
     client = await AsyncClient.connect(Profile(f"https://{ONE}"))
-    publishing = asyncio.gather(*(client.publish("q", bytes(1024 * 1024)) for _ in range(5)))
-    connection = await called(network, 0, 4)
+    first = asyncio.create_task(client.publish("q", bytes(60_000)))
+    connection = await called(network, 0)
+    publishing = asyncio.gather(first, client.publish("q", "a"))
     await keep_moving(connection, 100)
-    for stream_id in range(5):
+    for stream_id in range(2):
         (await called(network, 0, stream_id + 1)).respond(stream_id, PUBLISHED)
     await publishing
 

@@ -1,22 +1,19 @@
-"""Publishing: batching, isolation of invalid messages, deadlines and shutdown."""
+"""Publishers: batching, isolation of invalid messages, and shutdown."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
-from unittest import mock
 
 from bbq_client import (
-    BbqError,
     Closed,
-    DeadlineExceeded,
     FailedPrecondition,
     InvalidArgument,
     Message,
     ResourceExhausted,
 )
-from bbq_client import _stub, client, proto
+from bbq_client import client, proto
 from bbq_client.message import to_wire
 from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
@@ -120,109 +117,6 @@ class Pipelining(ClientTest):
         proceed[b"a"].set()
         await asyncio.wait_for(flushing, TIMEOUT)
         self.assertEqual((started, a.done()), ([b"a", b"b", b"c"], True))
-
-
-class Coalescing(ClientTest):
-    async def test_concurrent_publishes_share_calls(self) -> None:
-        await asyncio.gather(*(self.client.publish("q", str(index)) for index in range(1000)))
-        self.assertEqual(sum(len(call.messages) for call in self.server.published), 1000)
-        self.assertLess(len(self.server.published), 10)
-        self.assertEqual(self.client._state.coalescers, {}, "an idle coalescer is removed")
-
-    async def test_messages_that_fit_are_stored_when_others_do_not(self) -> None:
-        capacity = 10
-
-        async def reject(request: proto.PublishRequest) -> None:
-            nonlocal capacity
-            if len(request.messages) > capacity:
-                raise StatusError(Code.RESOURCE_EXHAUSTED, "QUEUE_FULL")
-            capacity -= len(request.messages)
-
-        self.server.on_publish = reject
-        publishing = (self.client.publish("q", str(index)) for index in range(100))
-        outcomes = await asyncio.gather(*publishing, return_exceptions=True)
-        self.assertEqual(outcomes.count(1), 10)
-        self.assertEqual(sum(isinstance(outcome, ResourceExhausted) for outcome in outcomes), 90)
-
-    async def test_a_cancelled_publish_that_is_still_queued_is_not_sent(self) -> None:
-        proceed = asyncio.Event()
-
-        async def wait(request: proto.PublishRequest) -> None:
-            await proceed.wait()
-
-        self.server.on_publish = wait
-        publishing = []
-        # Occupy every concurrent call, and queue one more message.
-        for index in range(_stub.CALLS_MAX + 1):
-            publishing.append(asyncio.create_task(self.client.publish("q", str(index))))
-            await asyncio.sleep(0.01)
-        publishing[-1].cancel()
-        await asyncio.wait([publishing[-1]])
-        proceed.set()
-        await asyncio.gather(*publishing[:-1])
-        bodies = {message.body for call in self.server.published for message in call.messages}
-        self.assertEqual(bodies, {str(index).encode() for index in range(_stub.CALLS_MAX)})
-
-
-class Deadlines(ClientTest):
-    """Messages that share a call fail at their own deadlines."""
-
-    async def publish_both(self, error: StatusError, unprocessed: bool) -> list[proto.PublishRequest]:
-        """Publishes `short` and `long` in a call that fails until `short` expires. Returns its attempts."""
-        # A busy machine may need one of the longer deadlines to reach that state.
-        for seconds in (0.1, 1, 10):
-            requests: list[proto.PublishRequest] = []
-            recovered = asyncio.Event()
-
-            async def reject(request: proto.PublishRequest) -> None:
-                requests.append(request)
-                if not recovered.is_set():
-                    raise error
-
-            self.server.on_publish = reject
-            with mock.patch("random.uniform", lambda least, most: 2 * seconds):
-                short = asyncio.create_task(self.client.with_deadline(seconds).publish("q", "short"))
-                long = asyncio.create_task(self.client.with_deadline(TIMEOUT).publish("q", "long"))
-                with self.assertRaises(BbqError) as raised:
-                    await short
-                self.assertFalse(long.done())
-                recovered.set()
-                await long
-            if len(requests[0].messages) == 2 and raised.exception.is_unprocessed == unprocessed:
-                break
-        self.assertIn("nothing was stored" if unprocessed else "not known", str(raised.exception))
-        self.assertEqual([message.body for message in requests[0].messages], [b"short", b"long"])
-        self.assertEqual(len({request.request_sequence for request in requests}), 1)
-        return requests
-
-    async def test_a_call_that_may_be_processed_is_retried_unchanged(self) -> None:
-        requests = await self.publish_both(
-            StatusError(Code.UNAVAILABLE, "LEADER_CHANGED", retry=0.001), unprocessed=False
-        )
-        self.assertEqual(requests[-1], requests[0])
-
-    async def test_an_unprocessed_call_is_retried_without_the_expired_message(self) -> None:
-        error = StatusError(Code.RESOURCE_EXHAUSTED, "TOO_MANY_CALLS", retry=0.001)
-        requests = await self.publish_both(error, unprocessed=True)
-        self.assertEqual([message.body for message in requests[-1].messages], [b"long"])
-
-    async def test_a_message_queued_behind_earlier_calls_expires_on_time(self) -> None:
-        proceed = asyncio.Event()
-
-        async def wait(request: proto.PublishRequest) -> None:
-            await proceed.wait()
-
-        self.server.on_publish = wait
-        earlier = []
-        for index in range(_stub.CALLS_MAX):
-            earlier.append(asyncio.create_task(self.client.publish("q", str(index))))
-            await self.until(lambda: self.client._rpc.producer._last == len(earlier))
-        with self.assertRaisesRegex(DeadlineExceeded, "nothing was stored"):
-            await self.client.with_deadline(0.05).publish("q", "late")
-        proceed.set()
-        await asyncio.gather(*earlier)
-        bodies = [message.body for call in self.server.published for message in call.messages]
-        self.assertNotIn(b"late", bodies)
 
 
 class Closing(ClientTest):

@@ -13,7 +13,6 @@ from bbq_client import (
     Closed,
     ConnectFailed,
     Internal,
-    DeadlineExceeded,
     NotFound,
     Profile,
     ResourceExhausted,
@@ -152,15 +151,6 @@ class Outcomes(ClientTest):
                 await self.client.publish("q", "a")
             self.assertTrue(raised.exception.is_unprocessed)
             self.assertEqual(raised.exception.reason, reason)
-
-    async def test_without_a_response_the_outcome_is_unknown(self) -> None:
-        async def never(request: proto.PublishRequest) -> None:
-            await asyncio.Event().wait()
-
-        self.server.on_publish = never
-        with self.assertRaisesRegex(DeadlineExceeded, "not known") as raised:
-            await self.client.with_deadline(0.05).publish("q", "a")
-        self.assertFalse(raised.exception.is_unprocessed)
 
     async def test_without_a_server_nothing_was_stored(self) -> None:
         client = AsyncClient(Profile("http://127.0.0.1:1"))

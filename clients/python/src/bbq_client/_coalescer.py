@@ -62,7 +62,7 @@ class PendingPublish(asyncio.Future[proto.PublishResult]):
         return max(self.end, moved_at + self.timeout) if isinstance(self.timeout, StallTimeout) else self.end
 
     def expire(self) -> None:
-        text = "earlier publishes were still pending at the deadline; nothing was stored"
+        text = "the deadline passed before the message could be sent; nothing was stored"
         self.fail(self.call.deadline_error() if self.call else DeadlineExceeded(text, unprocessed=True))
 
     def fail(self, error: Exception) -> None:

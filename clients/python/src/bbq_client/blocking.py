@@ -219,7 +219,7 @@ class Client:
         Under gevent the threads are greenlets. An async handler runs on the client's event loop and must not
         call this blocking client. See `AsyncClient.work`.
         """
-        worker = Worker(self._client.subscribe, queue, handler, middleware, concurrency, grace, options)
+        worker = Worker(self._client._subscribe, queue, handler, middleware, concurrency, grace, options)
         thread = self._thread
         with stopped_by_signals(lambda: thread.call_soon(worker.stop)):
             thread.run(self._client._run(worker, thread, Hub.current()))

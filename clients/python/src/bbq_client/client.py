@@ -10,7 +10,7 @@ import asyncio
 import copy
 import os
 import sys
-from collections.abc import AsyncIterator, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar, Unpack
 
@@ -251,9 +251,14 @@ class AsyncClient:
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
         """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
+        return self._subscribe(queue, options, None)
+
+    def _subscribe(
+        self, queue: str, options: SubscribeOptions, free_slots: Callable[[], int] | None
+    ) -> AsyncSubscription:
         options["consumer_name"] = options.get("consumer_name") or self._consumer_name
         subscriptions = self._state.subscriptions
-        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard)
+        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard, free_slots)
         subscriptions.add(subscription)
         return subscription
 
@@ -273,6 +278,9 @@ class AsyncClient:
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
         not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
+        Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. A message that
+        has waited 50 ms for a handler is returned to the queue, without counting an attempt.
+
         Each function in `middleware` is called with the delivery and `next`, the first one outermost.
         `next()` runs the rest, and raises what the handler or its returned work raises; a coroutine function
         awaits it. How the outermost one ends decides the settlement.
@@ -282,7 +290,7 @@ class AsyncClient:
         raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
         stop the worker.
         """
-        worker = Worker(self.subscribe, queue, handler, middleware, concurrency, grace, options)
+        worker = Worker(self._subscribe, queue, handler, middleware, concurrency, grace, options)
         bridge = Bridge(asyncio.get_running_loop())
         with stopped_by_signals(lambda: bridge.call_soon(worker.stop)):
             await self._run(worker, bridge, None)

@@ -43,8 +43,8 @@ class AsyncDelivery(Received):
         self._stub, self._holder = stub, holder
         self._settlement: asyncio.Future[None] | None = None
         self._nack: Nack | None = None
-        # When the lease expires, by the loop's clock.
-        self._expires_at = 0.0
+        # When it arrived and when its lease expires, by the loop's clock.
+        self._arrived_at = self._expires_at = 0.0
         # Whether it arrived late, and no Extend has confirmed its lease yet.
         self._is_stale = False
         self._is_started = self.is_lost = False

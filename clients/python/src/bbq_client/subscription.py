@@ -3,7 +3,8 @@
 Invariants:
 - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
 - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
-- At most `max_in_flight` deliveries are buffered, plus those of one response.
+- At most `max_in_flight` deliveries are buffered, plus those of one response, plus a worker's prefetch.
+- A worker that prefetches returns the leased messages that wait too long for a handler, and never starts them.
 - An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
 """
 
@@ -16,7 +17,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import TypedDict
 
 from . import _log, _process, _tracing, proto
@@ -25,7 +26,7 @@ from ._rpc import RENEWAL_WARNING, Backoff
 from ._stub import ITEMS_MAX, QueueStub
 from ._threads import inherited_error
 from .delivery import LEASE_MIN, AsyncDelivery
-from .errors import BbqError, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
+from .errors import BbqError, Closed, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
 from .message import Nack, Seconds, duration, seconds
 
 # A stream that lasted this many seconds resets the backoff.
@@ -45,12 +46,19 @@ CLOSE_TIMEOUT = 2.0
 BUSY_MAX = 0.005
 # The number of loop iterations that an ack needs to be sent.
 YIELD_ITERATIONS = 3
+# The most messages that the server may send to a worker beyond its concurrency. The server sizes this prefetch.
+PREFETCH_MAX = 1_000
+# Seconds that a prefetched message may wait for a handler. Then another worker should get it.
+RETURN_AFTER = 0.05
+
+_UNSTARTED = Nack(unstarted=True)
 
 
 class ConsumerOptions(TypedDict, total=False):
     """Options of `work` and `subscribe`."""
 
-    # The maximum number of unsettled messages. Default: 100, or 1.25 times `concurrency` in `work`.
+    # The maximum number of unsettled messages. Default: 100. In `work` it is `concurrency`, plus a prefetch of
+    # up to 1,000 while jobs are fast; a value that you set is a hard limit.
     max_in_flight: int
     # The maximum size of the unsettled messages. Default: 16 MiB.
     max_in_flight_bytes: int
@@ -203,7 +211,9 @@ class AsyncSubscription:
         queue: str,
         options: SubscribeOptions,
         on_end: Callable[[AsyncSubscription], object],
+        free_slots: Callable[[], int] | None = None,
     ) -> None:
+        """A worker that wants a prefetch passes `free_slots`: how many more handlers it can start now."""
         check_options(options, SubscribeOptions.__annotations__)
         self._stub, self._queue, self._on_end = stub, queue, on_end
         self._loop = asyncio.get_running_loop()
@@ -211,6 +221,7 @@ class AsyncSubscription:
         self._request = proto.SubscribeRequest(
             queue=queue,
             max_in_flight=options.get("max_in_flight", 0),
+            max_prefetch=PREFETCH_MAX if free_slots else 0,
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
             lease_duration=duration(options.get("lease")),
             consumer_name=options.get("consumer_name") or _process.consumer_name(),
@@ -224,6 +235,10 @@ class AsyncSubscription:
         self._buffer_has_space = asyncio.Event()
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._busy_until = 0.0
+        self._free_slots = free_slots
+        self._return_timer: asyncio.TimerHandle | None = None
+        # Whether messages were returned, and the loop has not yet had the iterations to send their nack.
+        self._is_returning = False
         self._error: BaseException | None = None
         self._is_open = self._is_unreachable = False
         # Whether an at-most-once message has arrived, and whether not even those are yielded any more.
@@ -251,11 +266,16 @@ class AsyncSubscription:
 
     async def _take_next(self) -> AsyncDelivery | None:
         """Waits for the next delivery. Returns None once the subscription is closed or drained."""
-        if self._ready and self._loop.time() > self._busy_until:
-            for _ in range(YIELD_ITERATIONS):
-                await asyncio.sleep(0)
-            self._busy_until = self._loop.time() + BUSY_MAX
+        must_yield = bool(self._ready) and self._loop.time() > self._busy_until
         while not self._is_stopped:
+            # Handlers that block the event loop would keep the timer from running.
+            self._return_overdue()
+            if must_yield or self._is_returning:
+                for _ in range(YIELD_ITERATIONS):
+                    await asyncio.sleep(0)
+                must_yield = self._is_returning = False
+                self._busy_until = self._loop.time() + BUSY_MAX
+                continue
             if self._ready and (not self._ready[0].receipt or self._leases.confirm(self._ready[0])):
                 delivery = self._ready.popleft()
                 delivery._is_started = True
@@ -276,6 +296,41 @@ class AsyncSubscription:
                 self._wake(1)
                 raise
         return None
+
+    def _return_overdue(self) -> None:
+        """If the oldest buffered message has waited too long, returns all for which no slot is free."""
+        ready = self._ready
+        if self._free_slots is None or not ready or self._loop.time() < ready[0]._arrived_at + RETURN_AFTER:
+            return
+        kept = self._free_slots()
+        if len(ready) <= kept or not self._leases.held:
+            return
+        returned = [delivery for delivery in islice(ready, kept, None) if delivery.receipt]
+        if returned:
+            self._ready = deque(each for index, each in enumerate(ready) if index < kept or not each.receipt)
+            self._is_returning = True
+            self._buffer_has_space.set()
+            for delivery in returned:
+                self._leases.release(delivery)
+                nack = self._stub.settle(self._queue, delivery.receipt, _UNSTARTED)
+            nack.add_done_callback(self._log_failed_return)
+
+    def _log_failed_return(self, nack: asyncio.Future[None]) -> None:
+        if (error := nack.exception()) and not isinstance(error, ReceiptError | Closed):
+            line = "%s: cannot return prefetched messages, so they wait until their leases expire: %s"
+            _log.warning(line, self._queue, error)
+
+    def _schedule_return(self, at: float) -> None:
+        if self._free_slots is not None and self._return_timer is None:
+            self._return_timer = self._loop.call_at(at, self._on_return_timer)
+
+    def _on_return_timer(self) -> None:
+        self._return_timer, now = None, self._loop.time()
+        self._return_overdue()
+        # An overdue message that is still here has a free slot, and needs no further check.
+        for delivery in self._ready:
+            if delivery.receipt and now < (due := delivery._arrived_at + RETURN_AFTER):
+                return self._schedule_return(due)
 
     def _wake(self, count: int) -> None:
         while count > 0 and self._waiters:
@@ -313,6 +368,8 @@ class AsyncSubscription:
 
     def _stop_leasing(self) -> None:
         self._request.closing = True
+        if self._return_timer is not None:
+            self._return_timer.cancel()
         for delivery in self._ready:
             self._leases.release(delivery)
         self._ready = deque(delivery for delivery in self._ready if not delivery.receipt)
@@ -434,7 +491,8 @@ class AsyncSubscription:
                     if takes_leases or not wire.receipt:
                         self._receive(wire)
                 self._on_answer(map(ReceiptError.of, response.lost))
-                while len(self._ready) > self._ready_max:
+                prefetch = self._request.max_prefetch if is_leased else 0
+                while len(self._ready) > self._ready_max + prefetch:
                     self._buffer_has_space.clear()
                     await self._buffer_has_space.wait()
                 if self._discarded:
@@ -458,8 +516,10 @@ class AsyncSubscription:
             self._discarded += 1
             return
         delivery = AsyncDelivery(self._queue, wire, self._stub, self._leases)
-        if wire.receipt:
+        delivery._arrived_at = self._leases.heard_at
+        if delivery.receipt:
             self._leases.hold(delivery)
+            self._schedule_return(delivery._arrived_at + RETURN_AFTER)
         self._ready.append(delivery)
 
     def _on_answer(self, lost: Iterable[ReceiptError]) -> None:
@@ -472,7 +532,7 @@ class AsyncSubscription:
                 self._ready.remove(delivery)
                 if failure.why in ("EXPIRED", "TIMED_OUT"):
                     # Refunds the attempt, unless another consumer has the message by now.
-                    self._stub.settle(self._queue, delivery.receipt, Nack(unstarted=True))
+                    self._stub.settle(self._queue, delivery.receipt, _UNSTARTED)
         self._buffer_has_space.set()
         self._wake(len(self._ready))
 

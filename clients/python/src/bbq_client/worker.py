@@ -5,6 +5,7 @@ A *slot* is a task that takes one message and handles it, as `_handling` describ
 Invariants:
 - Until the subscription ends, there are `concurrency` slots: a new one replaces each that ends.
 - A cancelled handler does not count towards `concurrency`: its slot is replaced at once.
+- A slot ends with its handler. It does not wait for the confirmation of the ack or nack.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import asyncio
 import contextvars
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import cast
 
 from . import _log
 from ._handling import Handler, Handling, Middleware, steps_of
@@ -28,7 +30,7 @@ CLEANUP_TIMEOUT = 2.0
 
 
 class Worker:
-    """One run of `work`. `subscribe` is the client's method of that name."""
+    """One run of `work`. `subscribe` is the client's `_subscribe`."""
 
     # These are set by `run`.
     _subscription: AsyncSubscription
@@ -39,7 +41,7 @@ class Worker:
 
     def __init__(
         self,
-        subscribe: Callable[..., AsyncSubscription],
+        subscribe: Callable[[str, SubscribeOptions, Callable[[], int] | None], AsyncSubscription],
         queue: str,
         handler: Handler,
         middleware: Sequence[Middleware],
@@ -55,6 +57,8 @@ class Worker:
         self._concurrency, self._options = concurrency, options
         self._running: set[AsyncDelivery] = set()
         self._slots: set[asyncio.Task[None]] = set()
+        # Those of `_slots` that have taken a message.
+        self._occupied: set[asyncio.Task[None]] = set()
         # The slots of cancelled handlers that are still running.
         self._replaced: set[asyncio.Task[None]] = set()
         self._error: Exception | None = None
@@ -71,10 +75,10 @@ class Worker:
         cancellations = task.cancelling()
         self._is_aborted = lambda: task.cancelling() > cancellations
         self._threads, self._context = HandlerThreads(bridge, hub), contextvars.copy_context()
-        # Prefetch a quarter more, so that a message is ready when a handler finishes. Below a concurrency
-        # of 4 this is none: a prefetched message would wait behind a long job while other workers idle.
-        options: ConsumerOptions = {"max_in_flight": concurrency + concurrency // 4, **self._options}
-        self._subscription = self._subscribe(self._queue, concurrency=concurrency, **options)
+        options: SubscribeOptions = {"max_in_flight": concurrency, "concurrency": concurrency}
+        options.update(cast(SubscribeOptions, self._options))
+        free_slots = None if "max_in_flight" in self._options else lambda: concurrency - len(self._occupied)
+        self._subscription = self._subscribe(self._queue, options, free_slots)
         for _ in range(concurrency):
             self._add_slot()
         try:
@@ -130,6 +134,7 @@ class Worker:
     def _renew(self, slot: asyncio.Task[None]) -> None:
         if slot in self._slots:
             self._slots.discard(slot)
+            self._occupied.discard(slot)
             self._add_slot()
 
     def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
@@ -148,6 +153,7 @@ class Worker:
         slot = asyncio.current_task()
         assert slot is not None
         self._running.add(delivery)
+        self._occupied.add(slot)
         try:
             await Handling(self._steps, delivery, self._threads, partial(self._replace, slot)).run()
         finally:
