@@ -63,9 +63,9 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.settled: list[tuple[str, str]] = []
         self.nacks: list[proto.NackRequest] = []
         self.subscribed: list[proto.SubscribeRequest] = []
-        # The number of open Subscribe streams, and per session an event that ends its current stream.
+        # The number of open Subscribe streams, and per session a function that ends its current stream.
         self.streams = 0
-        self.latest: dict[str, asyncio.Event] = {}
+        self.latest: dict[str, Callable[[], None]] = {}
         # The responses for subscriptions. An error ends the stream.
         self.outgoing: asyncio.Queue[proto.SubscribeResponse | StatusError] = asyncio.Queue()
         self.on_publish: Callable[[proto.PublishRequest], Awaitable[None]] | None = None
@@ -137,29 +137,35 @@ class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     async def subscribe(self, request: proto.SubscribeRequest) -> AsyncIterator[proto.SubscribeResponse]:
         self.subscribed.append(request)
-        if before := self.latest.get(request.session):
-            before.set()
-        replaced = self.latest[request.session] = asyncio.Event()
+        if end_previous := self.latest.pop(request.session, None):
+            end_previous()
         if request.closing and not request.receipts:
             self.settled_at_leave = list(self.settled)
             return
-        self.streams += 1
-        ending = asyncio.create_task(replaced.wait())
         pending: asyncio.Task[proto.SubscribeResponse | StatusError] | None = None
+        is_replaced = False
+
+        def end() -> None:
+            """Takes effect at once, or this stream could swallow a response that is meant for the next."""
+            nonlocal is_replaced
+            is_replaced = True
+            if pending is not None:
+                pending.cancel()
+
+        self.latest[request.session] = end
+        self.streams += 1
         try:
-            while True:
+            while not is_replaced:
                 pending = asyncio.create_task(self.outgoing.get())
-                await asyncio.wait({pending, ending}, return_when=asyncio.FIRST_COMPLETED)
-                if not pending.done():
-                    raise StatusError(Code.ABORTED, "SESSION_TAKEN")
-                response = pending.result()
-                if isinstance(response, StatusError):
-                    raise response
-                yield response
+                await asyncio.wait({pending})
+                if not pending.cancelled():
+                    if isinstance(response := pending.result(), StatusError):
+                        raise response
+                    yield response
+            raise StatusError(Code.ABORTED, "SESSION_TAKEN")
         finally:
             self.streams -= 1
-            for task in filter(None, (ending, pending)):
-                task.cancel()
+            end()
 
     async def ack(self, request: proto.AckRequest) -> proto.AckResponse:
         await self._settle("ack", request.receipts)

@@ -240,6 +240,8 @@ class OverHttp3(IsolatedAsyncioTestCase):
         assert connection._timer is not None
         connection._timer.cancel()
         connection._timer = None
+        # So would QUIC's loss detection, if the response were slow.
+        self.enterContext(mock.patch.object(connection._quic, "get_timer", return_value=None))
         connection._flush_now()
         with mock.patch.object(_http3, "ACK_DELAY", 2 * TIMEOUT):
             with mock.patch.object(connection._quic, "must_transmit", return_value=False):

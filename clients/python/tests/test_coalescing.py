@@ -10,6 +10,7 @@ import pytest
 from bbq_client import (
     AsyncClient,
     BbqError,
+    ConnectFailed,
     DeadlineExceeded,
     InvalidArgument,
     Message,
@@ -213,6 +214,14 @@ async def test_without_a_response_the_outcome_is_unknown(network: Network) -> No
     with pytest.raises(DeadlineExceeded, match="not known") as raised:
         await client.with_deadline(0.05).publish("q", "a")
     assert not raised.value.is_unprocessed
+
+
+@simulated
+async def test_without_a_server_nothing_was_stored(network: Network) -> None:
+    network.states[ONE] = "refusing"
+    client = AsyncClient(Profile(f"https://{ONE}", transport="http2"))
+    with pytest.raises(ConnectFailed, match="is the server running.*nothing was stored"):
+        await client.with_deadline(0.5).publish("q", "a")
 
 
 @simulated

@@ -11,7 +11,6 @@ from bbq_client import (
     AsyncClient,
     BbqError,
     Closed,
-    ConnectFailed,
     Internal,
     NotFound,
     Profile,
@@ -151,12 +150,6 @@ class Outcomes(ClientTest):
                 await self.client.publish("q", "a")
             self.assertTrue(raised.exception.is_unprocessed)
             self.assertEqual(raised.exception.reason, reason)
-
-    async def test_without_a_server_nothing_was_stored(self) -> None:
-        client = AsyncClient(Profile("http://127.0.0.1:1"))
-        with self.assertRaisesRegex(ConnectFailed, "is the server running.*nothing was stored"):
-            await client.with_deadline(0.5).publish("q", "a")
-        await client.close()
 
     async def test_closing_ends_calls_and_rejects_later_ones(self) -> None:
         async def never(request: proto.PublishRequest) -> None:

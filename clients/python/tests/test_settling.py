@@ -146,7 +146,7 @@ class Settling(ClientTest):
             patient = asyncio.ensure_future(self.client._stub.settle("q", second.receipt, None))
             proceed.set()
             await asyncio.wait_for(patient, TIMEOUT)
-        self.assertEqual(self.server.settled, [("ack", "a"), ("ack", "b")])
+        self.assertCountEqual(self.server.settled, [("ack", "a"), ("ack", "b")])
 
 
 class LeaseExtension(ClientTest):

@@ -184,7 +184,7 @@ class Backpressure(ClientTest):
         )
         for _ in range(100):
             self.server.outgoing.put_nowait(response)
-        await self.until(self.server.outgoing.empty)
+        await self.until(lambda: self.server.outgoing.empty() and len(subscription._ready) >= 15)
         self.assertEqual(len(subscription._ready), 15)
         for _ in range(500):
             await next_delivery(subscription)

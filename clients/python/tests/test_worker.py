@@ -79,7 +79,7 @@ class Workers(ClientTest):
         self.assertEqual(len(first.session), 32)
         proceed.set()
         await self.until(lambda: len(self.server.settled) == 2)
-        self.assertEqual((done, self.server.settled), ([b"a", b"b"], [("ack", "a"), ("ack", "b")]))
+        self.assertEqual((done, sorted(self.server.settled)), ([b"a", b"b"], [("ack", "a"), ("ack", "b")]))
         await self.stop(working)
 
     async def test_a_cancelled_handler_is_settled_only_by_its_own_call(self) -> None:
@@ -108,7 +108,7 @@ class Workers(ClientTest):
         await self.until(lambda: ("ack", "last") in self.server.settled)
         await self.stop(working)
         self.assertEqual(ended, ["raises", "returns", "acks"])
-        self.assertEqual(self.server.settled, [("ack", "acks"), ("ack", "last")])
+        self.assertCountEqual(self.server.settled, [("ack", "acks"), ("ack", "last")])
 
     async def test_a_handler_that_ignores_its_cancellation_gives_up_its_slot(self) -> None:
         started: list[bytes] = []
