@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase, mock
 
@@ -137,6 +138,39 @@ class Blocking(TestCase):
             self.assertTrue(arrived.wait(TIMEOUT))
             self.client.close()
             self.assertEqual(publishing.result(TIMEOUT), 1)
+
+    def test_the_publishes_of_threads_share_calls_and_keep_their_own_results(self) -> None:
+        calls: list[int] = []
+        thread = self.client._thread
+
+        async def reject(request: proto.PublishRequest) -> None:
+            calls.append(len(request.messages))
+            if any(message.body == b"bad" for message in request.messages):
+                raise StatusError(Code.INVALID_ARGUMENT, "INVALID_FIELD")
+
+        def hold_the_loop() -> None:
+            held.set()
+            end = time.monotonic() + TIMEOUT
+            while len(thread._calls) < 4 and time.monotonic() < end:
+                time.sleep(0.001)
+
+        self.server.on_publish, held = reject, threading.Event()
+        thread.call_soon(hold_the_loop)
+        self.assertTrue(held.wait(TIMEOUT))
+        with ThreadPoolExecutor(4) as pool:
+            bad, *good = [pool.submit(self.client.publish, "q", body) for body in ("bad", "a", "b", "c")]
+            self.assertEqual([each.result(TIMEOUT) for each in good], [1] * 3)
+            self.assertIsInstance(bad.exception(TIMEOUT), InvalidArgument)
+        self.assertEqual(calls[0], 4)
+
+    def test_a_call_that_raises_on_the_loop_does_not_strand_those_behind_it(self) -> None:
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+        bridge, done = Bridge(loop), loop.create_future()
+        bridge.call_soon(lambda: 1 / 0)
+        bridge.call_soon(done.set_result, None)
+        with self.assertLogs("asyncio", "ERROR"):
+            loop.run_until_complete(asyncio.wait_for(done, TIMEOUT))
 
     def test_a_closed_client_rejects_calls(self) -> None:
         self.client.close()

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 from bbq_client import AsyncClient, AsyncDelivery, Internal, Profile, proto
 from bbq_client._schema import METHODS
+from bbq_client._stub import OVERLAP_AFTER
 from bbq_client.subscription import PREFETCH_MAX, RETURN_AFTER
 from fake_network import FakeConnection, Network, VirtualLoop, simulated
 from google.protobuf.message import Message
@@ -121,10 +122,24 @@ async def test_handlers_that_block_the_loop_do_not_hold_back_the_return(network:
         seen.append((job.receipt, rig.returned()))
         cast(VirtualLoop, asyncio.get_running_loop()).now += 2 * RETURN_AFTER
 
-    rig = await Rig().work(network, block, concurrency=2)
-    rig.deliver("abcde")
-    await asyncio.sleep(1)
-    assert seen == [("a", []), ("b", ["de"]), ("c", ["de"])]
+    for concurrency, kept, returned in ((1, "b", "cde"), (2, "bc", "de")):
+        network.attempts.clear()
+        seen.clear()
+        rig = await Rig().work(network, block, concurrency=concurrency)
+        rig.deliver("abcde")
+        await asyncio.sleep(1)
+        assert seen == [("a", []), *((receipt, [returned]) for receipt in kept)]
+
+
+@simulated
+async def test_acks_gather_behind_a_call_in_flight_but_only_briefly(network: Network) -> None:
+    rig = await Rig().work(network)
+    rig.deliver("abc")
+    for receipt in "abc":
+        await asyncio.sleep(OVERLAP_AFTER / 4)
+        rig.started[receipt].set()
+    await asyncio.sleep(OVERLAP_AFTER)
+    assert ["".join(each.receipts) for each in rig.requests(proto.AckRequest)] == ["a", "bc"]
 
 
 @simulated

@@ -22,8 +22,9 @@ class Batcher(Generic[Item, Result]):
     """Passes batches to `call`, which returns one result or exception per item.
 
     A batch has at least one item, and at most `items_max` items and `bytes_max` bytes (0: no limit).
-    At most `calls_max` calls run at once. `on_idle` is called when no items remain. A batcher that has an
-    `on_idle` also skips items whose future is already done, because their caller has stopped waiting.
+    At most `calls_max` calls run at once, and one that overlaps another starts at least `overlap_after` seconds
+    after the latest. `on_idle` is called when no items remain. A batcher that has an `on_idle` also skips items
+    whose future is already done, because their caller has stopped waiting.
     """
 
     def __init__(
@@ -33,6 +34,7 @@ class Batcher(Generic[Item, Result]):
         items_max: int,
         bytes_max: int = 0,
         calls_max: int = 1,
+        overlap_after: float = 0,
         on_idle: Callable[[], object] | None = None,
     ) -> None:
         self._call, self._on_idle = call, on_idle
@@ -40,6 +42,10 @@ class Batcher(Generic[Item, Result]):
         self._items_max, self._bytes_max, self._calls_max = items_max, bytes_max, calls_max
         self._waiting: deque[tuple[Item, int, asyncio.Future[Result]]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._overlap_after, self._overlap_at = overlap_after, 0.0
+        self._overlap_timer: asyncio.TimerHandle | None = None
+        # Whether a task has been created, and has not yet taken its batch.
+        self._is_starting = False
         # Items are numbered in order. These count the items that were put and that have left `_waiting`.
         self._enqueued = self._dequeued = 0
         # The futures of each running call, by the number of its first item.
@@ -52,10 +58,28 @@ class Batcher(Generic[Item, Result]):
         future: asyncio.Future[Result] = self._loop.create_future()
         self._waiting.append((item, size, future))
         self._enqueued += 1
-        if len(self._tasks) < self._calls_max:
+        if not self._is_starting:
+            self._start_if_allowed()
+        return future
+
+    def expedite(self) -> None:
+        """Lets the next call start without waiting for `overlap_after`."""
+        self._overlap_at = 0.0
+        self._start_if_allowed()
+
+    def _start_if_allowed(self) -> None:
+        if not self._waiting or self._is_starting or len(self._tasks) >= self._calls_max:
+            return
+        if not self._tasks or self._loop.time() >= self._overlap_at:
+            self._is_starting = True
             self._tasks.add(task := self._loop.create_task(self._run()))
             task.add_done_callback(self._on_done)
-        return future
+        elif self._overlap_timer is None:
+            self._overlap_timer = self._loop.call_at(self._overlap_at, self._on_overlap_timer)
+
+    def _on_overlap_timer(self) -> None:
+        self._overlap_timer = None
+        self._start_if_allowed()
 
     async def flushed(self) -> None:
         """Waits until every item that was put before this call has its result."""
@@ -64,10 +88,13 @@ class Batcher(Generic[Item, Result]):
             await self._completed.wait()
 
     async def _run(self) -> None:
+        self._is_starting = False
         while self._waiting:
             first = self._dequeued
             items, futures = self._next_batch()
             self._in_flight[first] = futures
+            self._overlap_at = self._loop.time() + self._overlap_after
+            self._start_if_allowed()
             try:
                 results = await self._call(items) if items else []
             except Exception as error:
@@ -78,6 +105,7 @@ class Batcher(Generic[Item, Result]):
     def _on_done(self, task: asyncio.Task[None]) -> None:
         """Fails all items after a cancellation, which may come before the task has started."""
         if task.cancelled():
+            self._is_starting = False
             futures = [future for batch in self._in_flight.values() for future in batch]
             futures += [future for _, _, future in self._waiting]
             self._waiting.clear()

@@ -23,6 +23,9 @@ from .message import Nack, Published, Seconds, duration
 ITEMS_MAX = 10_000
 # The maximum number of concurrent calls for a queue's settlements.
 CALLS_MAX = 4
+# Seconds that settlements wait for the call in flight, before they get a call beside it. A call costs as much
+# CPU time as a dozen jobs, so a fast worker must not start one for each handful of acks.
+OVERLAP_AFTER = 0.005
 # Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
 SETTLEMENT_DEADLINE = 600.0
 # Seconds that a closing subscription waits for settlements. Losing one only causes a redelivery.
@@ -164,10 +167,15 @@ class QueueStub:
                 lambda batch: stub._settle_batch(queue, batch),
                 items_max=ITEMS_MAX,
                 calls_max=CALLS_MAX,
+                overlap_after=OVERLAP_AFTER,
                 on_idle=lambda: self._settlers.pop(queue),
             )
         self.unsettled[queue, receipt] = nack
-        return settler.put((receipt, nack, trace))
+        settlement = settler.put((receipt, nack, trace))
+        if nack is not None and nack.unstarted:
+            # Other workers wait for this message, and the next handler may block the event loop for long.
+            settler.expedite()
+        return settlement
 
     async def settled(self) -> None:
         """Waits for the pending settlements."""

@@ -20,6 +20,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice, takewhile
 from typing import TypedDict
 
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from . import _log, _process, _tracing, proto
 from ._failures import report
 from ._rpc import RENEWAL_WARNING, Backoff
@@ -27,7 +30,7 @@ from ._stub import ITEMS_MAX, QueueStub
 from ._threads import inherited_error
 from .delivery import LEASE_MIN, AsyncDelivery
 from .errors import BbqError, Closed, ConnectFailed, ReceiptError, Unauthenticated, Unavailable
-from .message import Nack, Seconds, duration, seconds
+from .message import Nack, Seconds, duration
 
 # A stream that lasted this many seconds resets the backoff.
 BACKOFF_RESET_AFTER = 1.0
@@ -85,6 +88,11 @@ def check_options(options: Iterable[str], known: Iterable[str]) -> None:
             raise TypeError(f"unknown option {name!r}; the options are {', '.join(known)}")
 
 
+def _seconds(value: Duration | Timestamp) -> float:
+    """Several times faster than a conversion through `datetime`."""
+    return value.seconds + value.nanos / 1e9
+
+
 class Leases:
     """A subscription's leases. Extends them together, three times per lease, by the monotonic clock.
 
@@ -108,12 +116,13 @@ class Leases:
 
     def hold(self, delivery: AsyncDelivery) -> None:
         """Tracks the lease of a delivery that has just arrived."""
-        remaining, expires_at = seconds(delivery._wire.lease_remaining), delivery.lease_expires_at
-        self.held[delivery.receipt] = delivery
-        self.length = max(seconds(delivery._wire.lease_duration), LEASE_MIN)
+        wire = delivery._wire
+        remaining = _seconds(wire.lease_remaining)
+        self.held[wire.receipt] = delivery
+        self.length = max(_seconds(wire.lease_duration), LEASE_MIN)
         self.renew(delivery, self.heard_at, remaining)
         # Only the wall clock shows that it waited in a socket buffer. Clock skew merely costs an Extend.
-        if expires_at is not None and expires_at.timestamp() - time.time() < remaining / 2:
+        if wire.HasField("lease_expires_at") and _seconds(wire.lease_expires_at) - time.time() < remaining / 2:
             delivery._is_stale = True
             self.extend_by(self.heard_at)
 
