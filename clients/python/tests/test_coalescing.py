@@ -45,7 +45,9 @@ def confirm(network: Network, stream_id: int) -> None:
 
 
 async def serve(
-    network: Network, calls: list[Any], judge: Callable[[proto.PublishRequest], BbqError | None] = lambda _: None
+    network: Network,
+    calls: list[Any],
+    judge: Callable[[proto.PublishRequest], BbqError | None] = lambda _: None,
 ) -> list[Any]:
     """Answers each request, with the error of `judge` if any, until all `calls` have their outcome."""
     outcomes, connection = asyncio.gather(*calls, return_exceptions=True), network.connected()[0]
@@ -130,6 +132,8 @@ async def test_an_invalid_message_fails_alone_and_a_missing_queue_takes_one_call
 
 @simulated
 async def test_messages_that_fit_are_stored_and_the_others_fail_in_few_calls(network: Network) -> None:
+    room = 0
+
     def judge(request: proto.PublishRequest) -> BbqError | None:
         nonlocal room
         if (size := sum(len(each.body) for each in request.messages if not each.deduplication_id)) > room:

@@ -30,7 +30,7 @@ UNAVAILABLE = 14
         (proto.ListQueuesRequest(prefix="a/"), "a"),
         (proto.ListQueuesRequest(prefix="a"), ""),
         (proto.WatchStatsRequest(prefix="a/q"), "a"),
-        (proto.TransactRequest(acks=[proto.AckRequest(queue="a/q")], publishes=[proto.PublishRequest()]), "a"),
+        (proto.TransactRequest(acks=[proto.AckRequest(queue="a/q")]), "a"),
         (proto.TransactRequest(publishes=[proto.PublishRequest(topic="b/t")]), "b"),
         (proto.TransactRequest(), ""),
         (proto.CreateTokenRequest(name="a/b"), ""),

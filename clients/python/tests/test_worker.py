@@ -16,7 +16,7 @@ from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
 class Workers(ClientTest):
     def work(self, handler: Any, concurrency: int = 8, grace: float = TIMEOUT) -> asyncio.Task[None]:
-        """With `max_in_flight`, no buffered message is returned, however long a busy machine makes it wait."""
+        """With `max_in_flight`, no buffered message is returned, however long it waits on a busy machine."""
         work = self.client.work("q", handler, concurrency=concurrency, grace=grace, max_in_flight=100)
         return asyncio.create_task(work)
 

@@ -22,9 +22,9 @@ class Batcher(Generic[Item, Result]):
     """Passes batches to `call`, which returns one result or exception per item.
 
     A batch has at least one item, and at most `items_max` items and `bytes_max` bytes (0: no limit).
-    At most `calls_max` calls run at once, and one that overlaps another starts at least `overlap_after` seconds
-    after the latest. `on_idle` is called when no items remain. A batcher that has an `on_idle` also skips items
-    whose future is already done, because their caller has stopped waiting.
+    At most `calls_max` calls run at once, and one that overlaps others starts at least `overlap_after`
+    seconds after the latest. `on_idle` is called when no items remain. A batcher that has an `on_idle` also
+    skips items whose future is already done, because their caller has stopped waiting.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
 """Lets concurrent publishes of single messages share calls.
 
-Each target has one call in flight, and whatever queues up meanwhile goes into the next. No timer delays a call.
+Each target has one call in flight, and whatever queues up meanwhile goes into the next, without a timer.
 
 Invariants:
 - Each message has its own result and deadline. A rejected call is bisected.
@@ -72,7 +72,7 @@ class PendingPublish(asyncio.Future[proto.PublishResult]):
 
 
 class Coalescers:
-    """The coalescers of a client's busy targets. Each counts as one of the `writes` that closing waits for."""
+    """The coalescers of a client's busy targets. Each is one of the `writes` that closing waits for."""
 
     def __init__(self, rpc: Rpc, writes: Writes) -> None:
         self._rpc, self._writes = rpc, writes
@@ -196,7 +196,9 @@ class PublishCoalescer:
             except Exception as error:
                 self._on_error(error, part, parts)
 
-    def _on_error(self, error: Exception, part: list[PendingPublish], later: list[list[PendingPublish]]) -> None:
+    def _on_error(
+        self, error: Exception, part: list[PendingPublish], later: list[list[PendingPublish]]
+    ) -> None:
         """Fails the messages of `part`, or adds its halves to `later` if some of them may succeed."""
         is_full = isinstance(error, BbqError) and error.reason in _NO_ROOM_REASONS
         if len(part) > 1 and (is_full or (isinstance(error, BbqError) and may_be_one_message(error))):

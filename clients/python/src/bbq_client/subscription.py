@@ -4,7 +4,7 @@ Invariants:
 - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
 - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 - At most `max_in_flight` deliveries are buffered, plus those of one response, plus a worker's prefetch.
-- A worker that prefetches returns the leased messages that wait too long for a handler, and never starts them.
+- A worker that prefetches returns leased messages that wait too long for a handler, and never starts them.
 - An at-most-once message that has arrived is yielded, or counted in a warning. It cannot be returned.
 """
 
@@ -49,7 +49,7 @@ CLOSE_TIMEOUT = 2.0
 BUSY_MAX = 0.005
 # The number of loop iterations that an ack needs to be sent.
 YIELD_ITERATIONS = 3
-# The most messages that the server may send to a worker beyond its concurrency. The server sizes this prefetch.
+# The most messages that the server may send to a worker beyond its concurrency, while its jobs are fast.
 PREFETCH_MAX = 1_000
 # Seconds that a prefetched message may wait for a handler. Then another worker should get it.
 RETURN_AFTER = 0.05
@@ -60,8 +60,8 @@ _UNSTARTED = Nack(unstarted=True)
 class ConsumerOptions(TypedDict, total=False):
     """Options of `work` and `subscribe`."""
 
-    # The maximum number of unsettled messages. Default: 100. In `work` it is `concurrency`, plus a prefetch of
-    # up to 1,000 while jobs are fast; a value that you set is a hard limit.
+    # The maximum number of unsettled messages. Default: 100. In `work` it is `concurrency`, plus a prefetch
+    # of up to 1,000 while jobs are fast; a value that you set is a hard limit.
     max_in_flight: int
     # The maximum size of the unsettled messages. Default: 16 MiB.
     max_in_flight_bytes: int
@@ -122,7 +122,8 @@ class Leases:
         self.length = max(_seconds(wire.lease_duration), LEASE_MIN)
         self.renew(delivery, self.heard_at, remaining)
         # Only the wall clock shows that it waited in a socket buffer. Clock skew merely costs an Extend.
-        if wire.HasField("lease_expires_at") and _seconds(wire.lease_expires_at) - time.time() < remaining / 2:
+        expires_at = _seconds(wire.lease_expires_at)
+        if expires_at and expires_at - time.time() < remaining / 2:
             delivery._is_stale = True
             self.extend_by(self.heard_at)
 
