@@ -31,6 +31,8 @@ OnDone = Callable[[Any, BaseException | None], object]
 
 # Seconds that the remaining tasks of a stopping loop get to clean up.
 CANCEL_TIMEOUT = 1.0
+# The most seconds for which a `LoopThread` yields to the threads that it has woken.
+YIELD_TIMEOUT = 0.002
 
 
 class Bridge:
@@ -82,6 +84,13 @@ class Bridge:
             self._schedule()
             raise
 
+    def wake(self, notify: Callable[[], object]) -> None:
+        """On the loop: calls `notify`, which wakes another thread. That thread calls `on_woken`."""
+        notify()
+
+    def on_woken(self) -> None:
+        """See `wake`."""
+
     def start(
         self, coroutine: Coroutine[Any, Any, Result], on_done: Callable[[asyncio.Task[Result]], object]
     ) -> None:
@@ -119,7 +128,7 @@ class Bridge:
             except Exception as error:
                 future = self.loop.create_future()
                 future.set_exception(error)
-            future.add_done_callback(waiter.wake)
+            future.add_done_callback(lambda done: self.wake(partial(waiter.wake, done)))
 
         self._waiters.add(waiter)
         try:
@@ -136,6 +145,7 @@ class Bridge:
                 raise
         finally:
             self._waiters.discard(waiter)
+            self.on_woken()
         if done is None or done.cancelled():
             raise LoopStopped("the client was closed")
         return done.result()
@@ -203,12 +213,45 @@ def _call(bridge: Bridge, function: Callable[[], object], on_done: OnDone) -> No
 
 
 class LoopThread(Bridge):
-    """An event loop in a daemon thread."""
+    """An event loop in a daemon thread.
+
+    It wakes other threads together, and then yields until they have run. Otherwise it would take the GIL back
+    after the first few: their next publishes would be split over calls, and each job would cost several
+    context switches.
+    """
 
     def __init__(self) -> None:
         super().__init__(NativeLoop())
         self._stopping: asyncio.Task[None] | None = None
+        self._notifications: list[Callable[[], object]] = []
+        # One item for each woken thread that has not run yet. Unlike a counter, a list is thread-safe.
+        self._waking: list[object] = []
+        self._all_woken: SimpleQueue[None] = SimpleQueue()
         _native.start_thread(self._serve)
+
+    def wake(self, notify: Callable[[], object]) -> None:
+        if not self._notifications:
+            self.loop.call_soon(self._wake_and_yield)
+        self._notifications.append(notify)
+
+    def on_woken(self) -> None:
+        with suppress(IndexError):
+            self._waking.pop()
+            if not self._waking:
+                self._all_woken.put(None)
+
+    def _wake_and_yield(self) -> None:
+        notifications, self._notifications = self._notifications, []
+        self._waking, self._all_woken = list(notifications), SimpleQueue()
+        # The threads need not wake the loop for their calls.
+        self._is_scheduled = True
+        try:
+            for notify in notifications:
+                notify()
+            with suppress(Empty):
+                self._all_woken.get(timeout=YIELD_TIMEOUT)
+        finally:
+            self._run_calls()
 
     def _serve(self) -> None:
         # Async handlers run here, and must not be able to end the loop.
@@ -218,6 +261,8 @@ class LoopThread(Bridge):
             except (SystemExit, KeyboardInterrupt) as error:
                 _log.warning("a task on the client's event loop raised %r; the loop goes on", error)
         self._is_stopped = True
+        for notify in self._notifications:
+            notify()
         for waiter in list(self._waiters):
             waiter.wake(None)
 
@@ -265,7 +310,8 @@ class HandlerThreads:
             self._idle -= 1
         else:
             self._add_thread()
-        self._jobs.put(partial(_call, self.bridge, function, partial(self._on_done, on_done)))
+        job = partial(_call, self.bridge, function, partial(self._on_done, on_done))
+        self.bridge.wake(partial(self._jobs.put, job))
 
     def _add_thread(self) -> None:
         if _native.is_patched():
@@ -281,6 +327,7 @@ class HandlerThreads:
 
     def _serve(self) -> None:
         while job := self._jobs.get():
+            self.bridge.on_woken()
             job()
 
     def _on_done(self, on_done: OnDone, result: Any, error: BaseException | None) -> None:
