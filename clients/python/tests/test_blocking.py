@@ -10,7 +10,7 @@ from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
 from bbq_client._stub import Writes
-from bbq_client._threads import Bridge
+from bbq_client._threads import Bridge, LoopThread
 from fake_server import TIMEOUT, Code, StatusError, FakeServer, start_server
 
 
@@ -171,6 +171,26 @@ class Blocking(TestCase):
         bridge.call_soon(done.set_result, None)
         with self.assertLogs("asyncio", "ERROR"):
             loop.run_until_complete(asyncio.wait_for(done, TIMEOUT))
+
+    def test_the_loop_yields_until_the_threads_that_it_woke_have_run_but_not_forever(self) -> None:
+        thread, woken, order = LoopThread(), threading.Semaphore(0), list[str]()
+        self.addCleanup(thread.stop)
+
+        def wake_two() -> None:
+            for _ in range(2):
+                thread.wake(woken.release)
+            thread.loop.call_soon(order.append, "loop")
+
+        with mock.patch("bbq_client._threads.YIELD_TIMEOUT", TIMEOUT):
+            thread.call_soon(wake_two)
+            for _ in range(2):
+                self.assertTrue(woken.acquire(timeout=TIMEOUT))
+                order.append("thread")
+                thread.on_woken()
+            thread.run(asyncio.sleep(0))
+        thread.call_soon(wake_two)
+        thread.run(asyncio.sleep(0))
+        self.assertEqual(order, ["thread", "thread", "loop", "loop"])
 
     def test_a_closed_client_rejects_calls(self) -> None:
         self.client.close()

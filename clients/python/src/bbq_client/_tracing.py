@@ -98,7 +98,10 @@ _NO_SPAN = Span()
 
 def _is_enabled() -> bool:
     """Whether the application has set a tracer provider."""
-    return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    # Without a provider, `get_tracer_provider` searches the environment, at 7 % of a fast job's cost.
+    if not _is_installed or getattr(trace, "_TRACER_PROVIDER", True) is None:
+        return False
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = False) -> Span:

@@ -129,18 +129,21 @@ class AsyncDelivery(Received):
 
     async def _settle(self, nack: Nack | None) -> None:
         if self.receipt:
-            await self._stub.wait_for_settlement(self._start_settlement(nack))
+            await self._stub.wait_for_settlement(self._start_settlement(nack, self._on_settled))
 
     def _settle_later(self, nack: Nack | None) -> None:
         if self._settlement is None and self.receipt:
-            self._start_settlement(nack).add_done_callback(self._log_failure)
+            self._start_settlement(nack, self._on_settled_later)
 
-    def _log_failure(self, settlement: asyncio.Future[None]) -> None:
+    def _on_settled_later(self, settlement: asyncio.Future[None]) -> None:
+        self._on_settled(settlement)
         # After LoopStopped, the settlement is sent again when the client ends.
         if (error := settlement.exception()) and not isinstance(error, LoopStopped):
             _log_unsettled(self, error)
 
-    def _start_settlement(self, nack: Nack | None) -> asyncio.Future[None]:
+    def _start_settlement(
+        self, nack: Nack | None, on_done: Callable[[asyncio.Future[None]], None]
+    ) -> asyncio.Future[None]:
         self._check_process()
         settlement = self._settlement
         if settlement is None or (nack == self._nack and _may_retry(settlement)):
@@ -149,7 +152,7 @@ class AsyncDelivery(Received):
             settlement = self._settlement = self._stub.settle(self.queue, self.receipt, nack, span.context)
             span.end_with(settlement)
             # The subscription keeps extending the lease until the settlement completes.
-            settlement.add_done_callback(self._on_settled)
+            settlement.add_done_callback(on_done)
         return settlement
 
     def _on_settled(self, settlement: asyncio.Future[None]) -> None:

@@ -160,5 +160,7 @@ class Worker:
             self._running.discard(delivery)
             if delivery.is_lost or not delivery.is_settled:
                 self._subscription._leases.release(delivery)
-        # One loop iteration sooner than the done callback.
+        # One loop iteration sooner than the done callback, and cheaper.
+        slot.remove_done_callback(self._on_slot_done)
+        self._replaced.discard(slot)
         self._renew(slot)
