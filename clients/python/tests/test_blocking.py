@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
 from bbq_client._stub import Writes
-from bbq_client._threads import Bridge
+from bbq_client._threads import Bridge, LoopThread
 from fake_server import TIMEOUT, Code, StatusError, FakeServer, start_server
 
 
@@ -137,6 +138,59 @@ class Blocking(TestCase):
             self.assertTrue(arrived.wait(TIMEOUT))
             self.client.close()
             self.assertEqual(publishing.result(TIMEOUT), 1)
+
+    def test_the_publishes_of_threads_share_calls_and_keep_their_own_results(self) -> None:
+        calls: list[int] = []
+        thread = self.client._thread
+
+        async def reject(request: proto.PublishRequest) -> None:
+            calls.append(len(request.messages))
+            if any(message.body == b"bad" for message in request.messages):
+                raise StatusError(Code.INVALID_ARGUMENT, "INVALID_FIELD")
+
+        def hold_the_loop() -> None:
+            held.set()
+            end = time.monotonic() + TIMEOUT
+            while len(thread._calls) < 4 and time.monotonic() < end:
+                time.sleep(0.001)
+
+        self.server.on_publish, held = reject, threading.Event()
+        thread.call_soon(hold_the_loop)
+        self.assertTrue(held.wait(TIMEOUT))
+        with ThreadPoolExecutor(4) as pool:
+            bad, *good = [pool.submit(self.client.publish, "q", body) for body in ("bad", "a", "b", "c")]
+            self.assertEqual([each.result(TIMEOUT) for each in good], [1] * 3)
+            self.assertIsInstance(bad.exception(TIMEOUT), InvalidArgument)
+        self.assertEqual(calls[0], 4)
+
+    def test_a_call_that_raises_on_the_loop_does_not_strand_those_behind_it(self) -> None:
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+        bridge, done = Bridge(loop), loop.create_future()
+        bridge.call_soon(lambda: 1 / 0)
+        bridge.call_soon(done.set_result, None)
+        with self.assertLogs("asyncio", "ERROR"):
+            loop.run_until_complete(asyncio.wait_for(done, TIMEOUT))
+
+    def test_the_loop_yields_until_the_threads_that_it_woke_have_run_but_not_forever(self) -> None:
+        thread, woken, order = LoopThread(), threading.Semaphore(0), list[str]()
+        self.addCleanup(thread.stop)
+
+        def wake_two() -> None:
+            for _ in range(2):
+                thread.wake(woken.release)
+            thread.loop.call_soon(order.append, "loop")
+
+        with mock.patch("bbq_client._threads.YIELD_TIMEOUT", TIMEOUT):
+            thread.call_soon(wake_two)
+            for _ in range(2):
+                self.assertTrue(woken.acquire(timeout=TIMEOUT))
+                order.append("thread")
+                thread.on_woken()
+            thread.run(asyncio.sleep(0))
+        thread.call_soon(wake_two)
+        thread.run(asyncio.sleep(0))
+        self.assertEqual(order, ["thread", "thread", "loop", "loop"])
 
     def test_a_closed_client_rejects_calls(self) -> None:
         self.client.close()

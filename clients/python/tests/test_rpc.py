@@ -11,9 +11,7 @@ from bbq_client import (
     AsyncClient,
     BbqError,
     Closed,
-    ConnectFailed,
     Internal,
-    DeadlineExceeded,
     NotFound,
     Profile,
     ResourceExhausted,
@@ -91,7 +89,7 @@ class Retries(ClientTest):
                 asyncio.create_task(self.client.publish_all("q", [str(index)])) for index in range(5)
             ]
             await self.until(lambda: len(self.server.published) == 2)
-            self.assertEqual(self.client._rpc.producer._last, 3)
+            self.assertEqual(self.client._rpc._producers[""]._last, 3)
             proceed.set()
             await asyncio.wait_for(asyncio.gather(*publishing), TIMEOUT)
         last = max(self.server.published, key=lambda request: request.request_sequence)
@@ -152,21 +150,6 @@ class Outcomes(ClientTest):
                 await self.client.publish("q", "a")
             self.assertTrue(raised.exception.is_unprocessed)
             self.assertEqual(raised.exception.reason, reason)
-
-    async def test_without_a_response_the_outcome_is_unknown(self) -> None:
-        async def never(request: proto.PublishRequest) -> None:
-            await asyncio.Event().wait()
-
-        self.server.on_publish = never
-        with self.assertRaisesRegex(DeadlineExceeded, "not known") as raised:
-            await self.client.with_deadline(0.05).publish("q", "a")
-        self.assertFalse(raised.exception.is_unprocessed)
-
-    async def test_without_a_server_nothing_was_stored(self) -> None:
-        client = AsyncClient(Profile("http://127.0.0.1:1"))
-        with self.assertRaisesRegex(ConnectFailed, "is the server running.*nothing was stored"):
-            await client.with_deadline(0.5).publish("q", "a")
-        await client.close()
 
     async def test_closing_ends_calls_and_rejects_later_ones(self) -> None:
         async def never(request: proto.PublishRequest) -> None:

@@ -21,8 +21,11 @@ from .message import Nack, Published, Seconds, duration
 
 # The server's limit on the receipts or messages of one call.
 ITEMS_MAX = 10_000
-# The maximum number of concurrent batched calls per queue, for settlements and for single publishes.
+# The maximum number of concurrent calls for a queue's settlements.
 CALLS_MAX = 4
+# Seconds that settlements wait for the call in flight, before they get a call beside it. A call costs as much
+# CPU time as a dozen jobs, so a fast worker must not start one for each handful of acks.
+OVERLAP_AFTER = 0.005
 # Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
 SETTLEMENT_DEADLINE = 600.0
 # Seconds that a closing subscription waits for settlements. Losing one only causes a redelivery.
@@ -45,19 +48,32 @@ class Writes:
         self._running: dict[asyncio.Future[None], Sequence[str]] = {}
         self._is_closed = False
 
-    @contextmanager
-    def track(self, *settled_queues: str) -> Iterator[None]:
-        """Encloses one write. Raises Closed after `close`."""
+    def check_open(self) -> None:
+        """Raises Closed after `close`."""
         if self._is_closed:
             raise Closed("the client is closed; nothing was stored", unprocessed=True)
+
+    def begin(self, *settled_queues: str) -> Callable[[], None]:
+        """Records the start of a write, and returns the function that records its end. See `check_open`."""
+        self.check_open()
         ended = asyncio.get_running_loop().create_future()
         self._running[ended] = settled_queues
-        try:
-            yield
-        finally:
+
+        def end() -> None:
             del self._running[ended]
             if not ended.get_loop().is_closed():
                 ended.set_result(None)
+
+        return end
+
+    @contextmanager
+    def track(self, *settled_queues: str) -> Iterator[None]:
+        """Encloses one write. See `begin`."""
+        end = self.begin(*settled_queues)
+        try:
+            yield
+        finally:
+            end()
 
     def settling(self, queue: str) -> list[asyncio.Future[None]]:
         """The ends of the running writes that settle messages of `queue`."""
@@ -89,7 +105,7 @@ class QueueStub:
     async def publish(self, request: proto.PublishRequest) -> Sequence[proto.PublishResult]:
         if not request.messages:
             return []
-        async with self.rpc.producer.sequenced(request):
+        async with self.rpc.sequenced(request):
             results = (await self.rpc.call(request, self.deadline)).results
         if len(results) != len(request.messages):
             raise Internal("the publish response does not have one result per message")
@@ -151,10 +167,15 @@ class QueueStub:
                 lambda batch: stub._settle_batch(queue, batch),
                 items_max=ITEMS_MAX,
                 calls_max=CALLS_MAX,
+                overlap_after=OVERLAP_AFTER,
                 on_idle=lambda: self._settlers.pop(queue),
             )
         self.unsettled[queue, receipt] = nack
-        return settler.put((receipt, nack, trace))
+        settlement = settler.put((receipt, nack, trace))
+        if nack is not None and nack.unstarted:
+            # Other workers wait for this message, and the next handler may block the event loop for long.
+            settler.expedite()
+        return settlement
 
     async def settled(self) -> None:
         """Waits for the pending settlements."""

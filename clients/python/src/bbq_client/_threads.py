@@ -15,6 +15,7 @@ import select
 import selectors
 import threading
 from _queue import Empty, SimpleQueue
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,8 @@ OnDone = Callable[[Any, BaseException | None], object]
 
 # Seconds that the remaining tasks of a stopping loop get to clean up.
 CANCEL_TIMEOUT = 1.0
+# The most seconds for which a `LoopThread` yields to the threads that it has woken.
+YIELD_TIMEOUT = 0.002
 
 
 class Bridge:
@@ -39,6 +42,9 @@ class Bridge:
         self.loop, self.process = loop, _process.current()
         self._is_stopped = False
         self._waiters: set[Waiter[Any]] = set()
+        self._calls: deque[tuple[contextvars.Context, Callable[..., object], tuple[object, ...]]] = deque()
+        # Whether `_run_calls` is going to run.
+        self._is_scheduled = False
 
     @property
     def is_on_loop(self) -> bool:
@@ -46,55 +52,100 @@ class Bridge:
         return asyncio._get_running_loop() is self.loop and not self.process.is_inherited
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
+        """Calls `function` on the loop, in order. The loop is woken once for many calls."""
         if self.process.is_inherited:
             raise inherited_error()
-        if not self._is_stopped:
-            with suppress(RuntimeError):
-                self.loop.call_soon_threadsafe(function, *arguments)
-                return
+        if not self._is_stopped and not self.loop.is_closed():
+            self._calls.append((contextvars.copy_context(), function, arguments))
+            try:
+                return self._schedule()
+            except RuntimeError:
+                pass
         raise LoopStopped("the client is closed", unprocessed=True)
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            try:
+                self._is_scheduled = True
+                self.loop.call_soon_threadsafe(self._run_calls)
+            except BaseException:
+                # Also after a KeyboardInterrupt, or no later call would run.
+                self._is_scheduled = False
+                raise
+
+    def _run_calls(self) -> None:
+        # Reset first, so that a call that is appended from now on schedules another run.
+        self._is_scheduled = False
+        try:
+            for _ in range(len(self._calls)):
+                context, function, arguments = self._calls.popleft()
+                context.run(function, *arguments)
+        except BaseException:
+            self._schedule()
+            raise
+
+    def wake(self, notify: Callable[[], object]) -> None:
+        """On the loop: calls `notify`, which wakes another thread. That thread calls `on_woken`."""
+        notify()
+
+    def on_woken(self) -> None:
+        """See `wake`."""
 
     def start(
         self, coroutine: Coroutine[Any, Any, Result], on_done: Callable[[asyncio.Task[Result]], object]
-    ) -> Callable[[], None]:
-        """Starts a task on the loop. Returns a function that cancels it."""
-        task: asyncio.Task[Result]
-
-        def start() -> None:
-            nonlocal task
-            task = self.loop.create_task(coroutine)
-            task.add_done_callback(on_done)
-
-        def cancel() -> None:
-            with suppress(Closed):
-                self.call_soon(lambda: task.cancel())
-
+    ) -> None:
+        """Starts a task on the loop."""
         try:
-            self.call_soon(start)
+            self.call_soon(lambda: self.loop.create_task(coroutine).add_done_callback(on_done))
         except Closed:
             coroutine.close()
             raise
-        return cancel
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Runs a coroutine on the loop and waits for it. An interrupt cancels the coroutine."""
+        return self.wait(partial(self.loop.create_task, coroutine), coroutine.close)
+
+    def wait(
+        self, begin: Callable[[], asyncio.Future[Result]], on_refusal: Callable[[], object] = lambda: None
+    ) -> Result:
+        """Calls `begin` on the loop, and waits for the future that it returns. An interrupt cancels that.
+
+        If the loop cannot take the call, `on_refusal` is called instead. This is cheaper than
+        `run_coroutine_threadsafe`, which needs a task and chains two futures.
+        """
         if self.is_on_loop:
-            coroutine.close()
+            on_refusal()
             raise RuntimeError(
                 "this call would block the client's event loop; use another thread, or AsyncClient"
             )
-        # Cheaper than `run_coroutine_threadsafe`, which chains two futures. It runs twice per message.
-        waiter: Waiter[asyncio.Task[Result] | None] = Waiter()
+        waiter: Waiter[asyncio.Future[Result] | None] = Waiter()
+        future: asyncio.Future[Result]
+
+        def start() -> None:
+            nonlocal future
+            try:
+                future = begin()
+            except Exception as error:
+                future = self.loop.create_future()
+                future.set_exception(error)
+            future.add_done_callback(lambda done: self.wake(partial(waiter.wake, done)))
+
         self._waiters.add(waiter)
         try:
-            cancel = self.start(coroutine, waiter.wake)
+            try:
+                self.call_soon(start)
+            except Closed:
+                on_refusal()
+                raise
             try:
                 done = waiter.wait()
             except BaseException:
-                cancel()
+                with suppress(Closed):
+                    self.call_soon(lambda: future.cancel())
                 raise
         finally:
             self._waiters.discard(waiter)
+            self.on_woken()
         if done is None or done.cancelled():
             raise LoopStopped("the client was closed")
         return done.result()
@@ -162,12 +213,45 @@ def _call(bridge: Bridge, function: Callable[[], object], on_done: OnDone) -> No
 
 
 class LoopThread(Bridge):
-    """An event loop in a daemon thread."""
+    """An event loop in a daemon thread.
+
+    It wakes other threads together, and then yields until they have run. Otherwise it would take the GIL back
+    after the first few: their next publishes would be split over calls, and each job would cost several
+    context switches.
+    """
 
     def __init__(self) -> None:
         super().__init__(NativeLoop())
         self._stopping: asyncio.Task[None] | None = None
+        self._notifications: list[Callable[[], object]] = []
+        # One item for each woken thread that has not run yet. Unlike a counter, a list is thread-safe.
+        self._waking: list[object] = []
+        self._all_woken: SimpleQueue[None] = SimpleQueue()
         _native.start_thread(self._serve)
+
+    def wake(self, notify: Callable[[], object]) -> None:
+        if not self._notifications:
+            self.loop.call_soon(self._wake_and_yield)
+        self._notifications.append(notify)
+
+    def on_woken(self) -> None:
+        with suppress(IndexError):
+            self._waking.pop()
+            if not self._waking:
+                self._all_woken.put(None)
+
+    def _wake_and_yield(self) -> None:
+        notifications, self._notifications = self._notifications, []
+        self._waking, self._all_woken = list(notifications), SimpleQueue()
+        # The threads need not wake the loop for their calls.
+        self._is_scheduled = True
+        try:
+            for notify in notifications:
+                notify()
+            with suppress(Empty):
+                self._all_woken.get(timeout=YIELD_TIMEOUT)
+        finally:
+            self._run_calls()
 
     def _serve(self) -> None:
         # Async handlers run here, and must not be able to end the loop.
@@ -177,6 +261,8 @@ class LoopThread(Bridge):
             except (SystemExit, KeyboardInterrupt) as error:
                 _log.warning("a task on the client's event loop raised %r; the loop goes on", error)
         self._is_stopped = True
+        for notify in self._notifications:
+            notify()
         for waiter in list(self._waiters):
             waiter.wake(None)
 
@@ -224,7 +310,8 @@ class HandlerThreads:
             self._idle -= 1
         else:
             self._add_thread()
-        self._jobs.put(partial(_call, self.bridge, function, partial(self._on_done, on_done)))
+        job = partial(_call, self.bridge, function, partial(self._on_done, on_done))
+        self.bridge.wake(partial(self._jobs.put, job))
 
     def _add_thread(self) -> None:
         if _native.is_patched():
@@ -240,6 +327,7 @@ class HandlerThreads:
 
     def _serve(self) -> None:
         while job := self._jobs.get():
+            self.bridge.on_woken()
             job()
 
     def _on_done(self, on_done: OnDone, result: Any, error: BaseException | None) -> None:

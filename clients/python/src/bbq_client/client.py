@@ -10,26 +10,27 @@ import asyncio
 import copy
 import os
 import sys
-from collections.abc import AsyncIterator, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, _tracing, proto, settings
+from ._coalescer import PendingPublish, Target
 from ._handling import Handler, Middleware
 from ._native import Hub
 from ._rpc import Rpc, StallTimeout, Stream
 from ._schema import Request, StreamRequest
 from ._signals import stopped_by_signals
 from ._state import Identity, LoopState
-from ._stub import CALLS_MAX, ITEMS_MAX, QueueStub
+from ._stub import QueueStub
 from ._threads import Bridge
 from .delivery import AsyncDelivery
 from .errors import AlreadyExists, Closed, ReceiptError
 from .message import Message, Nack, Published, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher, Limits, Pipeline, PublishCoalescer
+from .publisher import AsyncPublisher, Limits, Pipeline
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
 from .worker import GRACE, Worker
 
@@ -183,23 +184,17 @@ class AsyncClient:
     async def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message, waits for the confirmation and returns its sequence number.
 
-        Concurrent publishes to the same queue share calls.
+        Concurrent publishes to the same queue share calls, and each keeps its own result and deadline. A
+        message that is cancelled or expires before its call is sent is not stored.
         """
-        wire, state = to_wire(message), self._state
-        coalescer = state.coalescers.get(queue)
-        if coalescer is None:
-            coalescer = state.coalescers[queue] = PublishCoalescer(
-                state.rpc,
-                queue,
-                items_max=ITEMS_MAX,
-                bytes_max=BYTES_MAX,
-                calls_max=CALLS_MAX,
-                on_idle=lambda: state.coalescers.pop(queue),
-            )
-        with state.stub.writes.track(), _tracing.send(queue, [wire]) as span:
-            sequence = (await coalescer.put(wire, self.deadline)).sequence
+        wire = to_wire(message)
+        with _tracing.send(queue, [wire]) as span:
+            sequence = (await self._enqueue((queue, "", ""), wire)).sequence
             span.set_message_id(sequence)
         return sequence
+
+    def _enqueue(self, target: Target, message: proto.Message) -> PendingPublish:
+        return self._state.coalescers.publish(target, message, self._deadline)
 
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order."""
@@ -210,8 +205,13 @@ class AsyncClient:
     async def publish_to_topic(
         self, topic: str, routing_key: str, message: Message | bytes | str
     ) -> dict[str, int]:
-        """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
-        return (await self.publish_all_to_topic(topic, routing_key, [message]))[0]
+        """Publishes one message to a topic. Returns its sequence number in each queue that got it.
+
+        Concurrent publishes with the same topic and routing key share calls; see `publish`.
+        """
+        wire = to_wire(message)
+        with _tracing.send(topic, [wire]):
+            return routes([await self._enqueue(("", topic, routing_key), wire)])[0]
 
     async def publish_all_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
@@ -251,9 +251,14 @@ class AsyncClient:
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
         """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
+        return self._subscribe(queue, options, None)
+
+    def _subscribe(
+        self, queue: str, options: SubscribeOptions, free_slots: Callable[[], int] | None
+    ) -> AsyncSubscription:
         options["consumer_name"] = options.get("consumer_name") or self._consumer_name
         subscriptions = self._state.subscriptions
-        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard)
+        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard, free_slots)
         subscriptions.add(subscription)
         return subscription
 
@@ -273,6 +278,9 @@ class AsyncClient:
         finished. It is nacked if either raises; see `Permanent`, `RetryAfter` and `Snooze`. A handler that is
         not a coroutine function runs in a thread and gets a blocking `Delivery`.
 
+        Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. A message that
+        has waited 50 ms for a handler is returned to the queue, without counting an attempt.
+
         Each function in `middleware` is called with the delivery and `next`, the first one outermost.
         `next()` runs the rest, and raises what the handler or its returned work raises; a coroutine function
         awaits it. How the outermost one ends decides the settlement.
@@ -282,7 +290,7 @@ class AsyncClient:
         raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
         stop the worker.
         """
-        worker = Worker(self.subscribe, queue, handler, middleware, concurrency, grace, options)
+        worker = Worker(self._subscribe, queue, handler, middleware, concurrency, grace, options)
         bridge = Bridge(asyncio.get_running_loop())
         with stopped_by_signals(lambda: bridge.call_soon(worker.stop)):
             await self._run(worker, bridge, None)
