@@ -3,7 +3,7 @@
 //! Each TCP connection needs a file descriptor, and the store needs some too. The server lowers its limit
 //! on HTTP/2 connections at startup if necessary, so that clients cannot use up the store's descriptors.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::config::Config;
 use crate::transport::h2::H2Settings;
@@ -13,7 +13,18 @@ use crate::transport::{Transport, TransportObserver, descriptors};
 const CONNECTIONS_EXPECTED: usize = 8192;
 
 /// Records connection and stream events as metrics.
-struct MetricsObserver;
+#[derive(Default)]
+struct MetricsObserver {
+    /// The gauge of each [`Transport`], once it has had a call. Looking it up twice would take 2 % of a call.
+    streams: [OnceLock<metrics::Gauge>; Transport::Node as usize + 1],
+}
+
+impl MetricsObserver {
+    fn streams(&self, transport: Transport) -> &metrics::Gauge {
+        let register = || metrics::gauge!("bbq_streams", "transport" => transport.as_str());
+        self.streams[transport as usize].get_or_init(register)
+    }
+}
 
 /// Raises the process's file descriptor limit, and returns HTTP/2 settings that fit within it.
 ///
@@ -45,7 +56,7 @@ pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, des
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
     metrics::describe_gauge!("bbq_connections", "Open connections, by transport");
     metrics::describe_gauge!("bbq_streams", "Calls in flight, by transport");
-    Arc::new(MetricsObserver)
+    Arc::new(MetricsObserver::default())
 }
 
 impl TransportObserver for MetricsObserver {
@@ -59,10 +70,10 @@ impl TransportObserver for MetricsObserver {
     }
 
     fn stream_opened(&self, transport: Transport) {
-        metrics::gauge!("bbq_streams", "transport" => transport.as_str()).increment(1.0);
+        self.streams(transport).increment(1.0);
     }
 
     fn stream_closed(&self, transport: Transport) {
-        metrics::gauge!("bbq_streams", "transport" => transport.as_str()).decrement(1.0);
+        self.streams(transport).decrement(1.0);
     }
 }

@@ -127,7 +127,9 @@ where
                 *next_stream_id = id + 4;
                 context.flow_control.record_stream(calls.len());
                 let permit = context.stream_permit();
-                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frame_reader, permit));
+                let call = request::run(Arc::clone(context), service.clone(), writer, frame_reader, permit);
+                // Boxed, because spawning and ending a task copy its future several times.
+                calls.spawn(Box::pin(call));
             }
         };
         let mut calls_finished = pin!(calls.wait());
