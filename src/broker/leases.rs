@@ -34,7 +34,10 @@ pub(crate) fn settle(
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::Nack { retry, reason } => {
             let reason = fit_reason(state, reason, retry, requested);
-            ("nack", Command::Nack { queue: id, lease_refs, retry, reason })
+            (
+                if retry == Retry::Unstarted { "unstarted" } else { "nack" },
+                Command::Nack { queue: id, lease_refs, retry, reason },
+            )
         }
         Settlement::Extend(duration) => (
             "extend",

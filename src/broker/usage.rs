@@ -54,7 +54,7 @@ pub struct Activity {
     pub published: u64,
     /// Deliveries, including redeliveries.
     pub delivered: u64,
-    /// Deliveries after a message's first.
+    /// Deliveries of messages that have failed, or were in a crash.
     pub redelivered: u64,
     pub acked: u64,
     /// Messages moved to the dead-letter queue.

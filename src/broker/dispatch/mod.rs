@@ -248,7 +248,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, pass: PassPla
             continue;
         };
         delivered += 1;
-        redelivered += u64::from(attempt > Attempt(1));
+        // A message that was only returned or snoozed has no history.
+        let has_history = || state.engine().queue(id)?.delivery_state(sequence)?.history.as_ref();
+        redelivered += u64::from(attempt > Attempt(1) && has_history().is_some());
         let receipt = Receipt { queue: id, sequence, attempt, epoch };
         let (lease_duration, lease_expires_at) = timings.get(index).copied().unwrap_or_default();
         deliveries.push(Delivery {

@@ -14,9 +14,9 @@ use bbq_types::Duration;
 const WAIT_TARGET: Duration = Duration(15);
 /// The prefetch is counted in this many parts of a message, so that slow jobs add up to none.
 const SCALE: u64 = 1024;
-/// After a reset, this many messages of growth are forgone. That delays fast jobs' prefetch by a few round
-/// trips, and keeps a consumer of slower ones from returning a message again for hundreds of jobs.
-const RESET_DEBT: u64 = 64;
+/// The most messages of growth that are forgone after a reset. That delays the prefetch of fast jobs by a few
+/// round trips, and that of slower ones by hundreds of jobs.
+const DEBT_MAX: u64 = 64;
 
 #[derive(Debug)]
 pub(super) struct Prefetch {
@@ -61,9 +61,16 @@ impl Prefetch {
             .min(u64::from(self.messages_max) * SCALE);
     }
 
-    /// Starts again from nothing, because the consumer has more than it can start.
+    /// Records that the consumer has returned a message, because it has more than it can start. If even its
+    /// fastest jobs are slow, that would soon happen again. Otherwise slow ones only hold its slots for now.
+    pub(super) fn on_returned(&mut self) {
+        let debt = if self.shortest_lease > WAIT_TARGET { DEBT_MAX } else { 0 };
+        (self.parts, self.debt) = (0, self.debt.max(debt * SCALE));
+    }
+
+    /// Starts again from nothing, and slowly.
     pub(super) fn reset(&mut self) {
-        (self.parts, self.debt) = (0, RESET_DEBT * SCALE);
+        (self.parts, self.debt) = (0, DEBT_MAX * SCALE);
     }
 }
 
@@ -123,17 +130,19 @@ mod tests {
     }
 
     #[test]
-    fn after_a_reset_fast_jobs_are_prefetched_again_soon_and_slower_ones_much_later() {
+    fn after_a_return_fast_jobs_are_prefetched_again_at_once_and_slower_ones_much_later() {
         let acks_until_prefetch = |held_for| {
             let mut prefetch = Prefetch::new(50);
             prefetch.on_delivery(0);
-            prefetch.reset();
+            (0..50).for_each(|_| prefetch.on_settled(Duration(held_for)));
+            prefetch.on_returned();
+            assert_eq!(prefetch.messages(), 0);
             (1..).find(|_| {
                 prefetch.on_settled(Duration(held_for));
                 prefetch.messages() > 0
             })
         };
-        assert_eq!([1, 100].map(acks_until_prefetch), [Some(65), Some(436)]);
+        assert_eq!([1, 100].map(acks_until_prefetch), [Some(1), Some(436)]);
     }
 
     #[test]

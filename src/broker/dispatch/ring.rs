@@ -165,9 +165,8 @@ impl ConsumerRing {
         match end {
             // A crash makes suspects of all that a consumer holds, so it should hold little while one is near.
             LeaseEnd::Settled if !was_in_crash && !self.limits_prefetch => slot.prefetch.on_settled(held_for),
-            LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Expired | LeaseEnd::TimedOut => {
-                slot.prefetch.reset();
-            }
+            LeaseEnd::Unstarted => slot.prefetch.on_returned(),
+            LeaseEnd::Settled | LeaseEnd::Expired | LeaseEnd::TimedOut => slot.prefetch.reset(),
             LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {}
         }
         match end {

@@ -28,6 +28,20 @@ async fn held_in_rounds(settings: QueueSettings, job_ms: u64) -> Vec<u64> {
     rounds
 }
 
+#[tokio::test]
+async fn a_returned_message_is_no_redelivery_but_a_failed_one_is() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = Rig::open(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    rig.publish(&queue, &["m"]).await;
+    for (retry, redelivered) in [(Retry::Unstarted, 0), (Retry::After(Duration(0)), 0), (Retry::Unstarted, 1)]
+    {
+        let receipt = rig.receive(&queue, 1).await[0].receipt;
+        assert_eq!(rig.handle.show(queue.clone()).await.unwrap().activity.redelivered, redelivered);
+        assert_eq!(rig.settle(&queue, receipt, nack(retry)).await, None);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
     assert_eq!(held_in_rounds(QueueSettings::default(), 1).await, [2, 4, 8, 16, 22, 22]);
