@@ -317,7 +317,7 @@ const METRICS: [Metric; 14] = [
     ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.limit_used_ratio),
     ("published_total", "counter", "Messages published", |row| to_sample(row.stats.activity.published)),
     ("delivered_total", "counter", "Deliveries", |row| to_sample(row.stats.activity.delivered)),
-    ("redelivered_total", "counter", "Deliveries after the first", |row| {
+    ("redelivered_total", "counter", "Deliveries after a failure or a crash", |row| {
         to_sample(row.stats.activity.redelivered)
     }),
     ("acked_total", "counter", "Messages that were acked", |row| to_sample(row.stats.activity.acked)),
