@@ -140,6 +140,20 @@ func TestARefusedStreamIsRetried(t *testing.T) {
 	}
 }
 
+func TestOnlyTheProbeHasTheHeaderThatAProxyAnswers(t *testing.T) {
+	server := newServer().handler()
+	url := listening(t, http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+		if isMarked := request.Header.Get("bbq-probe") != ""; isMarked != (request.URL.Path == "/") {
+			t.Errorf("%s has the header: %t", request.URL.Path, isMarked)
+		}
+		server.ServeHTTP(response, request)
+	}))
+	client := connected(t, &Profile{URL: url})
+	if _, err := client.Queues.Publish(t.Context(), &bbqv1.PublishRequest{}); err != nil {
+		t.Fatal(err)
+	}
+}
+
 // refuse answers the first request on a connection, which is the probe, and resets all others.
 func refuse(conn net.Conn, with func() http2.ErrCode) {
 	defer func() { _ = conn.Close() }()

@@ -110,6 +110,10 @@ func (d *dialer) addresses(ctx context.Context, to *url.URL) ([]netip.AddrPort, 
 	return all, err
 }
 
+// probeHeader lets a proxy in front of several clusters answer a probe itself, so that one cluster which
+// hangs does not keep the client from the others.
+const probeHeader = "bbq-probe"
+
 // dialAddress connects and sends a request, because only a response shows that the server has accepted the
 // client's certificate. Any response will do.
 func (d *dialer) dialAddress(ctx context.Context, route route, address netip.AddrPort) (*link, error) {
@@ -119,6 +123,7 @@ func (d *dialer) dialAddress(ctx context.Context, route route, address netip.Add
 	if err != nil {
 		return nil, err
 	}
+	request.Header.Set(probeHeader, "1")
 	var config *tls.Config
 	if route.to.Scheme == "https" {
 		config = d.credentials.tls(route.to.Hostname(), string(route.protocol))

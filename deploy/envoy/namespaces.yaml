@@ -38,6 +38,9 @@ static_resources:
                       # Keeps a request of `limits.request_bytes` for a retry. The default is the stream's window.
                       request_body_buffer_limit: 17000000
                       routes:
+                        # A client tests its connection, which must not depend on one cluster. Any response will do.
+                        - match: { prefix: /, headers: [{ name: bbq-probe, present_match: true }] }
+                          direct_response: { status: 204 }
                         # These are safe to retry. Remove Publish if one of your clients sends no `producer_id`.
                         - match:
                             safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Ack|Nack|Extend)' }

@@ -157,7 +157,7 @@ class RoutingEnvoy:
         listener |= _address(self._port)
         if not second:
             clusters.pop()
-            routes(listener)[:] = [route for route in routes(listener) if route["route"]["cluster"] == "default"]
+            routes(listener)[:] = [route for route in routes(listener) if route.get("route", {}).get("cluster") != "second"]
         for cluster, release in zip(clusters, [default, second]):
             cluster["load_assignment"]["endpoints"] = _endpoints(pod.port for pod in release.pods)
             tls = cluster["transport_socket"]["typed_config"]

@@ -193,9 +193,9 @@ def test_a_publish_to_a_lost_cluster_does_not_use_up_the_sequence_window_of_the_
 def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, clusters, jwt, cleanup):
     def never_give_up(listener, upstreams):
         """Otherwise a timeout would free the connection, and the test would pass by waiting."""
-        for route in routes(listener):
-            route["route"]["retry_policy"].pop("per_try_timeout", None)
-            route["route"]["idle_timeout"] = "0s"
+        for action in (route["route"] for route in routes(listener) if "route" in route):
+            action["retry_policy"].pop("per_try_timeout", None)
+            action["idle_timeout"] = "0s"
         for upstream in upstreams:
             upstream["connect_timeout"] = f"{HOUR}s"
             (options,) = upstream["typed_extension_protocol_options"].values()
@@ -218,6 +218,15 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
         plain.publish("jobs", None, bytes(4 << 20)).result()
     assert not stuck[0].done()
     assert envoy.count("http.bbq.downstream_cx_total") == 1
+
+
+def test_envoy_answers_probes_itself_but_no_health_checks(clusters, cleanup):
+    envoy, (pod,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].pods
+    check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary("/grpc.health.v1.Health/Check")
+    check(b"", PATIENCE, wait_for_ready=True)
+    freeze(pod)
+    assert check.future(b"", PATIENCE, [("bbq-probe", "1")]).code() is grpc.StatusCode.UNKNOWN
+    assert envoy.count("http.bbq.rq_direct_response") == 1
 
 
 def test_a_wrong_or_missing_header_is_refused_and_stores_nothing(clusters, jwt, cleanup):

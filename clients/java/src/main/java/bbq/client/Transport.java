@@ -12,6 +12,7 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.protobuf.ProtoUtils;
+import io.grpc.stub.MetadataUtils;
 import java.net.SocketAddress;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
@@ -47,6 +48,12 @@ final class Transport extends Channel {
       .setRequestMarshaller(ProtoUtils.marshaller(Empty.getDefaultInstance()))
       .setResponseMarshaller(ProtoUtils.marshaller(Empty.getDefaultInstance()))
       .build();
+  /**
+   * Tells a probe from a health check. A proxy in front of several clusters answers it itself, so that one
+   * cluster which hangs does not make the connection to all of them look silent.
+   */
+  private static final Metadata.Key<String> PROBE_HEADER =
+      Metadata.Key.of("bbq-probe", Metadata.ASCII_STRING_MARSHALLER);
 
   private final Endpoint endpoint;
   private final Traffic traffic = new Traffic();
@@ -107,7 +114,10 @@ final class Transport extends Channel {
   private CompletableFuture<Status> probe(BiConsumer<Transport, Metadata> headersListener) {
     CompletableFuture<Status> ended = new CompletableFuture<>();
     isProbing = true;
-    ClientCall<Empty, Empty> call = channel.newCall(PROBE, CallOptions.DEFAULT);
+    Metadata marked = new Metadata();
+    marked.put(PROBE_HEADER, "1");
+    ClientCall<Empty, Empty> call =
+        MetadataUtils.newAttachHeadersInterceptor(marked).interceptCall(PROBE, CallOptions.DEFAULT, channel);
     Connection.start(call, Empty.getDefaultInstance(), new ClientCall.Listener<>() {
       @Override
       public void onHeaders(Metadata headers) {

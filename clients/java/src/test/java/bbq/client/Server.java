@@ -26,14 +26,13 @@ import com.google.protobuf.Timestamp;
 import com.google.rpc.ErrorInfo;
 import io.grpc.Context;
 import io.grpc.Grpc;
-import io.grpc.HandlerRegistry;
 import io.grpc.InsecureServerCredentials;
 import io.grpc.Metadata;
 import io.grpc.ServerCall;
 import io.grpc.ServerCallHandler;
 import io.grpc.ServerCredentials;
 import io.grpc.ServerInterceptor;
-import io.grpc.ServerMethodDefinition;
+import io.grpc.ServerStreamTracer;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
 import io.grpc.TlsServerCredentials;
@@ -102,7 +101,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   final Queue<Long> ackSeconds = new ConcurrentLinkedQueue<>();
   /** Opens when the first publish arrives. */
   final CountDownLatch arrived = new CountDownLatch(1);
-  /** Counts calls to unknown services, which are the client's liveness probes. */
+  /** Counts the client's liveness probes. */
   final Semaphore probes = new Semaphore(0);
   /** Publishes and acks block until this opens. */
   final CountDownLatch gate;
@@ -129,11 +128,14 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     }
   }
 
-  private final class Unknown extends HandlerRegistry {
+  /** Unlike an interceptor, this also sees the calls to unknown services. */
+  private final class ProbeCounter extends ServerStreamTracer.Factory {
     @Override
-    public ServerMethodDefinition<?, ?> lookupMethod(String method, String authority) {
-      probes.release();
-      return null;
+    public ServerStreamTracer newServerStreamTracer(String method, Metadata headers) {
+      if (headers.containsKey(Metadata.Key.of("bbq-probe", Metadata.ASCII_STRING_MARSHALLER))) {
+        probes.release();
+      }
+      return new ServerStreamTracer() {};
     }
   }
 
@@ -204,7 +206,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   private Server(CountDownLatch gate, ServerCredentials credentials) throws IOException {
     this.gate = gate;
     var builder = Grpc.newServerBuilderForPort(0, credentials).addService(this).addService(new Queues())
-        .fallbackHandlerRegistry(new Unknown());
+        .addStreamTracerFactory(new ProbeCounter());
     // By default, grpc-java's server treats a ping every 10 s as abuse.
     builder.intercept(new ServerInterceptor() {
       @Override
