@@ -107,6 +107,18 @@ func (l *leases) releaseBuffered() (taken []*Delivery) {
 	return taken
 }
 
+// inProgress counts the taken deliveries that are neither settled nor lost.
+func (l *leases) inProgress() (count int) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	for _, lease := range l.held {
+		if lease.taken && !lease.delivery.Settled() && !lease.delivery.Lost() {
+			count++
+		}
+	}
+	return count
+}
+
 func (l *leases) receipts() []string {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()

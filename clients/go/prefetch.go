@@ -2,8 +2,9 @@ package bbq
 
 // A worker's prefetch: the messages that the server sends beyond its concurrency while its jobs are fast.
 //
-// If the jobs turn slow, the worker returns what it cannot start, so that another worker can. A message for
-// which a slot is free is always kept, so returning one never just brings it back to an idle worker.
+// If the jobs turn slow, the worker returns what it cannot start, so that another worker can. It keeps as
+// many unsettled messages as its concurrency, because the server would send those again at once. So a
+// handler that has settled its message and keeps running does not count.
 
 import (
 	"slices"
@@ -24,7 +25,7 @@ func (s *Subscription) watchBuffer(after time.Duration) {
 	}
 }
 
-// returnOverdue returns the leased messages that have no free slot, if the oldest has waited too long.
+// returnOverdue returns the leased messages beyond the concurrency, if the oldest has waited too long.
 func (s *Subscription) returnOverdue() {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
@@ -38,11 +39,11 @@ func (s *Subscription) returnOverdue() {
 		s.watchBuffer(left)
 		return
 	}
-	freeSlots := max(int(s.request.GetConcurrency())-int(s.busySlots.Load()), 0)
+	keep := int(s.request.GetConcurrency()) - s.leases.inProgress()
 	var returned []string
 	kept := s.ready[:0]
 	for _, delivery := range s.ready {
-		if len(kept) < freeSlots || delivery.Receipt == "" {
+		if len(kept) < keep || delivery.Receipt == "" {
 			kept = append(kept, delivery)
 		} else {
 			returned = append(returned, delivery.Receipt)

@@ -17,7 +17,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// prefetching subscribes like a worker with this concurrency. Each delivery that is taken occupies a slot.
+// prefetching subscribes like a worker with this concurrency.
 func prefetching(t *testing.T, client *Client, concurrency uint32) *Subscription {
 	return client.subscribe(t.Context(), "q",
 		consumerOptions{concurrency: concurrency, inFlight: concurrency, prefetch: prefetchMax})
@@ -95,16 +95,20 @@ func TestOnlyOverdueMessagesWithoutAFreeSlotAreReturnedInOneCall(t *testing.T) {
 	is(t, "buffered", subscription.waiting(), 0)
 }
 
-func TestASlotIsFreeAgainAfterItsHandler(t *testing.T) {
-	server := newServer()
-	client := server.serve(t)
-	working := begin(t, client, succeed, Concurrency(2))
-	server.deliver("a", "b", "c")
-	server.hasOnly(t, "ack a", "ack b", "ack c")
-	for each := range client.subscriptions.Range {
-		until(t, "no slot is busy", func() bool { return each.(*Subscription).busySlots.Load() == 0 })
+func TestTheSuccessorOfASettledOrLostMessageIsKeptWhileItsHandlerRuns(t *testing.T) {
+	server, confirm := newServer(), make(chan struct{})
+	defer close(confirm)
+	server.onSettle = func(context.Context) error {
+		<-confirm
+		return nil
 	}
-	working.end(t)
+	subscription := prefetching(t, server.serve(t), 3)
+	server.deliver("acked", "lost", "running", "a", "b", "c")
+	next(t, subscription).AckLater(t.Context())
+	next(t, subscription).markLost(errNotExtended)
+	next(t, subscription)
+	subscription.age(t, 3)
+	is(t, "kept", subscription.waiting(), 2)
 }
 
 func TestAMessageThatOnlyAwaitsItsLeaseConfirmationIsKept(t *testing.T) {

@@ -46,8 +46,6 @@ type Subscription struct {
 	readyMax int
 	// waitMax is the prefetchWait of this subscription.
 	waitMax time.Duration
-	// busySlots counts the deliveries that were taken, less those whose slot a worker has freed.
-	busySlots atomic.Int64
 	// unreachable is set while the latest attempt to open a stream has failed.
 	unreachable atomic.Bool
 	// failure is the permanent error that ended the subscription, if any.
@@ -168,7 +166,6 @@ func (s *Subscription) pop() *Delivery {
 			notify(s.writable)
 		}
 		if taken {
-			s.busySlots.Add(1)
 			return delivery
 		}
 	}

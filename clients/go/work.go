@@ -117,12 +117,7 @@ func (w *worker) run(concurrency uint32, finished chan<- struct{}) {
 		if err != nil {
 			return
 		}
-		running.Go(func() {
-			w.process(job, sync.OnceFunc(func() {
-				w.subscription.busySlots.Add(-1)
-				<-slots
-			}))
-		})
+		running.Go(func() { w.process(job, sync.OnceFunc(func() { <-slots })) })
 	}
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from bbq_client import AsyncClient, AsyncDelivery, Internal, Profile, proto
@@ -87,6 +88,37 @@ async def test_messages_behind_long_jobs_are_returned_in_one_call_and_never_star
     rig.started["b"].set()
     await asyncio.sleep(1)
     assert (list(rig.started), rig.returned()) == (list("abc"), ["def"])
+
+
+@simulated
+async def test_a_handler_that_has_settled_its_message_keeps_the_successor(network: Network) -> None:
+    async def ack_first(job: AsyncDelivery) -> None:
+        job.ack_later()
+        await rig.handle(job)
+
+    rig = await Rig().work(network, ack_first, concurrency=1)
+    rig.deliver("abc")
+    await asyncio.sleep(10 * RETURN_AFTER)
+    assert (list(rig.started), rig.returned()) == (["a"], ["c"])
+    rig.started["a"].set()
+    await asyncio.sleep(RETURN_AFTER)
+    assert list(rig.started) == ["a", "b"]
+
+
+@simulated
+async def test_a_kept_message_is_returned_if_the_settlement_before_it_fails(network: Network) -> None:
+    async def transact_first(job: AsyncDelivery) -> None:
+        with suppress(Internal):
+            await job.ack_and_publish("next", "x")
+        await rig.handle(job)
+
+    rig = await Rig().work(network, transact_first, concurrency=1)
+    rig.deliver("ab")
+    await asyncio.sleep(10 * RETURN_AFTER)
+    assert rig.returned() == []
+    rig.connection.reject(1, Internal("failed"))
+    await asyncio.sleep(2 * RETURN_AFTER)
+    assert rig.returned() == ["b"]
 
 
 @simulated

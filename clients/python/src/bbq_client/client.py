@@ -251,14 +251,12 @@ class AsyncClient:
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
         """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
-        return self._subscribe(queue, options, None)
+        return self._subscribe(queue, options, 0)
 
-    def _subscribe(
-        self, queue: str, options: SubscribeOptions, free_slots: Callable[[], int] | None
-    ) -> AsyncSubscription:
+    def _subscribe(self, queue: str, options: SubscribeOptions, max_prefetch: int) -> AsyncSubscription:
         options["consumer_name"] = options.get("consumer_name") or self._consumer_name
         subscriptions = self._state.subscriptions
-        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard, free_slots)
+        subscription = AsyncSubscription(self._stub, queue, options, subscriptions.discard, max_prefetch)
         subscriptions.add(subscription)
         return subscription
 

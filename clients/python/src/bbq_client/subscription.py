@@ -136,6 +136,10 @@ class Leases:
     def release(self, delivery: AsyncDelivery) -> None:
         self.held.pop(delivery.receipt, None)
 
+    def in_progress(self) -> int:
+        """Counts the started deliveries that are neither settled nor lost."""
+        return sum(each._is_started and not (each.is_settled or each.is_lost) for each in self.held.values())
+
     def confirm(self, delivery: AsyncDelivery) -> bool:
         """Whether work on a buffered delivery may start. If not, the server is asked about its lease.
 
@@ -221,9 +225,9 @@ class AsyncSubscription:
         queue: str,
         options: SubscribeOptions,
         on_end: Callable[[AsyncSubscription], object],
-        free_slots: Callable[[], int] | None = None,
+        max_prefetch: int = 0,
     ) -> None:
-        """A worker that wants a prefetch passes `free_slots`: how many more handlers it can start now."""
+        """Only a worker passes a `max_prefetch`. Messages that wait too long are then returned."""
         check_options(options, SubscribeOptions.__annotations__)
         self._stub, self._queue, self._on_end = stub, queue, on_end
         self._loop = asyncio.get_running_loop()
@@ -231,7 +235,7 @@ class AsyncSubscription:
         self._request = proto.SubscribeRequest(
             queue=queue,
             max_in_flight=options.get("max_in_flight", 0),
-            max_prefetch=PREFETCH_MAX if free_slots else 0,
+            max_prefetch=max_prefetch,
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
             lease_duration=duration(options.get("lease")),
             consumer_name=options.get("consumer_name") or _process.consumer_name(),
@@ -245,7 +249,6 @@ class AsyncSubscription:
         self._buffer_has_space = asyncio.Event()
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._busy_until = 0.0
-        self._free_slots = free_slots
         self._return_timer: asyncio.TimerHandle | None = None
         # Whether messages were returned, and the loop has not yet had the iterations to send their nack.
         self._is_returning = False
@@ -308,11 +311,15 @@ class AsyncSubscription:
         return None
 
     def _return_overdue(self) -> None:
-        """If the oldest buffered message has waited too long, returns all for which no slot is free."""
-        ready = self._ready
-        if self._free_slots is None or not ready or self._loop.time() < ready[0]._arrived_at + RETURN_AFTER:
+        """If the oldest buffered message has waited too long, returns all beyond the concurrency.
+
+        It keeps that many unsettled messages, because the server would send those again at once. So a
+        handler that has settled its message and keeps running does not count.
+        """
+        ready, request = self._ready, self._request
+        if not ready or not request.max_prefetch or self._loop.time() < ready[0]._arrived_at + RETURN_AFTER:
             return
-        kept = self._free_slots()
+        kept = max(request.concurrency - self._leases.in_progress(), 0)
         if len(ready) <= kept or not self._leases.held:
             return
         returned = [delivery for delivery in islice(ready, kept, None) if delivery.receipt]
@@ -331,16 +338,17 @@ class AsyncSubscription:
             _log.warning(line, self._queue, error)
 
     def _schedule_return(self, at: float) -> None:
-        if self._free_slots is not None and self._return_timer is None:
+        if self._return_timer is None and self._request.max_prefetch:
             self._return_timer = self._loop.call_at(at, self._on_return_timer)
 
     def _on_return_timer(self) -> None:
         self._return_timer, now = None, self._loop.time()
         self._return_overdue()
-        # An overdue message that is still here has a free slot, and needs no further check.
         for delivery in self._ready:
-            if delivery.receipt and now < (due := delivery._arrived_at + RETURN_AFTER):
-                return self._schedule_return(due)
+            if delivery.receipt:
+                # One that was kept is checked again, because a failed `ack_and_publish` unsettles a message.
+                due = delivery._arrived_at + RETURN_AFTER
+                return self._schedule_return(due if now < due else now + RETURN_AFTER)
 
     def _wake(self, count: int) -> None:
         while count > 0 and self._waiters:

@@ -21,7 +21,7 @@ from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery
-from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
+from .subscription import PREFETCH_MAX, AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
 
 # The default grace period at shutdown, in seconds. Kubernetes sends SIGKILL after 30.
 GRACE = 25.0
@@ -41,7 +41,7 @@ class Worker:
 
     def __init__(
         self,
-        subscribe: Callable[[str, SubscribeOptions, Callable[[], int] | None], AsyncSubscription],
+        subscribe: Callable[[str, SubscribeOptions, int], AsyncSubscription],
         queue: str,
         handler: Handler,
         middleware: Sequence[Middleware],
@@ -57,8 +57,6 @@ class Worker:
         self._concurrency, self._options = concurrency, options
         self._running: set[AsyncDelivery] = set()
         self._slots: set[asyncio.Task[None]] = set()
-        # Those of `_slots` that have taken a message.
-        self._occupied: set[asyncio.Task[None]] = set()
         # The slots of cancelled handlers that are still running.
         self._replaced: set[asyncio.Task[None]] = set()
         self._error: Exception | None = None
@@ -77,8 +75,8 @@ class Worker:
         self._threads, self._context = HandlerThreads(bridge, hub), contextvars.copy_context()
         options: SubscribeOptions = {"max_in_flight": concurrency, "concurrency": concurrency}
         options.update(cast(SubscribeOptions, self._options))
-        free_slots = None if "max_in_flight" in self._options else lambda: concurrency - len(self._occupied)
-        self._subscription = self._subscribe(self._queue, options, free_slots)
+        max_prefetch = 0 if "max_in_flight" in self._options else PREFETCH_MAX
+        self._subscription = self._subscribe(self._queue, options, max_prefetch)
         for _ in range(concurrency):
             self._add_slot()
         try:
@@ -134,7 +132,6 @@ class Worker:
     def _renew(self, slot: asyncio.Task[None]) -> None:
         if slot in self._slots:
             self._slots.discard(slot)
-            self._occupied.discard(slot)
             self._add_slot()
 
     def _on_slot_done(self, slot: asyncio.Task[None]) -> None:
@@ -153,7 +150,6 @@ class Worker:
         slot = asyncio.current_task()
         assert slot is not None
         self._running.add(delivery)
-        self._occupied.add(slot)
         try:
             await Handling(self._steps, delivery, self._threads, partial(self._replace, slot)).run()
         finally:

@@ -7,6 +7,7 @@ import java.util.Deque;
 import java.util.Iterator;
 import java.util.List;
 import java.util.OptionalLong;
+import java.util.function.IntSupplier;
 import java.util.function.Predicate;
 
 /**
@@ -75,9 +76,9 @@ final class DeliveryBuffer {
     return atMostOnce > maxInFlight || entries.size() - maxPrefetch > maxInFlight;
   }
 
-  /** When the oldest leased message is overdue. Empty if {@link #removeOverdue} would keep them all. */
-  OptionalLong overdueAt(int freeSlots) {
-    if (maxPrefetch > 0 && entries.size() > Math.max(freeSlots, atMostOnce)) {
+  /** When the oldest leased message is overdue. Empty if there is none, or no prefetch. */
+  OptionalLong overdueAt() {
+    if (maxPrefetch > 0 && entries.size() > atMostOnce) {
       for (Entry entry : entries) {
         if (entry.isLeased()) {
           return OptionalLong.of(entry.arrivedAt() + WAIT_MAX.toNanos());
@@ -89,20 +90,21 @@ final class DeliveryBuffer {
 
   /**
    * If the oldest leased message is overdue, removes and returns all leased messages behind the first
-   * {@code freeSlots} entries.
+   * {@code keep} entries. That count is computed only then, because this runs for every message.
    */
-  List<Delivery> removeOverdue(int freeSlots, long now) {
-    if (!isOverdue(freeSlots, now)) {
+  List<Delivery> removeOverdue(IntSupplier keep, long now) {
+    if (!isOverdue(now)) {
       return List.of();
     }
     // A lost message needs neither a slot nor a nack.
     removeLeasedIf(Delivery::isLost);
     List<Delivery> removed = new ArrayList<>();
-    if (isOverdue(freeSlots, now)) {
+    if (isOverdue(now)) {
+      int kept = keep.getAsInt();
       int position = 0;
       for (Iterator<Entry> each = entries.iterator(); each.hasNext(); position++) {
         Entry entry = each.next();
-        if (position >= freeSlots && entry.isLeased()) {
+        if (position >= kept && entry.isLeased()) {
           removed.add(entry.delivery());
           each.remove();
         }
@@ -111,8 +113,8 @@ final class DeliveryBuffer {
     return removed;
   }
 
-  private boolean isOverdue(int freeSlots, long now) {
-    OptionalLong at = overdueAt(freeSlots);
+  private boolean isOverdue(long now) {
+    OptionalLong at = overdueAt();
     return at.isPresent() && now - at.getAsLong() >= 0;
   }
 }

@@ -112,6 +112,12 @@ final class Leases {
     held.clear();
   }
 
+  /** Counts the taken deliveries that are neither settled nor lost. */
+  synchronized int inProgress() {
+    return (int) held.values().stream()
+        .filter(lease -> lease.isTaken && !lease.delivery.isSettled() && !lease.delivery.isLost()).count();
+  }
+
   synchronized List<String> receipts() {
     return List.copyOf(held.keySet());
   }

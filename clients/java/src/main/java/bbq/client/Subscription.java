@@ -17,7 +17,6 @@ import java.util.OptionalLong;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 
 /**
@@ -56,8 +55,6 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final String session = RandomId.generate();
   private final Leases leases;
   private final DeliveryBuffer ready;
-  /** The number of messages that were taken, less the calls of {@link #freeSlot}. */
-  private final AtomicInteger running = new AtomicInteger();
   /** Completes when the session is over. */
   private final CompletableFuture<Void> left = new CompletableFuture<>();
   /** Completes when the first stream has been accepted or has ended. Fails if the subscription has. */
@@ -150,7 +147,6 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         Delivery delivery = ready.removeFirst();
         stream.requestIfReady();
         if (delivery.receipt().isEmpty() || leases.take(delivery.receipt())) {
-          running.incrementAndGet();
           return Optional.of(delivery);
         }
         continue;
@@ -171,30 +167,24 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     }
   }
 
-  /** Records that a worker's handler has ended or was cancelled. Takes no lock, so any thread may call it. */
-  void freeSlot() {
-    running.decrementAndGet();
-  }
-
-  private int freeSlots() {
-    return Math.max(0, options.concurrency() - running.get());
-  }
-
-  /** Returns the prefetched messages if one has waited too long, and schedules the next check. */
+  /**
+   * Returns the prefetched messages if one has waited too long, and schedules the next check. It keeps as
+   * many unsettled messages as the concurrency, because the server would send those again at once. So a
+   * handler that has settled its message and keeps running does not count.
+   */
   private void returnOverdue() {
-    int freeSlots = freeSlots();
     long now = System.nanoTime();
-    List<Delivery> overdue = ready.removeOverdue(freeSlots, now);
+    List<Delivery> overdue = ready.removeOverdue(() -> options.concurrency() - leases.inProgress(), now);
     if (!overdue.isEmpty()) {
       // Released first, so that they expire if the nack fails.
       overdue.forEach(Delivery::release);
       settler.returnUnstarted(overdue.stream().map(Delivery::receipt).toList());
       stream.requestIfReady();
     }
-    OptionalLong next = isReturnScheduled ? OptionalLong.empty() : ready.overdueAt(freeSlots);
+    OptionalLong next = isReturnScheduled ? OptionalLong.empty() : ready.overdueAt();
     if (next.isPresent()) {
       isReturnScheduled = true;
-      // What is overdue and still here has a free slot, and needs no check at once.
+      // What is overdue and still here was kept, and needs no check at once.
       long delay = next.getAsLong() - now > 0 ? next.getAsLong() - now : DeliveryBuffer.WAIT_MAX.toNanos();
       connection.timer.schedule(
           () -> connection.calls.execute(this::onReturnTimer), delay, TimeUnit.NANOSECONDS);

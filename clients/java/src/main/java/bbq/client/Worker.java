@@ -200,7 +200,6 @@ final class Worker {
       if (thread != null) {
         thread.interrupt();
         thread = null;
-        subscription.freeSlot();
         startThread();
       }
     }
@@ -210,9 +209,6 @@ final class Worker {
       Thread.interrupted();
       boolean wasRunning = thread != null;
       thread = null;
-      if (wasRunning) {
-        subscription.freeSlot();
-      }
       return wasRunning;
     }
   }

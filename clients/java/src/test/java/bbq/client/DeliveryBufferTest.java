@@ -30,7 +30,7 @@ class DeliveryBufferTest {
   void oneOverdueMessageReturnsAllLeasedOnesThatHaveNoFreeSlot() {
     add(0, "a", "b");
     add(49, "", "c");
-    assertEquals(OptionalLong.of(50 * MS), buffer.overdueAt(1));
+    assertEquals(OptionalLong.of(50 * MS), buffer.overdueAt());
     assertEquals(List.of(), removeOverdue(1, 49));
     assertEquals(List.of("b", "c"), removeOverdue(1, 50));
     assertEquals(List.of("a", ""), List.of(buffer.removeFirst().receipt(), buffer.removeFirst().receipt()));
@@ -44,9 +44,9 @@ class DeliveryBufferTest {
   }
 
   @Test
-  void nothingIsOverdueWithFreeSlotsOrWithoutAPrefetch() {
+  void nothingIsReturnedWithFreeSlotsOrWithoutAPrefetch() {
     add(0, "a", "b");
-    assertEquals(OptionalLong.empty(), buffer.overdueAt(2));
+    assertEquals(List.of(), removeOverdue(2, 1_000));
     buffer = new DeliveryBuffer(2, 0);
     add(0, "a", "b");
     assertEquals(List.of(), removeOverdue(0, 1_000));
@@ -58,7 +58,7 @@ class DeliveryBufferTest {
     }
   }
 
-  private List<String> removeOverdue(int freeSlots, long atMs) {
-    return buffer.removeOverdue(freeSlots, atMs * MS).stream().map(Delivery::receipt).toList();
+  private List<String> removeOverdue(int keep, long atMs) {
+    return buffer.removeOverdue(() -> keep, atMs * MS).stream().map(Delivery::receipt).toList();
   }
 }

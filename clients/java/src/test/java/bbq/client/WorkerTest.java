@@ -372,6 +372,29 @@ class WorkerTest {
   }
 
   @Test
+  void theSuccessorOfAMessageThatItsRunningHandlerHasSettledIsKept() throws Exception {
+    server.unansweredTransactions = new LinkedBlockingQueue<>();
+    CountDownLatch gate = new CountDownLatch(1);
+    work(OPTIONS.concurrency(1), job -> {
+      if (job.text().equals("r1")) {
+        job.ackAndPublish("next", "x");
+        gate.await();
+      }
+    });
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("r1");
+    Server.TransactCall settlement = Server.takeNext(server.unansweredTransactions);
+    stream.deliver("successor", "before");
+    assertEquals(List.of("before"), Server.takeNext(server.nacks).getReceiptsList());
+    settlement.confirm();
+    stream.deliver("after");
+    assertEquals(List.of("after"), Server.takeNext(server.nacks).getReceiptsList());
+    gate.countDown();
+    assertEquals(Set.of("successor"), acked(1));
+    stop();
+  }
+
+  @Test
   void theSlotOfAFinishedOrCancelledHandlerKeepsAMessageThatAwaitsItsLeaseConfirmation() throws Exception {
     server.ignoresExtensions = true;
     CountDownLatch began = new CountDownLatch(1);
