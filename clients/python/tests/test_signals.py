@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from signal import SIGINT, SIGTERM, getsignal, raise_signal
 from unittest import mock
 
 import pytest
 from bbq_client._signals import stopped_by_signals
 from bbq_client.testing import AsyncRecordingDelivery, run_handler_async
+from fake_server import TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +33,42 @@ def test_the_first_signal_stops_all_workers_and_the_second_interrupts() -> None:
             raise_signal(SIGINT)
     assert (first.call_count, second.call_count) == (1, 1)
     assert (getsignal(SIGTERM), getsignal(SIGINT)) == (signal.SIG_DFL, signal.default_int_handler)
+
+
+@contextmanager
+def worker_in_a_thread() -> Iterator[mock.Mock]:
+    """Yields its `stop` function."""
+    stop, started, may_end = mock.Mock(), threading.Event(), threading.Event()
+
+    def work() -> None:
+        with stopped_by_signals(stop):
+            started.set()
+            may_end.wait()
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    try:
+        assert started.wait(TIMEOUT)
+        yield stop
+    finally:
+        may_end.set()
+        thread.join()
+
+
+def test_a_signal_stops_the_workers_of_other_threads_at_once() -> None:
+    with worker_in_a_thread() as ended:
+        pass
+    with worker_in_a_thread() as earlier, stopped_by_signals(mock.Mock()), worker_in_a_thread() as later:
+        raise_signal(SIGINT)
+        assert (ended.call_count, earlier.call_count, later.call_count) == (0, 1, 1)
+
+
+def test_only_the_main_threads_workers_set_and_restore_the_handlers() -> None:
+    with worker_in_a_thread():
+        assert getsignal(SIGTERM) == signal.SIG_DFL
+        with stopped_by_signals(mock.Mock()):
+            assert getsignal(SIGTERM) != signal.SIG_DFL
+        assert getsignal(SIGTERM) == signal.SIG_DFL
 
 
 def test_a_hosts_handler_gets_the_first_signal_too() -> None:

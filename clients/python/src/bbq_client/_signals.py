@@ -1,10 +1,11 @@
-"""Routes SIGTERM and SIGINT to the workers that run in the main thread.
+"""Routes SIGTERM and SIGINT to the workers of all threads.
 
 Invariants:
+- Only the main thread can set signal handlers, so they are in place only while it runs a worker.
 - A handler of the application, or of a host such as uvicorn, still gets every signal. Only Python's default
   reaction, which ends the process, is postponed to the second signal.
 - An ignored signal stays ignored.
-- The previous handlers return when the last worker ends, and in a forked child, unless they were replaced.
+- The previous handlers return when its last worker ends, and in a forked child, unless they were replaced.
 """
 
 from __future__ import annotations
@@ -24,8 +25,11 @@ from .errors import Closed
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-# The `stop` function of each worker, and whether a signal has called it.
-_workers: dict[Callable[[], object], bool] = {}
+# The `stop` functions that no signal has called. A lock could deadlock a signal handler, so each use of this
+# set is one atomic operation.
+_unsignalled: set[Callable[[], object]] = set()
+# The `stop` functions of the main thread's workers.
+_in_main_thread: set[Callable[[], object]] = set()
 # The latest exception that a previous handler raised.
 _interrupt: BaseException | None = None
 
@@ -36,9 +40,9 @@ class _Handler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         global _interrupt
-        running = [stop for stop, is_stopping in _workers.items() if not is_stopping]
+        running = _unsignalled.copy()
         for stop in running:
-            _workers[stop] = True
+            _unsignalled.discard(stop)
             with suppress(Closed):
                 stop()
         previous = self.previous
@@ -69,13 +73,13 @@ def _main_task(handler: object) -> asyncio.Task[Any] | None:
 
 @contextmanager
 def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
-    """Calls `stop` on the first SIGTERM or SIGINT. Has no effect outside the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    _workers[stop] = False
+    """Calls `stop` on the first SIGTERM or SIGINT that arrives while the main thread runs a worker."""
+    is_main = threading.current_thread() is threading.main_thread()
+    _unsignalled.add(stop)
+    if is_main:
+        _in_main_thread.add(stop)
     try:
-        for number in SIGNALS if len(_workers) == 1 else ():
+        for number in SIGNALS if is_main and len(_in_main_thread) == 1 else ():
             previous = signal.getsignal(number)
             # None stands for a handler that was not installed from Python, and could not be restored.
             if previous not in (signal.SIG_IGN, None) and not isinstance(previous, _Handler):
@@ -83,8 +87,9 @@ def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
                     signal.signal(number, _Handler(previous))
         yield
     finally:
-        _workers.pop(stop, None)
-        if not _workers:
+        _unsignalled.discard(stop)
+        _in_main_thread.discard(stop)
+        if is_main and not _in_main_thread:
             _restore()
 
 
@@ -103,7 +108,7 @@ _masks: dict[int, set[int | signal.Signals]] = {}
 
 def _before_fork() -> None:
     """Blocks the signals, or a child would lose one that arrives before its handlers are restored."""
-    if _workers:
+    if _in_main_thread:
         _masks[_native.thread_id()] = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
 
 
@@ -113,7 +118,8 @@ def _unblock() -> None:
 
 
 def _after_fork_in_child() -> None:
-    _workers.clear()
+    _unsignalled.clear()
+    _in_main_thread.clear()
     _restore()
     _unblock()
 
