@@ -74,6 +74,24 @@ class Unclosed(ClientTest):
             self.assertEqual(await self.run_program(publisher.publish(body)), "")
         self.assertEqual([call.messages[0].body for call in self.server.published], [b"a", b"b"])
 
+    async def test_an_ack_that_the_end_of_the_loop_cancels_is_repeated_before_the_session_ends(self) -> None:
+        calls, tasks = list[None](), []
+
+        async def hang_once() -> None:
+            calls.append(None)
+            if len(calls) == 1:
+                await asyncio.Event().wait()
+
+        async def main() -> None:
+            tasks.append(asyncio.create_task(AsyncClient(self.profile).work("q", lambda job: None)))
+            await self.until(lambda: bool(calls))
+
+        self.server.on_settle = hang_once
+        self.server.deliver("a")
+        with mock.patch.multiple("bbq_client.subscription", FLUSH_TIMEOUT=TIMEOUT, CLOSE_TIMEOUT=TIMEOUT):
+            await self.run_program(main())
+        self.assertEqual(self.server.settled_at_leave, [("ack", "a")])
+
     async def test_the_end_of_the_loop_does_not_settle_the_messages_of_running_handlers(self) -> None:
         started, tasks = threading.Semaphore(0), []
 

@@ -106,7 +106,7 @@ class LoopState:
         end = self.loop.time() + timeout
         await asyncio.gather(self.stub.flush_all_settlements(timeout), *leaving)
         await _wait([*publishing, *self.stub.writes.close()], max(end - self.loop.time(), 0))
-        await self.rpc.channel.close()
+        await self._close_channel()
         # Closing the channel has failed all messages that were still pending.
         outcomes = await asyncio.gather(*publishing)
         await _wait([self.stub.settled()], _exit.CLOSE_TIMEOUT)
@@ -128,8 +128,13 @@ class LoopState:
         # An exception elsewhere in the program is not the fault of a worker's messages.
         leaving = [each._close(None if self.workers else cause) for each in self.subscriptions]
         await _wait(leaving, max(end - self.loop.time(), _exit.CLOSE_TIMEOUT))
-        await self.rpc.channel.close()
+        await self._close_channel()
         self.forget()
+
+    async def _close_channel(self) -> None:
+        """Fails the pending calls, and with them ends the subscriptions that still wait for settlements."""
+        await self.rpc.channel.close()
+        await _wait([each._close(None) for each in self.subscriptions], _exit.CLOSE_TIMEOUT)
 
     def _all_pipelines(self) -> set[Pipeline]:
         return {*self.pipelines.values(), *self.busy_pipelines}

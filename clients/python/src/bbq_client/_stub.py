@@ -28,8 +28,6 @@ CALLS_MAX = 4
 OVERLAP_AFTER = 0.005
 # Seconds for which a settlement is retried, so that a server outage does not cause finished work to repeat.
 SETTLEMENT_DEADLINE = 600.0
-# Seconds that a closing subscription waits for settlements. Losing one only causes a redelivery.
-SETTLEMENT_FLUSH_TIMEOUT = 2.0
 # These two limits keep a shared transaction within about 1 MiB.
 SHARED_MAX = 64
 SHARED_BYTES_MAX = 16 * 1024
@@ -201,16 +199,25 @@ class QueueStub:
         settlement.result()
 
     async def flush_settlements(self, queue: str, timeout: float | None = None) -> None:
-        """Waits for the queue's pending settlements and transactions, by default SETTLEMENT_FLUSH_TIMEOUT."""
+        """Waits for the queue's pending settlements and transactions, for up to `timeout` seconds."""
         settler = self._settlers.get(queue)
         flushing = [asyncio.ensure_future(settler.flushed())] if settler else []
         if pending := [*flushing, *self.writes.settling(queue)]:
-            await asyncio.wait(pending, timeout=SETTLEMENT_FLUSH_TIMEOUT if timeout is None else timeout)
+            await asyncio.wait(pending, timeout=timeout)
         for task in flushing:
             task.cancel()
 
     async def flush_all_settlements(self, timeout: float) -> None:
         await asyncio.gather(*(self.flush_settlements(queue, timeout) for queue in self._settlers))
+
+    def resume_settlements(self, queue: str) -> bool:
+        """Sends the queue's settlements again if their tasks were cancelled. Returns whether it did."""
+        if queue in self._settlers:
+            return False
+        for (name, receipt), nack in list(self.unsettled.items()):
+            if name == queue:
+                self.settle(queue, receipt, nack)
+        return queue in self._settlers
 
     async def _settle_batch(self, queue: str, batch: list[Settlement]) -> list[BaseException | None]:
         """Makes one call for the acks, and one for each distinct set of nack options."""

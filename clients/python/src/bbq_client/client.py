@@ -288,7 +288,9 @@ class AsyncClient:
         A handler is cancelled when its lease is lost, and `grace` seconds after the worker was stopped. A
         thread sees that in `is_lost`. From then on, it does not count towards `concurrency`, returning or
         raising settles nothing, and the message is redelivered. Lost connections and server restarts do not
-        stop the worker.
+        stop the worker. A stopping worker waits for its pending acks and nacks for the rest of `grace`.
+
+        A signal stops the workers of all threads, provided that one worker runs in the main thread.
         """
         worker = Worker(self._subscribe, queue, handler, middleware, concurrency, grace, options)
         bridge = Bridge(asyncio.get_running_loop())

@@ -48,6 +48,8 @@ class AsyncDelivery(Received):
         # Whether it arrived late, and no Extend has confirmed its lease yet.
         self._is_stale = False
         self._is_started = self.is_lost = False
+        # Whether its worker is done with it.
+        self._is_abandoned = False
         # Cancels the handler that is working on this delivery, and takes the reason.
         self._on_cancel: Callable[[str], None] | None = None
 
@@ -121,6 +123,8 @@ class AsyncDelivery(Received):
         except BaseException as error:
             ack.end(error)
             self._settlement = None
+            if self._is_abandoned:
+                self._abandon()
             raise
         ack.end()
         settlement.set_result(None)
@@ -158,6 +162,16 @@ class AsyncDelivery(Received):
     def _on_settled(self, settlement: asyncio.Future[None]) -> None:
         if self._holder is not None:
             self._holder.release(self)
+
+    def _abandon(self) -> None:
+        """Gives up the lease, as soon as no settlement needs it."""
+        self._is_abandoned = True
+        if self._settlement is None and self._holder is not None:
+            self._holder.release(self)
+
+    @property
+    def _is_settling(self) -> bool:
+        return self._settlement is not None and not self._settlement.done()
 
     def _lose(self, why: str) -> None:
         # A settlement ends the lease itself, and reports its own failure.

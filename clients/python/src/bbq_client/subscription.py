@@ -2,6 +2,8 @@
 
 Invariants:
 - The subscription's session owns the leases. Only closing gives them up, never a lost connection.
+- The session is not ended while one of its settlements is pending, even if `close` has stopped waiting.
+  Otherwise the server could redeliver the message before the settlement arrives.
 - Deliveries are yielded in order, and never one whose lease is lost or in doubt.
 - At most `max_in_flight` deliveries are buffered, plus those of one response, plus a worker's prefetch.
 - A worker that prefetches returns leased messages that wait too long for a handler, and never starts them.
@@ -42,6 +44,8 @@ DOUBT_AFTER = 1.0
 WARN_EVERY = 60.0
 # The server's default for a `max_in_flight` of 0.
 IN_FLIGHT_DEFAULT = 100
+# Seconds that `close` waits for pending settlements, unless its caller allows more.
+FLUSH_TIMEOUT = 2.0
 # Seconds that `close` waits for the server to end the session.
 CLOSE_TIMEOUT = 2.0
 # A loop that always finds a message buffered never suspends. After this many seconds it yields, so that
@@ -157,6 +161,13 @@ class Leases:
             self._extend_at = at
             self._schedule(at)
 
+    def keep_only_settling(self) -> None:
+        """Gives up the leases that no pending settlement needs."""
+        for delivery in list(self.held.values()):
+            if not delivery._is_settling:
+                delivery._lose("the subscription was closed")
+                self.release(delivery)
+
     def clear(self) -> None:
         """Gives up all leases."""
         for delivery in self.held.values():
@@ -257,6 +268,8 @@ class AsyncSubscription:
         self._discarded = 0
         # Set once the server has accepted a closing stream. What is left of the others is then bounded.
         self._flow_stopped = asyncio.Event()
+        # Closing starts both tasks. The second waits for the first.
+        self._flushing: asyncio.Task[None]
         self._leaving: asyncio.Task[None] | None = None
         # The last one is current. Earlier ones end when the server hands the session to its stream.
         self._readers: list[asyncio.Task[None]] = []
@@ -354,21 +367,45 @@ class AsyncSubscription:
 
         If it is called because of an exception, the unsettled messages that were yielded are nacked instead.
         At-most-once messages cannot be returned: a warning gives the number of those that are discarded.
+
+        It takes at most 4 s. Acks and nacks that are still pending then keep their leases, and are retried
+        until the client is closed.
         """
         await self._close(sys.exception())
 
-    async def _close(self, cause: BaseException | None, flush_timeout: float | None = None) -> None:
+    async def _close(self, cause: BaseException | None, flush_timeout: float = 0) -> None:
         if self._stub.process.is_inherited:
             return
-        if self._leaving is None:
+        if self._leaving is None or self._leaving.cancelled():
             self._stop_yielding()
             # A cancellation or an exit is not the fault of a message.
             if isinstance(cause, Exception):
                 nack = Nack(reason=report(cause))
                 for delivery in self._leases.held.values():
                     delivery._settle_later(nack)
-            self._leaving = asyncio.create_task(self._leave(flush_timeout))
-        await asyncio.shield(self._leaving)
+            self._flushing = asyncio.create_task(self._flush())
+            self._leaving = asyncio.create_task(self._leave())
+        await asyncio.wait([self._flushing], timeout=max(flush_timeout, FLUSH_TIMEOUT))
+        if self._flushing.done():
+            return await asyncio.shield(self._leaving)
+        self._return_unsettled()
+        if not self._is_unreachable:
+            await asyncio.wait([self._leaving], timeout=CLOSE_TIMEOUT)
+
+    async def _flush(self) -> None:
+        """Waits for the pending settlements, and for those that deliveries start meanwhile."""
+        stub, held = self._stub, self._leases.held
+        await stub.flush_settlements(self._queue)
+        while stub.resume_settlements(self._queue) or any(each._is_settling for each in held.values()):
+            await stub.flush_settlements(self._queue)
+
+    def _return_unsettled(self) -> None:
+        """Stops the flow of messages, and returns those that no pending settlement needs."""
+        # A call such as `AsyncClient.ack` may have any of the receipts.
+        if not self._stub.writes.settling(self._queue):
+            self._leases.keep_only_settling()
+        if not self._readers[-1].done():
+            self._replace_stream()
 
     def _stop_yielding(self) -> None:
         self._is_stopped = True
@@ -401,9 +438,9 @@ class AsyncSubscription:
     def _yields_after_drain(self) -> bool:
         return self._is_at_most_once and not self._is_stopped
 
-    async def _leave(self, flush_timeout: float | None) -> None:
+    async def _leave(self) -> None:
         """Ends the session, with a closing stream that lists no receipts."""
-        await self._stub.flush_settlements(self._queue, flush_timeout)
+        await self._flushing
         self._leases.clear()
         if not self._is_unreachable:
             self._replace_stream()

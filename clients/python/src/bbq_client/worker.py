@@ -81,17 +81,20 @@ class Worker:
         self._subscription = self._subscribe(self._queue, options, free_slots)
         for _ in range(concurrency):
             self._add_slot()
+        grace_left = 0.0
         try:
             await self._stopping.wait()
+            grace_end = bridge.loop.time() + self._grace
             self._subscription._drain()
             await self._wait_for_slots(self._grace)
+            grace_left = grace_end - bridge.loop.time()
         finally:
             if not bridge.process.is_inherited:
-                await self._shut_down()
+                await self._shut_down(grace_left)
         if self._error is not None:
             raise self._error
 
-    async def _shut_down(self) -> None:
+    async def _shut_down(self, grace_left: float) -> None:
         self.stop()
         try:
             self._subscription._stop_yielding()
@@ -100,7 +103,8 @@ class Worker:
             await self._wait_for_slots(CLEANUP_TIMEOUT)
             for slot in self._slots | self._replaced:
                 slot.cancel()
-            await self._subscription._close(None)
+            # Finished work that is not acked would be done again, so it gets the rest of the grace period.
+            await self._subscription._close(None, grace_left)
         finally:
             self._threads.stop()
             self._ended.set()
@@ -158,8 +162,7 @@ class Worker:
             await Handling(self._steps, delivery, self._threads, partial(self._replace, slot)).run()
         finally:
             self._running.discard(delivery)
-            if delivery.is_lost or not delivery.is_settled:
-                self._subscription._leases.release(delivery)
+            delivery._abandon()
         # One loop iteration sooner than the done callback, and cheaper.
         slot.remove_done_callback(self._on_slot_done)
         self._replaced.discard(slot)
