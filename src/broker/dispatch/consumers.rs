@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
 use super::read_ahead::{ReadAhead, Readers};
 use super::ring::{ConsumerRing, NewConsumer};
-use super::transit::{self, TransitTimers};
+use super::transit;
 use super::unsent::UnsentCounters;
 use crate::broker::batch::{Batch, Outgoing, prepare_response};
 use crate::broker::error::BrokerError;
@@ -66,7 +66,9 @@ pub(crate) struct Consumers {
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
     pub(super) readers: Readers,
     pub(super) unsent_batches: UnsentBatches,
-    pub(super) transit_timers: TransitTimers,
+    pub(super) transit_timers: StreamTimers,
+    /// No later than the first deadline of each session's stream that holds prefetched messages.
+    pub(super) prefetch_timers: StreamTimers,
 }
 
 impl DeliveryChannel {
@@ -107,6 +109,7 @@ impl Consumers {
         if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
             self.transit_timers.clear(id);
+            self.prefetch_timers.clear(id);
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
             queue_consumers.ring.leave(id);
@@ -186,9 +189,14 @@ impl Consumers {
     /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
     pub(super) fn deliver(&mut self, batch: &mut Batch, id: LeaseOwnerId, deliveries: Vec<Delivery>) {
         if let Some(deadline) = deliveries.first().and_then(|delivery| delivery.lease_expires_at)
-            && self.held_bytes(id).is_some_and(|(_, bytes)| bytes >= transit::HELD_BYTES_MIN)
+            && let Some((queue, held_bytes)) = self.held_bytes(id)
         {
-            self.transit_timers.set(id, deadline);
+            if held_bytes >= transit::HELD_BYTES_MIN {
+                self.transit_timers.set(id, deadline);
+            }
+            if self.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
+                self.prefetch_timers.set(id, deadline);
+            }
         }
         let Some(ConnectedConsumer { channel, unsent, .. }) = self.by_id.get_mut(&id) else { return };
         match channel {
@@ -235,9 +243,13 @@ impl Consumers {
         mut reschedule: impl FnMut(QueueId),
     ) {
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
-        for lease @ &EndedLease { receipt, lease_owner, end, .. } in ended {
+        for lease @ &EndedLease { receipt, lease_owner, mut end, .. } in ended {
             let Some(queue_consumers) = self.by_queue.get_mut(&receipt.queue) else { continue };
-            queue_consumers.ring.on_lease_ended(lease, batch.now);
+            if end == LeaseEnd::Released && self.by_id.contains_key(&lease_owner) {
+                // See `streams::detach_stalled`.
+                end = LeaseEnd::Expired;
+            }
+            queue_consumers.ring.on_lease_ended(&EndedLease { end, ..*lease }, batch.now);
             reschedule(receipt.queue);
             let failure = match end {
                 LeaseEnd::Expired => ReceiptFailure::Expired,
@@ -298,7 +310,7 @@ impl Consumers {
         }
         self.by_queue.clear();
         self.sessions.clear();
-        self.transit_timers = TransitTimers::default();
+        (self.transit_timers, self.prefetch_timers) = Default::default();
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -308,6 +320,40 @@ impl Consumers {
     /// Borrows the read-ahead state of all queues together with the queues' own.
     pub(super) fn readers_and_queues(&mut self) -> (&mut Readers, &mut HashMap<QueueId, QueueConsumers>) {
         (&mut self.readers, &mut self.by_queue)
+    }
+}
+
+/// When each stream's leases must next be examined.
+#[derive(Debug, Default)]
+pub(super) struct StreamTimers {
+    by_stream: HashMap<LeaseOwnerId, Timestamp>,
+    by_time: BTreeSet<(Timestamp, LeaseOwnerId)>,
+}
+
+impl StreamTimers {
+    /// Sets a stream's timer to `at`, unless it is already earlier.
+    pub(super) fn set(&mut self, stream: LeaseOwnerId, at: Timestamp) {
+        if self.by_stream.get(&stream).is_none_or(|&current| at < current) {
+            self.clear(stream);
+            self.by_stream.insert(stream, at);
+            self.by_time.insert((at, stream));
+        }
+    }
+
+    pub(super) fn clear(&mut self, stream: LeaseOwnerId) {
+        if let Some(at) = self.by_stream.remove(&stream) {
+            self.by_time.remove(&(at, stream));
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        self.by_time.first().map(|&(at, _)| at)
+    }
+
+    pub(super) fn pop_due(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+        let &(_, stream) = self.by_time.first().filter(|&&(at, _)| at <= now)?;
+        self.clear(stream);
+        Some(stream)
     }
 }
 

@@ -36,6 +36,10 @@ impl Prefetch {
         Self { parts: 0, debt: 0, messages_max, shortest_lease: Duration(u64::MAX), is_limiting: false }
     }
 
+    pub(super) fn is_allowed(&self) -> bool {
+        self.messages_max > 0
+    }
+
     pub(super) fn messages(&self) -> u32 {
         u32::try_from(self.parts / SCALE).unwrap_or(self.messages_max)
     }

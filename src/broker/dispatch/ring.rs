@@ -434,6 +434,13 @@ impl ConsumerRing {
         self.slots.is_empty()
     }
 
+    /// Whether a consumer holds more messages than it asked for, because it allows a prefetch.
+    #[must_use]
+    pub fn holds_prefetched(&self, lease_owner: LeaseOwnerId) -> bool {
+        let slot = self.slots.get(&lease_owner);
+        slot.is_some_and(|slot| slot.prefetch.is_allowed() && slot.held.messages > slot.limit.messages)
+    }
+
     /// The size of all messages that a consumer holds.
     #[must_use]
     pub fn held_bytes(&self, lease_owner: LeaseOwnerId) -> Option<u64> {

@@ -29,6 +29,8 @@ use crate::limits::CallerName;
 /// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most
 /// checks find nothing to withdraw.
 const WITHDRAW_CHECKS_MAX: usize = 8192;
+/// The number of leases after which one step looks for no further stalled worker.
+const EXAMINED_LEASES_MAX: usize = 10_000;
 /// How often the consumers that wait for memory are looked at. No event reports that memory is free.
 const ADMISSION_INTERVAL: Duration = Duration(5);
 
@@ -254,8 +256,29 @@ fn release_chunk(
     state.engine().find_lease_owner(lease_owner).is_some()
 }
 
+/// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
+/// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
+/// whether no such worker remains; until then no lease may be expired.
+pub(crate) fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
+    let mut examined = 0;
+    while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
+        let Some(stream) = state.consumers_mut().prefetch_timers.pop_due(batch.now) else { break };
+        let Some(queue) = state.consumers().consumer(stream).map(|consumer| consumer.queue) else { continue };
+        let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
+        let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
+        let needs_timer = match deadline <= batch.now {
+            true => release_chunk(state, batch, stream, Disconnect::Silent),
+            false => state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
+        };
+        if needs_timer {
+            state.consumers_mut().prefetch_timers.set(stream, deadline);
+        }
+    }
+    state.consumers().prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
+}
+
 /// When the sessions of earlier epochs lose their leases, or the next unsent batch is overdue, or a
-/// lease in transit must be renewed.
+/// stream's leases must be examined.
 pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
     let engine = state.engine();
     let old_sessions_deadline = engine.has_old_sessions().then(|| engine.record().sessions_until);
@@ -264,6 +287,7 @@ pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
         old_sessions_deadline,
         consumers.unsent_batches.next_deadline(),
         consumers.transit_timers.next_deadline(),
+        consumers.prefetch_timers.next_deadline(),
     ];
     deadlines.into_iter().flatten().min()
 }
@@ -289,8 +313,12 @@ fn new_consumer(
 
 /// Registers a consumer and schedules its queue.
 fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
-    let queue = consumer.queue;
+    let (queue, has_resumed_prefetch) =
+        (consumer.queue, slot.prefetch_max > 0 && slot.held.messages > slot.limit.messages);
     state.consumers_mut().register(id, slot, consumer);
+    if has_resumed_prefetch {
+        state.consumers_mut().prefetch_timers.set(id, Timestamp::default());
+    }
     state.schedule_mut().schedule_dispatch(queue);
 }
 

@@ -10,7 +10,7 @@
 //! - A lease that its worker has extended is not renewed. A renewal adds exactly the lease's duration, so a
 //!   lease whose length is no multiple of its duration has been extended.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 
 use bbq_types::{Command, Duration, Lease, LeaseOwnerId, LeaseRef, Timestamp};
 
@@ -23,40 +23,6 @@ const SLOW_LINK_BYTES_PER_MS: u64 = 16;
 pub(super) const HELD_BYTES_MIN: u64 = 256 << 10;
 /// How many leases of one stream are examined, which bounds the work of one step.
 const LEASES_MAX: usize = 10_000;
-
-/// When each stream's leases must next be examined.
-#[derive(Debug, Default)]
-pub(super) struct TransitTimers {
-    by_stream: HashMap<LeaseOwnerId, Timestamp>,
-    by_time: BTreeSet<(Timestamp, LeaseOwnerId)>,
-}
-
-impl TransitTimers {
-    /// Sets a stream's timer to `at`, unless it is already earlier.
-    pub(super) fn set(&mut self, stream: LeaseOwnerId, at: Timestamp) {
-        if self.by_stream.get(&stream).is_none_or(|&current| at < current) {
-            self.clear(stream);
-            self.by_stream.insert(stream, at);
-            self.by_time.insert((at, stream));
-        }
-    }
-
-    pub(super) fn clear(&mut self, stream: LeaseOwnerId) {
-        if let Some(at) = self.by_stream.remove(&stream) {
-            self.by_time.remove(&(at, stream));
-        }
-    }
-
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
-        self.by_time.first().map(|&(at, _)| at)
-    }
-
-    fn pop_due(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
-        let &(_, stream) = self.by_time.first().filter(|&&(at, _)| at <= now)?;
-        self.clear(stream);
-        Some(stream)
-    }
-}
 
 /// Renews the leases of the streams whose timer is due. Returns whether none remains; until then no lease may
 /// be expired.

@@ -55,6 +55,23 @@ async fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
 }
 
 impl Rig {
+    /// A broker whose wall clock follows tokio's from `started` on.
+    fn on_paused_clock(
+        disk: &FaultyDisk,
+        path: &Path,
+        settings: &BrokerSettings,
+        started: tokio::time::Instant,
+    ) -> Self {
+        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let opened = Self::store_on(
+            disk,
+            path,
+            &StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() },
+        );
+        let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
+        Self { handle, task: tokio::spawn(broker.run()) }
+    }
+
     fn open(path: &Path) -> Self {
         Self::with(path, &StoreOptions::default(), BrokerSettings::default())
     }

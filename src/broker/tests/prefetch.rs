@@ -1,31 +1,56 @@
 //! A stream's prefetch, with the broker's own dispatcher and a clock that only the test moves.
 
+use bbq_types::{Consumer, SessionId};
+use tokio::time::Instant;
+
 use super::*;
 
-/// Runs a worker with two handlers on a backlog. Each round settles all that it holds after `job_ms`. Returns
-/// how many messages it held in each round.
-async fn held_in_rounds(settings: QueueSettings, job_ms: u64) -> Vec<u64> {
-    // Tokio does not advance a paused clock while a blocking task runs.
-    let (_clock_holder, receiver) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(60)));
-    let dir = tempfile::tempdir().unwrap();
-    let rig = Rig::open(dir.path());
+/// Tokio does not advance a paused clock while a blocking task runs. Dropping the result ends that task.
+fn hold_clock() -> std::sync::mpsc::Sender<()> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(120)));
+    sender
+}
+
+/// A worker with two handlers.
+fn worker() -> ConsumerOptions {
+    let consumer = Arc::new(Consumer { session: Some(SessionId([1, 0])), ..Consumer::default() });
+    ConsumerOptions { consumer, concurrency: 2, prefetch_max: 20, ..consumer_options(2) }
+}
+
+/// Takes `count` deliveries, and checks that the stream holds no others.
+async fn take(
+    rig: &Rig,
+    queue: &QueueName,
+    stream: &mut Subscription,
+    count: usize,
+) -> Vec<Result<Receipt, ReceiptFailure>> {
+    let mut receipts = Vec::new();
+    while receipts.len() < count {
+        receipts.extend(stream.next().await.unwrap().unwrap().iter().map(|delivery| Ok(delivery.receipt)));
+    }
+    assert_eq!(rig.depth(queue).await.leased, count as u64);
+    receipts
+}
+
+/// Starts a worker on a backlog of 100 messages. In each round it gets the given number, and acks them after
+/// `job_ms`.
+async fn run_rounds(
+    path: &Path,
+    settings: QueueSettings,
+    job_ms: u64,
+    rounds: &[usize],
+) -> (Rig, QueueName, Subscription) {
+    let rig = Rig::on_paused_clock(&FaultyDisk::default(), path, &BrokerSettings::default(), Instant::now());
     let queue = rig.create(settings).await;
-    rig.publish(&queue, &["m"; 200]).await;
-    let options = ConsumerOptions { concurrency: 2, prefetch_max: 20, ..consumer_options(2) };
-    let mut stream = rig.handle.subscribe(queue.clone(), options).await.unwrap();
-    let mut rounds = Vec::new();
-    for _ in 0..6 {
-        let (held, mut receipts) = (rig.depth(&queue).await.leased, Vec::new());
-        while (receipts.len() as u64) < held {
-            receipts
-                .extend(stream.next().await.unwrap().unwrap().iter().map(|delivery| Ok(delivery.receipt)));
-        }
+    rig.publish(&queue, &["m"; 100]).await;
+    let mut stream = rig.handle.subscribe(queue.clone(), worker()).await.unwrap();
+    for &count in rounds {
+        let receipts = take(&rig, &queue, &mut stream, count).await;
         tokio::time::advance(StdDuration::from_millis(job_ms)).await;
         assert_eq!(rig.handle.settle(queue.clone(), receipts, Settlement::Ack).await, Ok(vec![]));
-        rounds.push(held);
     }
-    rounds
+    (rig, queue, stream)
 }
 
 #[tokio::test]
@@ -44,8 +69,28 @@ async fn a_returned_message_is_no_redelivery_but_a_failed_one_is() {
 
 #[tokio::test(start_paused = true)]
 async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
-    assert_eq!(held_in_rounds(QueueSettings::default(), 1).await, [2, 4, 8, 16, 22, 22]);
-    assert_eq!(held_in_rounds(QueueSettings::default(), 2000).await, [2; 6]);
-    let settings = QueueSettings { processing_timeout: Duration::seconds(60), ..QueueSettings::default() };
-    assert_eq!(held_in_rounds(settings, 1).await, [2; 6]);
+    let _clock = hold_clock();
+    let with_timeout =
+        QueueSettings { processing_timeout: Duration::seconds(60), ..QueueSettings::default() };
+    for (settings, job_ms, rounds) in [
+        (QueueSettings::default(), 5, [2, 4, 8, 16, 22, 22]),
+        (QueueSettings::default(), 2000, [2; 6]),
+        (with_timeout, 5, [2; 6]),
+    ] {
+        run_rounds(tempfile::tempdir().unwrap().path(), settings, job_ms, &rounds).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_more() {
+    let (_clock, dir) = (hold_clock(), tempfile::tempdir().unwrap());
+    let settings = QueueSettings { max_attempts: 1, ..QueueSettings::default() };
+    let (rig, queue, mut stream) = run_rounds(dir.path(), settings, 5, &[2, 4]).await;
+    take(&rig, &queue, &mut stream, 8).await;
+    for ms in [29_999, 1] {
+        tokio::time::advance(StdDuration::from_millis(ms)).await;
+        rig.depth(&queue).await;
+    }
+    let depth = rig.depth(&queue).await;
+    assert_eq!((depth.ready, depth.messages()), (94, 94));
 }

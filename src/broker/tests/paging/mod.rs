@@ -37,16 +37,8 @@ impl Paging {
             tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
         let (directory, started) = (tempfile::tempdir().unwrap(), Instant::now());
         let disk = FaultyDisk::default();
-        let rig = Self::start(&disk, directory.path(), &settings, started);
+        let rig = Rig::on_paused_clock(&disk, directory.path(), &settings, started);
         Self { rig, directory, disk, settings, started, clock_holder: (sender, holder) }
-    }
-
-    fn start(disk: &FaultyDisk, path: &Path, settings: &BrokerSettings, started: Instant) -> Rig {
-        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
-        let opened =
-            Rig::store_on(disk, path, &StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() });
-        let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
-        Rig { handle, task: tokio::spawn(broker.run()) }
     }
 
     /// Kills the broker, and starts a new one after `downtime_ms`.
@@ -54,7 +46,7 @@ impl Paging {
         self.rig.task.abort();
         let _ = (&mut self.rig.task).await;
         advance(downtime_ms).await;
-        self.rig = Self::start(&self.disk, self.directory.path(), &self.settings, self.started);
+        self.rig = Rig::on_paused_clock(&self.disk, self.directory.path(), &self.settings, self.started);
     }
 
     /// Publishes messages given as (priority, delay in milliseconds).
@@ -150,7 +142,8 @@ async fn a_delivery_with_a_scattered_delay_does_not_read_a_chunk_for_itself() {
     paging.wait_until_paged(&queue).await;
     // A clean stop takes a checkpoint, so that all messages are on disk only.
     paging.rig.stop().await;
-    paging.rig = Paging::start(&paging.disk, paging.directory.path(), &paging.settings, paging.started);
+    paging.rig =
+        Rig::on_paused_clock(&paging.disk, paging.directory.path(), &paging.settings, paging.started);
     let mut stream = paging.rig.subscribe(&queue, 1000).await;
     advance(9_000).await;
     let (before, mut delivered) = (paging.disk.bytes_read(), 0);

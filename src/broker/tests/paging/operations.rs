@@ -31,7 +31,7 @@ impl Paging {
         if place == Place::PageOnDisk {
             self.rig.handle.stop();
             (&mut self.rig.task).await.unwrap().unwrap();
-            self.rig = Self::start(&self.disk, self.directory.path(), &self.settings, self.started);
+            self.rig = Rig::on_paused_clock(&self.disk, self.directory.path(), &self.settings, self.started);
         }
     }
 
