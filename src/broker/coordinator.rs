@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use bbq_engine::PriorResult;
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::explain;
@@ -129,7 +130,10 @@ impl Coordinator {
     pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
         let state = &mut self.state;
         // First deal with deliveries that have not arrived: a lease timeout would count them as attempts.
-        if self.streams.withdraw_unsent(state, batch) && transit::renew_leases(state, batch) {
+        if self.streams.withdraw_unsent(state, batch)
+            && transit::renew_leases(state, batch)
+            && streams::detach_stalled(state, batch)
+        {
             leases::fire_timers(state, batch, has_waiters);
         }
         self.streams.admit_waiters(state, batch.now);
@@ -292,6 +296,13 @@ impl Coordinator {
                 let created_at = state.engine().record().clock_offset.wall(batch.now);
                 let bytes = state.usage().total_depth().bytes;
                 prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
+            }
+            Request::IsRepeat { id, reply } => {
+                let prior = state.engine().prior_result(&id, batch.now);
+                prepare_response(
+                    reply,
+                    Ok(matches!(prior, Some(PriorResult::Completed(_) | PriorResult::OutcomeUnknown))),
+                )
             }
             Request::StartWatch { reply } if self.streams.is_draining() => {
                 prepare_response(reply, Err(BrokerError::Draining))

@@ -185,6 +185,7 @@ impl Listener {
                 self.check_queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
+            Request::IsRepeat { reply, .. } => _ = reply.send(Ok(false)),
             Request::ReceiveTimeout(_)
             | Request::ChangeTokens { .. }
             | Request::StartWatch { .. }

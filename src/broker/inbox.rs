@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Content, FairShare, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt, ReceiptFailure, Sequence,
-    SmallList, Timestamp, TokenChange, TokenRows, TopicName,
+    Content, FairShare, IdempotencyKey, LeaseOwnerId, Published, QueueName, QueueSettings, Receipt,
+    ReceiptFailure, Sequence, SmallList, Timestamp, TokenChange, TokenRows, TopicName,
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -193,6 +193,8 @@ requests! {
         queue: QueueName, lease_owner: LeaseOwnerId, options: ConsumerOptions
     ) -> OpenedStream;
     Oldest => fn peek_oldest(queue: QueueName, among: Waiting) -> Page<PeekedMessage, Sequence>;
+    /// Whether a publish with this key has been applied.
+    IsRepeat => pub fn is_repeat(id: IdempotencyKey) -> bool;
     StartWatch => fn start_watch() -> Timestamp;
     StartBackup => fn start_backup() -> oneshot::Receiver<Result<Backup, ReadError>>;
 }

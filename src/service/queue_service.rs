@@ -102,14 +102,29 @@ impl Services {
         self.authorize_publish(caller, &target)?;
         // Only a topic can fail because of a queue that the caller did not name.
         let is_topic = matches!(target, Target::Topic(..));
-        let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
-        let part = parse_messages(target, &request, &self.limits, hasher.as_mut())?;
+        let parse = |limits: &RequestLimits| {
+            let mut hasher = producer_request.is_some().then(|| request_hasher(&request));
+            let part = parse_messages(target.clone(), &request, limits, hasher.as_mut())?;
+            let id = producer_request.clone().zip(hasher).map(|(producer_request, hasher)| {
+                IdempotencyKey::Producer(ProducerRequest {
+                    request_hash: hasher.digest(),
+                    ..producer_request
+                })
+            });
+            Ok::<_, InvalidField>((part, id))
+        };
+        let (part, id) = match parse(&self.limits) {
+            Ok(parsed) => parsed,
+            // A limit may have been lowered since the first attempt, or be lower on a new leader. A rejection
+            // would then make the client send stored messages again, in smaller requests.
+            Err(error) => match parse(&self.limits.for_repeats()) {
+                Ok((part, Some(id))) if self.broker.is_repeat(id.clone()).await? => (part, Some(id)),
+                _ => return Err(error.into()),
+            },
+        };
         // The messages were copied. Free the request's buffer before the wait for the broker.
         drop(request);
         let count = part.messages.len();
-        let id = producer_request.zip(hasher).map(|(producer_request, hasher)| {
-            IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..producer_request })
-        });
         let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
         let results = self.broker.submit(submission).await;
         let results = results.map_err(|error| if is_topic { caller.redact(error) } else { error.into() })?;

@@ -73,6 +73,12 @@ impl RequestLimits {
         (budget.requests() / 7 * 3) >> 20 << 20
     }
 
+    /// The limits for a request that may have been accepted under higher ones.
+    pub(super) fn for_repeats(&self) -> Self {
+        let batch_items = self.batch_items.max(Self::default().batch_items);
+        Self { message_bytes: self.request_bytes, batch_items, ..self.clone() }
+    }
+
     /// The limits that `GetServer` reports.
     pub(super) fn to_proto(&self) -> proto::ServerLimits {
         let to_u64 = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);

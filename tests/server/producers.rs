@@ -300,3 +300,26 @@ async fn each_publish_is_stored_once_across_repeated_kills() {
     assert_eq!(found.len() as u64, all);
     assert!(found == *responses.lock().unwrap(), "the stored sequences differ from the responses");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_gets_its_result_although_a_limit_was_lowered_meanwhile() {
+    let mut server = Server::start().await;
+    server.client().await.ensure_queue("q").await.unwrap();
+    let mut many = to_queue("p", 1, 1, "m");
+    many.messages.resize(20, many.messages[0].clone());
+    let requests = [many, to_queue("p", 2, 1, &"x".repeat(2000))];
+    let (mut raw, mut responses) = (Raw::connect(&server).await, Vec::new());
+    for request in &requests {
+        responses.push(raw.queues.publish(request.clone()).await.unwrap().into_inner());
+    }
+    server.kill().await;
+    let lower = ["--set=limits.batch_items=10", "--set=limits.message_bytes=1024"];
+    let server = server.restart_setup().args(&lower).start().await;
+    let mut raw = Raw::connect(&server).await;
+    for (request, response) in requests.into_iter().zip(responses) {
+        assert_eq!(raw.queues.publish(request.clone()).await.unwrap().into_inner(), response);
+        let new = PublishRequest { request_sequence: 3, ..request };
+        assert_eq!(expect_status(raw.queues.publish(new).await).1, "LIMIT_EXCEEDED");
+    }
+    assert_eq!(messages(&server.client().await, "q").await.len(), 21);
+}
