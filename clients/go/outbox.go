@@ -5,13 +5,16 @@ package bbq
 //
 // Invariants:
 //   - A target has an outbox only while a call to it is in flight or about to start.
+//   - The parts of a rejected call are sent beside the target's next calls, which do not wait for them.
 //   - A caller that stops waiting is told that nothing was stored only if its message will never be.
 //   - A request never changes. If one that has had no effect loses a caller, a new request replaces it.
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"runtime"
 	"slices"
@@ -213,7 +216,7 @@ func (p *pending) finish(result *bbqv1.PublishResult, err error) {
 
 // run sends batches until nothing waits.
 func (o *outbox) run() {
-	var callers sync.WaitGroup
+	callers := new(sync.WaitGroup)
 	for {
 		// The callers of the last call may publish again. If they missed this batch, they would split into
 		// groups that take turns. A yield alone is too short, because an idle thread resumes it at once.
@@ -230,18 +233,22 @@ func (o *outbox) run() {
 		o.waiting = o.waiting[count:]
 		callers.Add(count)
 		for _, p := range batch {
-			p.batch = &callers
+			p.batch = callers
 		}
 		o.mutex.Unlock()
-		o.send(batch, new(noRoom))
+		if rejected, failure := o.send(batch); failure != nil {
+			go o.resolve(rejected, failure)
+			callers = new(sync.WaitGroup)
+		}
 	}
 }
 
-// send gives each message of a batch its outcome, and bisects the batch if only some may be at fault.
-func (o *outbox) send(batch []*pending, full *noRoom) {
-	batch, ctx, call := o.beginCall(batch, full)
+// send makes one call and gives each message its outcome. If the call is rejected and only some messages may
+// be at fault, it instead returns those that it sent, and the rejection.
+func (o *outbox) send(batch []*pending) ([]*pending, *Error) {
+	batch, ctx, call := o.beginCall(batch)
 	if len(batch) == 0 {
-		return
+		return nil, nil
 	}
 	messages := make([]*bbqv1.Message, len(batch))
 	for i, p := range batch {
@@ -255,59 +262,95 @@ func (o *outbox) send(batch []*pending, full *noRoom) {
 		for i, p := range batch {
 			p.finish(results[i], nil)
 		}
-		return
+		return nil, nil
 	}
-	failure := toError(ctx, err)
-	hasNoRoom := noRoomReasons[failure.Reason] && failure.unprocessed
-	switch {
+	switch failure := toError(ctx, err); {
 	case errors.Is(failure, errWithdrawn):
-		o.send(batch, full)
-	case len(batch) > 1 && (hasNoRoom || isCausedByMessage(failure)):
-		half := len(batch) / 2
-		o.send(batch[:half], full)
-		o.send(batch[half:], full)
+		return o.send(batch)
+	case hasNoRoom(failure) || isCausedByMessage(failure):
+		return batch, failure
 	default:
-		// The messages of a topic may go to different queues.
-		if hasNoRoom && !o.target.isTopic {
-			*full = noRoom{failure, batch[0].size}
-		}
-		o.mutex.Lock()
-		defer o.mutex.Unlock()
-		for _, p := range batch {
-			p.finish(nil, new(*failure))
-		}
+		o.fail(batch, failure)
+		return nil, nil
 	}
 }
 
-// noRoom is the rejection of a lone message of this size. The rest of its batch need not try one by one.
-type noRoom struct {
-	failure *Error
-	size    int
+func hasNoRoom(failure *Error) bool { return noRoomReasons[failure.Reason] && failure.unprocessed }
+
+func (o *outbox) fail(batch []*pending, failure *Error) {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	for _, p := range batch {
+		p.finish(nil, new(*failure))
+	}
 }
 
-// rejects spares a message that may be a duplicate, because that takes no room.
-func (n *noRoom) rejects(p *pending) bool {
-	return n.failure != nil && p.size >= n.size && p.message.GetDeduplicationId() == ""
+// sendPart sends a part of a rejected call. It returns what resolve does, or nil.
+func (o *outbox) sendPart(part []*pending) *Error {
+	if rejected, failure := o.send(part); failure != nil {
+		return o.resolve(rejected, failure)
+	}
+	return nil
+}
+
+// resolve sends the messages of a rejected call in parts, until each has its own outcome. If it finds that
+// the largest has no room, it returns that refusal.
+func (o *outbox) resolve(batch []*pending, failure *Error) *Error {
+	half := len(batch) / 2
+	if half == 0 {
+		if o.fail(batch, failure); hasNoRoom(failure) {
+			return failure
+		}
+		return nil
+	}
+	parts := [][]*pending{batch[:half], batch[half:]}
+	if hasNoRoom(failure) {
+		parts = o.groupByRoom(batch)
+	}
+	if len(parts) > 1 {
+		for _, part := range parts {
+			go o.sendPart(part)
+		}
+		return nil
+	}
+	// A binary search for the smallest message that does not fit, so that a full queue takes few calls.
+	slices.SortStableFunc(batch, func(a, b *pending) int { return cmp.Compare(a.size, b.size) })
+	if refusal := o.sendPart(batch[:half]); refusal != nil {
+		o.fail(batch[half:], refusal)
+		return refusal
+	}
+	return o.sendPart(batch[half:])
+}
+
+// groupByRoom groups the messages that compete for the same room. A duplicate needs none, and a topic may
+// route other attributes to other queues.
+func (o *outbox) groupByRoom(batch []*pending) [][]*pending {
+	groups := map[any][]*pending{}
+	for _, p := range batch {
+		var key any
+		if p.message.GetDeduplicationId() != "" {
+			key = p
+		} else if o.target.isTopic {
+			key = fmt.Sprintf("%q", p.message.GetAttributes())
+		}
+		groups[key] = append(groups[key], p)
+	}
+	return slices.Collect(maps.Values(groups))
 }
 
 // beginCall returns the messages that are still to be sent, and their call. It lasts until the latest of
 // their deadlines, and belongs to the trace of the first.
-func (o *outbox) beginCall(batch []*pending, full *noRoom) ([]*pending, context.Context, *sharedCall) {
+func (o *outbox) beginCall(batch []*pending) ([]*pending, context.Context, *sharedCall) {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
 	call, now := &sharedCall{outbox: o}, time.Now()
 	var last time.Time
 	sent := make([]*pending, 0, len(batch))
 	for _, p := range batch {
-		switch deadline := o.deadlineOf(p); {
-		case p.isFinished || p.ctx.Err() != nil || !now.Before(deadline):
+		if deadline := o.deadlineOf(p); p.isFinished || p.ctx.Err() != nil || !now.Before(deadline) {
 			o.giveUp(p)
-		case full.rejects(p):
-			p.finish(nil, new(*full.failure))
-		default:
-			if p.call, sent = call, append(sent, p); deadline.After(last) {
-				last = deadline
-			}
+		} else if p.call, sent = call, append(sent, p); deadline.After(last) {
+			last = deadline
 		}
 	}
 	if len(sent) == 0 {

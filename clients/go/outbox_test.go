@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -111,6 +112,18 @@ func (s *sharing) expect(bodies ...string) heldCall {
 	return call
 }
 
+// concurrent waits for calls that arrive in any order. Each is named by its bodies, joined with spaces.
+func (s *sharing) concurrent(names ...string) map[string]heldCall {
+	s.Helper()
+	calls := map[string]heldCall{}
+	for range names {
+		call := s.next()
+		calls[strings.Join(call.bodies, " ")] = call
+	}
+	same(s.T, "the calls", slices.Sorted(maps.Keys(calls)), slices.Sorted(slices.Values(names)))
+	return calls
+}
+
 // expectIdle waits until no outbox is left, and checks that no further call was made.
 func (s *sharing) expectIdle() {
 	s.Helper()
@@ -213,15 +226,20 @@ func TestPublishesToATopicShareACall(t *testing.T) {
 	is(t, "the target", s.server.calls[1].GetTopic()+" "+s.server.calls[1].GetRoutingKey(), "t key")
 }
 
-func TestAnInvalidMessageFailsAloneInASharedCall(t *testing.T) {
+func TestAnInvalidMessageFailsAloneAndHoldsUpNoOtherPublish(t *testing.T) {
 	s, invalid := newSharing(t), rejection(connect.CodeInvalidArgument, "INVALID_FIELD")
 	first, all := s.occupy(), s.enqueueAll("a", "bad", "c", "d")
 	first.answer <- nil
 	s.expect("a", "bad", "c", "d").answer <- invalid
-	s.expect("a", "bad").answer <- invalid
-	s.expect("a").answer <- nil
-	s.expect("bad").answer <- invalid
-	s.expect("c", "d").answer <- nil
+	halves := s.concurrent("a bad", "c d")
+	later := s.start(t.Context(), "q", Message{Body: []byte("later")})
+	s.expect("later").answer <- nil
+	later.succeeds(t)
+	halves["c d"].answer <- nil
+	halves["a bad"].answer <- invalid
+	quarters := s.concurrent("a", "bad")
+	quarters["a"].answer <- nil
+	quarters["bad"].answer <- invalid
 	all[1].fails(t, connect.CodeInvalidArgument, notStored)
 	for _, one := range slices.Delete(all, 1, 2) {
 		one.succeeds(t)
@@ -234,11 +252,13 @@ func TestAFullQueueTakesWhatFitsWithoutACallPerMessage(t *testing.T) {
 	all = append(all, s.enqueue(t.Context(), Message{Body: []byte("known"), DeduplicationID: "id"}))
 	first.answer <- nil
 	s.next().answer <- full
-	s.expect("aa", "bb", "cc", "dd").answer <- full
-	s.expect("aa", "bb").answer <- nil
+	groups := s.concurrent("aa bb cc dd ee ff g", "known")
+	groups["known"].answer <- nil
+	groups["aa bb cc dd ee ff g"].answer <- full
+	s.expect("g", "aa", "bb").answer <- nil
+	s.expect("cc", "dd", "ee", "ff").answer <- full
 	s.expect("cc", "dd").answer <- full
 	s.expect("cc").answer <- full
-	s.expect("g", "known").answer <- nil
 	for _, one := range all[2:6] {
 		is(t, "the reason", one.fails(t, connect.CodeResourceExhausted, notStored).Reason, "QUEUE_FULL")
 	}

@@ -131,6 +131,24 @@ async def test_an_invalid_message_fails_alone_and_a_missing_queue_takes_one_call
 
 
 @simulated
+async def test_the_parts_of_a_rejected_call_hold_up_only_the_closing(network: Network) -> None:
+    client = await AsyncClient.connect(PROFILE)
+    calls = [asyncio.create_task(client.publish("q", body)) for body in "abcd"]
+    (await called(network, 0)).reject(0, InvalidArgument("bad"))
+    await asyncio.sleep(0.001)
+    later = asyncio.create_task(client.publish("q", "e"))
+    await asyncio.sleep(0.001)
+    assert list(map("".join, sent(network))) == ["abcd", "ab", "cd", "e"]
+    confirm(network, 3)
+    assert await later == ord("e")
+    closing = asyncio.create_task(client.close())
+    for stream_id in (2, 1):
+        await asyncio.sleep(1)
+        confirm(network, stream_id)
+    assert list(await asyncio.gather(*calls, closing)) == [*b"abcd", None]
+
+
+@simulated
 async def test_messages_that_fit_are_stored_and_the_others_fail_in_few_calls(network: Network) -> None:
     room = 0
 

@@ -2,7 +2,8 @@
 // messages that arrive meanwhile go into the next. There is no linger timer.
 //
 // Invariants:
-// - Each message has its own result, deadline and span. A rejected call is bisected.
+// - Each message has its own result, deadline and span.
+// - The parts of a rejected call are sent beside the target's next calls, which do not wait for them.
 // - A message whose error says that nothing was stored is never sent afterwards.
 // - A retry is the identical request. To leave a message out, a new call replaces one that had no effect.
 // - A target without pending messages has no state.
@@ -43,6 +44,8 @@ interface Entry {
 /** The pending messages of `Client.publish`. Shared by all clients of a connection. */
 export class Coalescer {
   readonly #queues = new Map<string | symbol, SendQueue>();
+  /** Also has the queues that take no more messages, but still resolve a rejected call. */
+  readonly #unfinished = new Set<SendQueue>();
 
   constructor(private readonly stub: QueueStub) {}
 
@@ -68,15 +71,16 @@ export class Coalescer {
 
   /** Waits until all messages are confirmed or have failed. */
   async flush(): Promise<void> {
-    await Promise.all([...this.#queues.values()].map((queue) => queue.emptied));
+    await Promise.all([...this.#unfinished].map((queue) => queue.emptied));
   }
 
   #queue(key: string | symbol, to: Target): SendQueue {
-    let queue = this.#queues.get(key);
-    if (queue === undefined) {
-      queue = new SendQueue(this.stub, copyTarget(to), () => this.#queues.delete(key));
-      this.#queues.set(key, queue);
-    }
+    const existing = this.#queues.get(key);
+    if (existing !== undefined) return existing;
+    const queue = new SendQueue(this.stub, copyTarget(to), () => this.#queues.delete(key));
+    this.#queues.set(key, queue);
+    this.#unfinished.add(queue);
+    void queue.emptied.then(() => this.#unfinished.delete(queue));
     return queue;
   }
 }
@@ -85,34 +89,39 @@ function targetKey(to: Target): string {
   return typeof to === "string" ? `queue ${to}` : JSON.stringify([to.topic, to.routingKey ?? ""]);
 }
 
-/** A message that the server had no room for, although it was alone in its call. */
-interface NoRoom {
-  bytes: number;
+/** A call that stored nothing, although some of its messages may succeed without the others. */
+interface Rejection {
+  batch: Entry[];
   error: BbqError;
 }
 
 /** The messages for one target. It starts in the next tick, and ends when it has none left. */
 class SendQueue implements Progress, Unfinished {
   readonly emptied: Promise<void>;
-  /** The messages without a result, in the order of their arrival. */
+  /** The messages without a result. */
   readonly #pending = new Set<Entry>();
-  #call = new Attempts();
+  /** Those of them that are in no batch yet, in the order of their arrival. */
+  readonly #waiting = new Set<Entry>();
+  /** The calls in flight: that of the latest batch, and the parts of rejected ones. */
+  readonly #calls = new Set<Attempts>();
+  /** The rejected batches whose messages do not all have a result yet. */
+  readonly #resolving = new Set<Promise<unknown>>();
   /** When an earlier call last made progress. */
   #movedAt = -Infinity;
-  /** The smallest refused message of the current batch. */
-  #noRoom: NoRoom | undefined;
 
   constructor(
     private readonly stub: QueueStub,
     private readonly to: Target,
-    onEmpty: () => void,
+    onIdle: () => void,
   ) {
-    this.emptied = this.#run(onEmpty);
+    this.emptied = this.#run(onIdle);
   }
 
   /** A message that waits for its turn is moving as long as those ahead of it are. */
   get movedAt(): number {
-    return Math.max(this.#movedAt, this.#call.movedAt);
+    let latest = this.#movedAt;
+    for (const call of this.#calls) latest = Math.max(latest, call.movedAt);
+    return latest;
   }
 
   get isEmpty(): boolean {
@@ -124,6 +133,7 @@ class SendQueue implements Progress, Unfinished {
       const stopTimer = deadline.onExpiry(() => this.#expire(entry), this);
       const entry: Entry = { message, bytes, deadline, resolve, reject, stopTimer, call: undefined };
       this.#pending.add(entry);
+      this.#waiting.add(entry);
     });
   }
 
@@ -133,39 +143,46 @@ class SendQueue implements Progress, Unfinished {
     return `${messages} may not be stored; await close() before exiting`;
   }
 
-  async #run(onEmpty: () => void): Promise<void> {
+  async #run(onIdle: () => void): Promise<void> {
     reportAtExit(this);
     for (;;) {
       // Callers that the last call has woken run first, so that their next messages join this batch.
       await new Promise((resolve) => process.nextTick(resolve));
-      if (this.isEmpty) break;
-      this.#noRoom = undefined;
-      await this.#send(this.#nextBatch());
+      if (this.#waiting.size === 0) break;
+      const rejection = await this.#send(this.#nextBatch());
+      if (rejection === undefined) continue;
+      const done: Promise<unknown> = this.#resolve(rejection).then(() => this.#resolving.delete(done));
+      this.#resolving.add(done);
     }
+    onIdle();
+    if (this.#resolving.size > 0) await Promise.all(this.#resolving);
     forgetAtExit(this);
-    onEmpty();
   }
 
   /** The messages for the next call, at least one. */
   #nextBatch(): Entry[] {
     const batch: Entry[] = [];
     let bytes = 0;
-    for (const entry of this.#pending) {
+    for (const entry of this.#waiting) {
       bytes += entry.bytes;
       if (batch.length === CALL_MESSAGES_MAX || (batch.length > 0 && bytes > CALL_BYTES_MAX)) break;
       batch.push(entry);
+      this.#waiting.delete(entry);
     }
     return batch;
   }
 
-  /** Gives each of the entries its result. Never rejects. */
-  async #send(entries: Entry[]): Promise<void> {
+  /** Makes one call, and gives each entry its result unless it returns a rejection. Never rejects. */
+  async #send(entries: Entry[]): Promise<Rejection | undefined> {
     const now = performance.now();
-    for (const entry of entries) this.#failIfHopeless(entry, now);
+    for (const entry of entries) {
+      const isOverdue = entry.deadline.isAbsolute && entry.deadline.end <= now;
+      if (isOverdue && this.#pending.has(entry)) this.#expire(entry);
+    }
     const batch = entries.filter((entry) => this.#pending.has(entry));
-    if (batch.length === 0) return;
-    this.#movedAt = this.movedAt;
-    const call = (this.#call = new Attempts());
+    if (batch.length === 0) return undefined;
+    const call = new Attempts();
+    this.#calls.add(call);
     for (const entry of batch) entry.call = call;
     const messages = batch.map((entry) => entry.message);
     const deadlines = batch.map((entry) => entry.deadline);
@@ -178,23 +195,52 @@ class SendQueue implements Progress, Unfinished {
       for (const entry of batch) entry.call = undefined;
       if (call.isWithdrawn) return this.#send(batch);
       const error = BbqError.from(reason);
-      if (batch.length > 1 && error.unprocessed && (error.mayBePerMessage || error.isNoRoom)) {
-        const half = batch.length >> 1;
-        await this.#send(batch.slice(0, half));
-        return this.#send(batch.slice(half));
-      }
-      if (error.unprocessed && error.isNoRoom) this.#noRoom = { bytes: batch[0]!.bytes, error };
+      if (error.unprocessed && (error.mayBePerMessage || error.isNoRoom)) return { batch, error };
       for (const entry of batch) this.#fail(entry, error);
+    } finally {
+      this.#calls.delete(call);
+      this.#movedAt = Math.max(this.#movedAt, call.movedAt);
     }
+    return undefined;
   }
 
-  /** Fails a message without a call if it is overdue, or no smaller than one that did not fit. */
-  #failIfHopeless(entry: Entry, now: number): void {
-    if (entry.deadline.isAbsolute && entry.deadline.end <= now) return this.#expire(entry);
-    if (this.#noRoom === undefined || entry.bytes < this.#noRoom.bytes) return;
-    // A duplicate needs no room, and a topic may route the message to other queues.
-    const needsSameRoom = typeof this.to === "string" && entry.message.deduplicationId === "";
-    if (needsSameRoom) this.#fail(entry, this.#noRoom.error);
+  /** Sends a part of a rejected call. Returns what `#resolve` does, if that is needed. */
+  async #sendPart(part: Entry[]): Promise<BbqError | undefined> {
+    const rejection = await this.#send(part);
+    return rejection && this.#resolve(rejection);
+  }
+
+  /** Gives each message its result, by sending parts. Returns the refusal if the largest has no room. */
+  async #resolve({ batch, error }: Rejection): Promise<BbqError | undefined> {
+    const half = batch.length >> 1;
+    if (half === 0) {
+      this.#fail(batch[0]!, error);
+      return error.isNoRoom ? error : undefined;
+    }
+    const parts = error.isNoRoom ? this.#groupByRoom(batch) : [batch.slice(0, half), batch.slice(half)];
+    if (parts.length > 1) {
+      await Promise.all(parts.map((part) => this.#sendPart(part)));
+      return undefined;
+    }
+    // A binary search for the smallest message that does not fit, so that a full queue takes few calls.
+    batch.sort((a, b) => a.bytes - b.bytes);
+    const refusal = await this.#sendPart(batch.slice(0, half));
+    if (refusal === undefined) return this.#sendPart(batch.slice(half));
+    for (const entry of batch.slice(half)) this.#fail(entry, refusal);
+    return refusal;
+  }
+
+  /** Groups the messages that compete for the same room. */
+  #groupByRoom(batch: Entry[]): Entry[][] {
+    const groups = new Map<Entry | string, Entry[]>();
+    for (const entry of batch) {
+      // A duplicate needs no room, and a topic may route other attributes to other queues.
+      const route = typeof this.to === "string" ? "" : JSON.stringify(entry.message.attributes);
+      const key = entry.message.deduplicationId === "" ? route : entry;
+      if (!groups.has(key)) groups.set(key, []);
+      groups.get(key)!.push(entry);
+    }
+    return [...groups.values()];
   }
 
   /** Fails a message at its deadline, with the error that holds up the current call if there is one. */
@@ -202,7 +248,7 @@ class SendQueue implements Progress, Unfinished {
     const unprocessed = entry.call?.withdraw() ?? true;
     const { isConnected, url } = this.stub.connection;
     const obstacle = isConnected ? "earlier publishes were not confirmed" : `no connection to ${url}`;
-    const { failure } = this.#call;
+    const failure = (entry.call ?? [...this.#calls].at(-1))?.failure;
     const timeout = unprocessed ? deadlineBeforeSend(obstacle) : deadlineExceeded();
     const error = failure?.transient ? failure : timeout;
     this.#fail(entry, error.with({ unprocessed }).withOutcome("stored", !unprocessed));
@@ -215,6 +261,7 @@ class SendQueue implements Progress, Unfinished {
   /** Returns false if the entry already has its result. */
   #remove(entry: Entry): boolean {
     entry.stopTimer();
+    this.#waiting.delete(entry);
     return this.#pending.delete(entry);
   }
 }

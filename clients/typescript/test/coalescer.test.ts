@@ -12,14 +12,14 @@ import { bodies, connect, gate, mockTime, outcomes, published, serve, statusErro
 
 const TIMEOUT = { timeout: 60_000 };
 
-/** A client whose calls are logged. A call with the body `held` is answered after `release.open()`. */
+/** A client whose calls are logged. One with the body `held`, and without `bad`, waits for `release`. */
 async function served(context: TestContext, check: (request: PublishRequest) => void = () => {}) {
   const [arrived, release] = [gate(), gate()];
   const calls: string[][] = [];
   const url = await serve(context, {
     publish: async (request) => {
       calls.push(bodies(request));
-      if (bodies(request).includes("held")) {
+      if (bodies(request).includes("held") && !bodies(request).includes("bad")) {
         arrived.open();
         await release.opened;
       }
@@ -93,6 +93,21 @@ test("an invalid message fails alone, with its caller's stack", TIMEOUT, async (
   await assert.rejects(results[2]!, { stack: /at async awaiting / });
 });
 
+test("a part of a rejected call holds up only the closing of the client", TIMEOUT, async (context) => {
+  const { client, arrived, release } = await served(context, (request) => {
+    if (bodies(request).includes("bad")) throw statusError(Code.InvalidArgument, "INVALID_FIELD");
+  });
+  mockTime(context);
+  const results = ["held", "bad", "a", "b"].map((body) => client.publish("q", body));
+  assert.deepEqual(await outcomes(results.slice(1)), ["INVALID_FIELD", "1", "2"]);
+  await arrived;
+  await client.publish("q", "later");
+  const closed = client.close();
+  await turn();
+  release.open();
+  await Promise.all([results[0], closed]);
+});
+
 for (const reason of ["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]) {
   test(`after ${reason}, what fits is stored, without a call per message`, TIMEOUT, async (context) => {
     let room = 5;
@@ -103,7 +118,7 @@ for (const reason of ["QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"]) {
     });
     const messages = [...Array<string>(62).fill("xx"), "x", { body: "xx", deduplicationId: "seen" }];
     const results = await outcomes(messages.map((message) => client.publish("q", message)));
-    assert.deepEqual(results, ["1", "2", ...Array<string>(60).fill(reason), "1", "2"]);
+    assert.deepEqual(results, ["2", "3", ...Array<string>(60).fill(reason), "1", "1"]);
     assert(calls.length < 12, `${calls.length} calls`);
     room = 2;
     await client.publish("q", "xx");

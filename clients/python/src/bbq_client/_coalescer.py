@@ -3,7 +3,8 @@
 Each target has one call in flight, and whatever queues up meanwhile goes into the next, without a timer.
 
 Invariants:
-- Each message has its own result and deadline. A rejected call is bisected.
+- Each message has its own result and deadline.
+- The parts of a rejected call move to coalescers of their own, so that later messages do not wait for them.
 - A message whose caller has stopped waiting is not sent, except in the retry of an attempt that may have been
   processed: the server deduplicates only an identical request.
 - A call ends when none of its callers waits for it, and an idle target has no state.
@@ -15,7 +16,7 @@ import asyncio
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -83,20 +84,30 @@ class Coalescers:
         self._writes.check_open()
         size = message.ByteSize()
         if size >= LARGE_MESSAGE_BYTES:
-            coalescer = PublishCoalescer(self._rpc, target, self._writes.begin())
+            coalescer = PublishCoalescer(self._rpc, target, _SharedWrite(self._writes))
         else:
             coalescer = self._busy.get(target) or self._add(target)
         return coalescer.put(message, size, timeout)
 
     def _add(self, target: Target) -> PublishCoalescer:
-        end_write = self._writes.begin()
+        write = _SharedWrite(self._writes)
+        self._busy[target] = PublishCoalescer(self._rpc, target, write, lambda: self._busy.pop(target))
+        return self._busy[target]
 
-        def on_idle() -> None:
-            del self._busy[target]
-            end_write()
 
-        coalescer = self._busy[target] = PublishCoalescer(self._rpc, target, on_idle)
-        return coalescer
+class _SharedWrite:
+    """A write that lasts until a coalescer, and all that took over messages from it, are idle."""
+
+    def __init__(self, writes: Writes) -> None:
+        self._end, self._holders = writes.begin(), 0
+
+    def hold(self) -> None:
+        self._holders += 1
+
+    def release(self) -> None:
+        self._holders -= 1
+        if not self._holders:
+            self._end()
 
 
 class _NothingToSend(Exception):
@@ -106,8 +117,11 @@ class _NothingToSend(Exception):
 class PublishCoalescer:
     """The messages of one target. `on_idle` is called when none remain, and ends its use."""
 
-    def __init__(self, rpc: Rpc, target: Target, on_idle: Callable[[], object]) -> None:
-        self._rpc, self._target, self._on_idle = rpc, target, on_idle
+    def __init__(
+        self, rpc: Rpc, target: Target, write: _SharedWrite, on_idle: Callable[[], object] = lambda: None
+    ) -> None:
+        self._rpc, self._target, self._write, self._on_idle = rpc, target, write, on_idle
+        write.hold()
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[PendingPublish] = deque()
         # The task that sends one batch, and at least those of its messages that have no result yet.
@@ -126,7 +140,7 @@ class PublishCoalescer:
         if entry.end < self._scan_at:
             self._schedule_scan(entry.end)
         if self._task is None:
-            self._start()
+            self._start(self._send_next_batch())
         return entry
 
     def cancel_abandoned_call(self) -> None:
@@ -139,9 +153,9 @@ class PublishCoalescer:
                 self._is_abandoned = True
                 self._task.cancel()
 
-    def _start(self) -> None:
+    def _start(self, sending: Coroutine[Any, Any, None]) -> None:
         self._is_abandoned = False
-        self._task = self._loop.create_task(self._send_next_batch())
+        self._task = self._loop.create_task(sending)
         # It runs after the callers that the task has woken, so their next messages join the next call.
         self._task.add_done_callback(self._on_sent)
 
@@ -153,10 +167,11 @@ class PublishCoalescer:
         while self._waiting and self._waiting[0].done():
             self._waiting.popleft()
         if self._waiting:
-            return self._start()
+            return self._start(self._send_next_batch())
         if self._timer is not None:
             self._timer.cancel()
         self._on_idle()
+        self._write.release()
 
     def _schedule_scan(self, at: float) -> None:
         if self._timer is not None:
@@ -186,8 +201,10 @@ class PublishCoalescer:
             if self._sending and total > CALL_BYTES_MAX:
                 break
             self._sending.append(waiting.popleft())
-        # The parts of the batch that are left, the next one last. Sending them in turn keeps the order.
-        parts = [self._sending.copy()]
+        await self._send_in_turn([self._sending.copy()])
+
+    async def _send_in_turn(self, parts: list[list[PendingPublish]]) -> None:
+        """Sends the last part first. Several parts compete for the same room, and have descending sizes."""
         while parts:
             try:
                 await self._call(part := parts.pop())
@@ -199,28 +216,43 @@ class PublishCoalescer:
     def _on_error(
         self, error: Exception, part: list[PendingPublish], later: list[list[PendingPublish]]
     ) -> None:
-        """Fails the messages of `part`, or adds its halves to `later` if some of them may succeed."""
+        """Fails the messages of `part`, or hands them over in smaller parts if some of them may succeed."""
         is_full = isinstance(error, BbqError) and error.reason in _NO_ROOM_REASONS
-        if len(part) > 1 and (is_full or (isinstance(error, BbqError) and may_be_one_message(error))):
-            # A publish is atomic, so nothing was stored.
-            later += part[len(part) // 2 :], part[: len(part) // 2]
+        half = len(part) // 2
+        if not half or not (is_full or (isinstance(error, BbqError) and may_be_one_message(error))):
+            for entry in chain(part, *later) if is_full else part:
+                entry.fail(error)
             return
-        for entry in part:
-            entry.fail(error)
-        if is_full:
-            # Otherwise a full queue would take two calls per message.
-            for entry in chain.from_iterable(later):
-                if self._needs_as_much_room(entry, part[0]):
-                    entry.fail(error)
+        # A publish is atomic, so nothing was stored.
+        groups = self._group_by_room(part) if is_full else [part[:half], part[half:]]
+        if len(groups) > 1:
+            for group in groups:
+                self._hand_over([group])
+        else:
+            # A binary search for the smallest message that does not fit, so a full queue takes few calls.
+            part.sort(key=lambda entry: entry.size)
+            self._hand_over([*later, part[half:], part[:half]])
+            later.clear()
+        self._sending = list(chain.from_iterable(later))
 
-    def _needs_as_much_room(self, entry: PendingPublish, refused: PendingPublish) -> bool:
-        """A duplicate needs no room, and a topic may route other attributes to other queues."""
+    def _hand_over(self, parts: list[list[PendingPublish]]) -> None:
+        """Moves the messages to a new coalescer, which takes no others and sends the parts in turn."""
+        other = PublishCoalescer(self._rpc, self._target, self._write)
+        other._sending = list(chain.from_iterable(parts))
+        for entry in other._sending:
+            entry.coalescer = other
+        other._schedule_scan(min(entry.end for entry in other._sending))
+        other._start(other._send_in_turn(parts))
+
+    def _group_by_room(self, entries: list[PendingPublish]) -> list[list[PendingPublish]]:
+        """Groups the messages that compete for the same room."""
         _, topic, _ = self._target
-        return (
-            entry.size >= refused.size
-            and not entry.message.deduplication_id
-            and (not topic or entry.message.attributes == refused.message.attributes)
-        )
+        groups: dict[Hashable, list[PendingPublish]] = {}
+        for entry in entries:
+            # A duplicate needs no room, and a topic may route other attributes to other queues.
+            route = frozenset(entry.message.attributes.items()) if topic else None
+            groups.setdefault(entry if entry.message.deduplication_id else route, []).append(entry)
+        return list(groups.values())
 
     async def _call(self, entries: list[PendingPublish]) -> None:
         """Makes one call, and resolves its messages. Removes from `entries` those that it does not send."""
