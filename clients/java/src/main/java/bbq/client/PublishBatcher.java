@@ -8,11 +8,14 @@ import io.grpc.Status;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Collection;
+import java.util.Comparator;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.Collectors;
 
 /**
  * Lets concurrent publishes of single messages share a call. Per target, one call is in flight, and the
@@ -20,7 +23,8 @@ import java.util.concurrent.CompletableFuture;
  * its caller's thread. Shared calls run on a pool thread, so that any caller can stop waiting.
  *
  * <p>Invariants: a caller's deadline, interrupt or rejected message never fails another caller. A message is
- * put into a new request only if the previous one certainly stored nothing. An idle target has no state.
+ * put into a new request only if the previous one certainly stored nothing. The parts of a rejected call are
+ * sent beside the target's next calls, which do not wait for them. An idle target has no state.
  */
 final class PublishBatcher {
   private static final int BATCH_MESSAGES_MAX = 1_000;
@@ -137,7 +141,7 @@ final class PublishBatcher {
     }
   }
 
-  /** A queue, or a topic and routing key, with a call in flight. One thread at a time makes its calls. */
+  /** A queue, or a topic and routing key, with a call in flight. One thread at a time sends its batches. */
   private final class Target {
     /** Guarded by the batcher's lock. */
     final Deque<Entry> waiting = new ArrayDeque<>();
@@ -211,21 +215,30 @@ final class PublishBatcher {
     }
   }
 
+  /** A call that stored nothing, although some of its messages may succeed without the others. */
+  private record Rejection(List<Entry> part, CallException error) {}
+
   /** Sends the messages of one batch: in one call, or in several if the server rejects some of them. */
   private final class Batch {
     private final Target target;
-    /** The refusal of the smallest message that had no room by itself, or null, and its size. */
-    private CallException noRoom;
-    private int noRoomBytes = Integer.MAX_VALUE;
 
     Batch(Target target) {
       this.target = target;
     }
 
+    /** Makes one call. If it is rejected, other threads send its parts. */
     void send(List<Entry> entries) {
+      Rejection rejection = attempt(entries);
+      if (rejection != null) {
+        connection.calls.execute(() -> resolve(rejection));
+      }
+    }
+
+    /** Makes one call, and gives each entry its result. Returns null, or else a rejection to resolve. */
+    private Rejection attempt(List<Entry> entries) {
       List<Entry> part = stillWanted(entries);
       if (part.isEmpty()) {
-        return;
+        return null;
       }
       try {
         // Until there is a connection, a caller that gives up can still be left out of the request.
@@ -239,10 +252,17 @@ final class PublishBatcher {
           call(part);
         }
       } catch (CallException error) {
-        rejected(part, error);
+        if (error.isUnprocessed() && (error.isCausedByMessage() || error.isNoRoom())) {
+          synchronized (PublishBatcher.this) {
+            part.forEach(entry -> entry.isSent = false);
+          }
+          return new Rejection(part, error);
+        }
+        fail(part, error);
       } catch (RuntimeException | Error unexpected) {
-        part.forEach(entry -> entry.result.completeExceptionally(unexpected));
+        fail(part, unexpected);
       }
+      return null;
     }
 
     /** Fails the entries that need no call, and returns the others. */
@@ -250,10 +270,6 @@ final class PublishBatcher {
       List<Entry> wanted = new ArrayList<>(entries.size());
       for (Entry entry : entries) {
         entry.giveUpIfExpired();
-        // This keeps a full queue from costing two calls per message. A duplicate needs no room.
-        if (entry.bytes >= noRoomBytes && entry.message.deduplicationId().isEmpty()) {
-          entry.result.completeExceptionally(noRoom);
-        }
         if (!entry.result.isDone()) {
           wanted.add(entry);
         }
@@ -281,20 +297,49 @@ final class PublishBatcher {
       });
     }
 
-    private void rejected(List<Entry> part, CallException error) {
-      boolean mayFitInParts = error.isUnprocessed() && (error.isCausedByMessage() || error.isNoRoom());
-      if (mayFitInParts && part.size() > 1) {
-        synchronized (PublishBatcher.this) {
-          part.forEach(entry -> entry.isSent = false);
-        }
-        send(part.subList(0, part.size() / 2));
-        send(part.subList(part.size() / 2, part.size()));
-        return;
+    /** Sends a part of a rejected call. Returns what {@link #resolve} does, or null. */
+    private CallException sendPart(List<Entry> part) {
+      Rejection rejection = attempt(part);
+      return rejection == null ? null : resolve(rejection);
+    }
+
+    /** Sends the messages in parts. Returns the refusal if the largest has no room, and otherwise null. */
+    private CallException resolve(Rejection rejection) {
+      List<Entry> all = rejection.part();
+      CallException error = rejection.error();
+      int half = all.size() / 2;
+      if (half == 0) {
+        fail(all, error);
+        return error.isNoRoom() ? error : null;
       }
-      if (mayFitInParts && error.isNoRoom() && part.get(0).bytes < noRoomBytes) {
-        noRoom = error;
-        noRoomBytes = part.get(0).bytes;
+      Collection<List<Entry>> parts = error.isNoRoom()
+          ? all.stream().collect(Collectors.groupingBy(this::roomOf)).values()
+          : List.of(all.subList(0, half), all.subList(half, all.size()));
+      if (parts.size() > 1) {
+        parts.forEach(part -> connection.calls.execute(() -> sendPart(part)));
+        return null;
       }
+      // A binary search for the smallest message that does not fit, so that a full queue takes few calls.
+      List<Entry> sorted = all.stream().sorted(Comparator.comparingInt(entry -> entry.bytes)).toList();
+      List<Entry> larger = sorted.subList(half, sorted.size());
+      CallException refusal = sendPart(sorted.subList(0, half));
+      if (refusal == null) {
+        return sendPart(larger);
+      }
+      fail(larger, refusal);
+      return refusal;
+    }
+
+    /** Returns equal keys for messages that compete for the same room. */
+    private Object roomOf(Entry entry) {
+      // A duplicate needs no room, and a topic may route other attributes to other queues.
+      if (!entry.message.wire().getDeduplicationId().isEmpty()) {
+        return entry;
+      }
+      return target.destination.hasTopic() ? entry.message.wire().getAttributesMap() : Map.of();
+    }
+
+    private void fail(List<Entry> part, Throwable error) {
       part.forEach(entry -> entry.result.completeExceptionally(error));
     }
   }

@@ -10,7 +10,10 @@ import bbq.v1.PublishRequest;
 import io.grpc.Context;
 import io.grpc.Status;
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.function.Supplier;
@@ -21,7 +24,7 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
-import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** Tests which publishes share a call. Each test starts with a call to the queue {@code q} in flight. */
 @Timeout(300)
@@ -146,20 +149,52 @@ class PublishBatcherTest {
     called("d");
   }
 
+  @Test
+  void anInvalidMessageFailsAloneAndHoldsUpNoOtherPublish() throws Exception {
+    List<Caller> callers = Stream.of("bad", "a", "b").map(this::add).toList();
+    first.confirm();
+    Throwable invalid = Server.rejection(Status.Code.INVALID_ARGUMENT, "INVALID_FIELD");
+    called("bad", "a", "b").answer().onError(invalid);
+    Map<String, PublishCall> halves = concurrent("bad", "a b");
+    Caller later = start(() -> client.publish("q", "later"));
+    called("later").confirm();
+    assertEquals(1L, later.value());
+    halves.get("a b").confirm();
+    assertEquals(List.of(1L, 2L), List.of(callers.get(1).value(), callers.get(2).value()));
+    halves.get("bad").answer().onError(invalid);
+    assertEquals("INVALID_FIELD; nothing was stored", callers.get(0).error().getMessage());
+  }
+
   @ParameterizedTest
-  @CsvSource({
-    "INVALID_ARGUMENT, INVALID_FIELD", "RESOURCE_EXHAUSTED, QUEUE_FULL", "RESOURCE_EXHAUSTED, QUOTA_EXCEEDED",
-    "RESOURCE_EXHAUSTED, DISK_LOW"})
-  void aRejectedMessageFailsOnlyItsOwnCaller(Status.Code code, String reason) throws Exception {
+  @ValueSource(strings = {"QUEUE_FULL", "QUOTA_EXCEEDED", "DISK_LOW"})
+  void aMessageWithoutRoomFailsOnlyItsOwnCaller(String reason) throws Exception {
     List<Caller> callers = Stream.of("a", "rejected", "b").map(this::add).toList();
     first.confirm();
-    called("a", "rejected", "b").answer().onError(Server.rejection(code, reason));
+    Throwable full = Server.rejection(Status.Code.RESOURCE_EXHAUSTED, reason);
+    called("a", "rejected", "b").answer().onError(full);
     called("a").confirm();
-    called("rejected", "b").answer().onError(Server.rejection(code, reason));
-    called("rejected").answer().onError(Server.rejection(code, reason));
+    called("b", "rejected").answer().onError(full);
     called("b").confirm();
+    called("rejected").answer().onError(full);
     assertEquals(reason + "; nothing was stored", callers.get(1).error().getMessage());
     assertEquals(List.of(1L, 1L), List.of(callers.get(0).value(), callers.get(2).value()));
+  }
+
+  @Test
+  void aFullQueueBehindATopicFailsOnlyTheMessagesForIt() throws Exception {
+    start(() -> client.publishToTopic("t", "", Message.of("first")));
+    PublishCall ahead = called("first");
+    List<Caller> callers = Stream.of("a", "b")
+        .map(to -> waiting(() -> client.publishToTopic("t", "", Message.of(to).attribute("to", to))))
+        .toList();
+    ahead.confirm();
+    Throwable full = Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL");
+    called("a", "b").answer().onError(full);
+    Map<String, PublishCall> parts = concurrent("a", "b");
+    parts.get("a").answer().onError(full);
+    callers.get(0).error();
+    parts.get("b").confirm();
+    callers.get(1).value();
   }
 
   @Test
@@ -169,9 +204,10 @@ class PublishBatcherTest {
     first.confirm();
     Throwable full = Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL");
     called("a", "b", "c", "d").answer().onError(full);
-    called("a", "b").answer().onError(full);
+    Map<String, PublishCall> groups = concurrent("a b c", "d");
+    groups.get("a b c").answer().onError(full);
     called("a").answer().onError(full);
-    called("d").confirm();
+    groups.get("d").confirm();
     refused.forEach(caller -> assertEquals("QUEUE_FULL; nothing was stored", caller.error().getMessage()));
     assertEquals(1L, duplicate.value());
   }
@@ -243,8 +279,22 @@ class PublishBatcherTest {
 
   private PublishCall called(String... bodies) throws InterruptedException {
     PublishCall call = Server.takeNext(server.unansweredPublishes);
-    assertEquals(List.of(bodies),
-        call.request().getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList());
+    assertEquals(List.of(bodies), bodiesOf(call));
     return call;
+  }
+
+  /** Waits for calls that arrive in any order. Each is named by its bodies, joined with spaces. */
+  private Map<String, PublishCall> concurrent(String... names) throws InterruptedException {
+    Map<String, PublishCall> calls = new HashMap<>();
+    for (int i = 0; i < names.length; i++) {
+      PublishCall call = Server.takeNext(server.unansweredPublishes);
+      calls.put(String.join(" ", bodiesOf(call)), call);
+    }
+    assertEquals(Set.of(names), calls.keySet());
+    return calls;
+  }
+
+  private static List<String> bodiesOf(PublishCall call) {
+    return call.request().getMessagesList().stream().map(each -> each.getBody().toStringUtf8()).toList();
   }
 }
