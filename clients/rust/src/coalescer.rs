@@ -42,7 +42,7 @@ impl Destination {
     }
 }
 
-/// What has become of a message that was offered for sharing.
+/// The fate of a message that was offered for sharing.
 enum Outcome {
     Done(Result<proto::PublishResult, Error>),
     HandedBack(proto::Message),

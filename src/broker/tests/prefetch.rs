@@ -73,11 +73,11 @@ async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
     let with_timeout =
         QueueSettings { processing_timeout: Duration::seconds(60), ..QueueSettings::default() };
     for (settings, job_ms, rounds) in [
-        (QueueSettings::default(), 5, [2, 4, 8, 16, 22, 22]),
-        (QueueSettings::default(), 2000, [2; 6]),
-        (with_timeout, 5, [2; 6]),
+        (QueueSettings::default(), 5, &[2, 4, 8, 16, 22, 22][..]),
+        (QueueSettings::default(), 2000, &[2; 6]),
+        (with_timeout, 5, &[2; 40]),
     ] {
-        run_rounds(tempfile::tempdir().unwrap().path(), settings, job_ms, &rounds).await;
+        run_rounds(tempfile::tempdir().unwrap().path(), settings, job_ms, rounds).await;
     }
 }
 

@@ -184,7 +184,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     OptionalLong next = isReturnScheduled ? OptionalLong.empty() : ready.overdueAt();
     if (next.isPresent()) {
       isReturnScheduled = true;
-      // What is overdue and still here was kept, and needs no check at once.
+      // An overdue message that is still here was kept, and needs no check now.
       long delay = next.getAsLong() - now > 0 ? next.getAsLong() - now : DeliveryBuffer.WAIT_MAX.toNanos();
       connection.timer.schedule(
           () -> connection.calls.execute(this::onReturnTimer), delay, TimeUnit.NANOSECONDS);
