@@ -115,6 +115,7 @@ impl Services {
         };
         let (part, id) = match parse(&self.limits) {
             Ok(parsed) => parsed,
+            Err(error) if producer_request.is_none() => return Err(error.into()),
             // A limit may have been lowered since the first attempt, or be lower on a new leader. A rejection
             // would then make the client send stored messages again, in smaller requests.
             Err(error) => match parse(&self.limits.for_repeats()) {

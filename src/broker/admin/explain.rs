@@ -12,7 +12,7 @@ use bbq_types::{
     Priority, QueueName, ReadyClass, Sequence, Timestamp,
 };
 
-use crate::broker::dispatch::ring::ConsumerSelector;
+use crate::broker::dispatch::selector::ConsumerSelector;
 use crate::broker::error::BrokerError;
 use crate::broker::maintenance::stalled::StallReason;
 use crate::broker::state::State;

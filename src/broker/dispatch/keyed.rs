@@ -16,7 +16,8 @@ use bbq_types::{
 
 use super::consumers::QueueConsumers;
 use super::read_ahead::{COLD_HEADS_MAX, FOLLOWERS_MAX};
-use super::ring::{ConsumerRing, ConsumerSelector};
+use super::ring::ConsumerRing;
+use super::selector::ConsumerSelector;
 use super::{MessageSource, PASS_MESSAGES_MAX, PassInput, PassPlan, WalkControl, WalkItem, walk_untracked};
 use crate::broker::maintenance::expiry::is_expired;
 use crate::broker::usage::RemainingCapacity;

@@ -14,6 +14,7 @@ mod keyed;
 mod prefetch;
 pub(super) mod read_ahead;
 pub(super) mod ring;
+pub(super) mod selector;
 pub(super) mod streams;
 pub(super) mod transit;
 pub(super) mod unsent;
@@ -30,7 +31,7 @@ use bbq_types::{
 use self::consumers::QueueConsumers;
 use self::delivery::Delivery;
 use self::read_ahead::{MESSAGE_BYTES, ReadAhead, ReadNeed, plan_tracked_read};
-use self::ring::ConsumerSelector;
+use self::selector::ConsumerSelector;
 use super::batch::Batch;
 use super::error::Stopped;
 use super::events::{BrokerEvent, DiskRead, ReadResult};

@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{Eligibility, EndedLease, LeaseEnd, Queue, RestoredLease};
+use bbq_engine::{EndedLease, LeaseEnd, Queue, RestoredLease};
 use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::prefetch::Prefetch;
@@ -140,16 +140,15 @@ impl ConsumerRing {
             self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
         }
         self.suspects.remove(&lease_owner);
-        if self.rotation.len() > 64 && self.rotation.len() > 2 * self.slots.len() {
-            self.rotation.retain(|lease_owner| self.slots.contains_key(lease_owner));
-        }
-        if self.prefetching.len() > 64 && self.prefetching.len() > 2 * self.slots.len() {
-            self.prefetching.retain(|lease_owner| self.slots.contains_key(lease_owner));
+        for line in [&mut self.rotation, &mut self.prefetching] {
+            if line.len() > 64 && line.len() > 2 * self.slots.len() {
+                line.retain(|lease_owner| self.slots.contains_key(lease_owner));
+            }
         }
     }
 
     /// Gives a consumer back the credit for one message of `size` bytes.
-    fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+    pub(super) fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
         self.readmit(lease_owner);
         let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
         slot.held.messages = slot.held.messages.saturating_sub(1);
@@ -324,7 +323,7 @@ impl ConsumerRing {
     }
 
     /// Finds one of `candidates` that holds no suspect and has credit for `size` bytes.
-    fn find_for_suspect(&self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
+    pub(super) fn find_for_suspect(&self, candidates: EligibleConsumers, size: u32) -> Option<LeaseOwnerId> {
         let holds_none = |lease_owner: &LeaseOwnerId| !self.suspects.contains_key(lease_owner);
         let fits =
             |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(|slot| slot.fits(size));
@@ -343,7 +342,7 @@ impl ConsumerRing {
     }
 
     /// Assigns a suspect to one of `candidates` that holds no other.
-    fn assign_suspect(
+    pub(super) fn assign_suspect(
         &mut self,
         candidates: EligibleConsumers,
         sequence: Sequence,
@@ -586,89 +585,6 @@ impl Probation {
 
     fn is_empty(&self) -> bool {
         self.suspensions.is_empty()
-    }
-}
-
-/// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
-#[derive(Clone, Copy, Debug)]
-pub struct ConsumerSelector {
-    /// `None` if no consumer is eligible.
-    candidates: Option<EligibleConsumers>,
-    /// Whether the consumer that gets one message must also get the following ones.
-    is_fifo: bool,
-    /// Whether the queue delivers without leases. If so, credit limits only unsent deliveries.
-    at_most_once: bool,
-}
-
-impl ConsumerSelector {
-    #[must_use]
-    pub fn new(queue: &Queue, epoch: Epoch) -> Self {
-        let candidates = match queue.eligibility() {
-            Eligibility::Anyone if queue.settings().single_active_consumer => Some(EligibleConsumers::Active),
-            Eligibility::Anyone => Some(EligibleConsumers::All),
-            Eligibility::Only(lease_epoch, lease_owner) if lease_epoch == epoch => {
-                Some(EligibleConsumers::Only(lease_owner))
-            }
-            Eligibility::Only(..) | Eligibility::Nobody => None,
-        };
-        let at_most_once = queue.at_most_once();
-        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once }
-    }
-
-    /// Whether an eligible consumer may have credit for another message.
-    #[must_use]
-    pub fn has_credit(&self, ring: &ConsumerRing) -> bool {
-        self.candidates.is_some_and(|candidates| ring.has_credit(candidates))
-    }
-
-    /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if that consumer cannot
-    /// take the message.
-    #[must_use]
-    pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        self.candidates.is_some()
-            && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
-    }
-
-    /// Whether an eligible consumer can take a suspect of `size` bytes.
-    #[must_use]
-    pub fn can_assign_suspect(&self, ring: &ConsumerRing, size: u32) -> bool {
-        self.candidates.is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
-    }
-
-    /// Assigns a suspect of `size` bytes to an eligible consumer. In a FIFO queue, nothing may follow it.
-    pub fn assign_suspect(
-        &mut self,
-        ring: &mut ConsumerRing,
-        sequence: Sequence,
-        size: u32,
-    ) -> Option<LeaseOwnerId> {
-        let lease_owner = ring.assign_suspect(self.candidates?, sequence, size)?;
-        if self.is_fifo {
-            self.candidates = None;
-        }
-        Some(lease_owner)
-    }
-
-    /// Assigns the next message, of `size` bytes, to an eligible consumer.
-    pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.assign_among(ring, self.candidates?, size)?;
-        if self.is_fifo {
-            self.candidates = Some(EligibleConsumers::Only(lease_owner));
-        }
-        Some(lease_owner)
-    }
-
-    fn assign_among(
-        self,
-        ring: &mut ConsumerRing,
-        candidates: EligibleConsumers,
-        size: u32,
-    ) -> Option<LeaseOwnerId> {
-        let lease_owner = ring.assign_among(candidates, size)?;
-        if self.at_most_once {
-            ring.return_credit(lease_owner, size);
-        }
-        Some(lease_owner)
     }
 }
 

@@ -313,10 +313,9 @@ fn new_consumer(
 
 /// Registers a consumer and schedules its queue.
 fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
-    let (queue, has_resumed_prefetch) =
-        (consumer.queue, slot.prefetch_max > 0 && slot.held.messages > slot.limit.messages);
+    let queue = consumer.queue;
     state.consumers_mut().register(id, slot, consumer);
-    if has_resumed_prefetch {
+    if state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
         state.consumers_mut().prefetch_timers.set(id, Timestamp::default());
     }
     state.schedule_mut().schedule_dispatch(queue);

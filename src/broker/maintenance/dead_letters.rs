@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, queue_bytes};
+use bbq_engine::{Created, DeadLetterTarget, Outcome, Queue, SHORT_TEXT_BYTES, queue_bytes};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
     Attributes, ClockOffset, Command, Content, DeliveryState, DeliveryStatus, Envelope, Failure,
@@ -41,8 +41,6 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
 const READ_MESSAGES_MAX: usize = 256;
 /// The maximum number of messages that one command moves.
 const MOVE_MESSAGES_MAX: usize = 1024;
-/// The length to which a dead letter's error texts are cut if its namespace's quota has no room for them.
-const OVER_QUOTA_TEXT_BYTES: usize = 64;
 
 /// Moves dead messages, and tracks the queues that wait for a disk read.
 #[derive(Debug, Default)]
@@ -403,7 +401,7 @@ impl<'a> MoveBuilder<'a> {
         let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
         let mut content = content_for_move(message, self.attributes(sequence, usize::MAX));
         if growth(&content) > self.quota_free {
-            content = content_for_move(message, self.attributes(sequence, OVER_QUOTA_TEXT_BYTES));
+            content = content_for_move(message, self.attributes(sequence, SHORT_TEXT_BYTES));
         }
         self.quota_free = self.quota_free.saturating_sub(growth(&content));
         let priority =

@@ -1,0 +1,92 @@
+//! Applies a queue's settings to the choice of a consumer.
+//!
+//! The [`ConsumerRing`] knows who has credit. The selector knows who may get the queue's next message, which
+//! can change with each message that a pass assigns.
+
+use bbq_engine::{Eligibility, Queue};
+use bbq_types::{Epoch, LeaseOwnerId, Sequence};
+
+use super::ring::{ConsumerRing, EligibleConsumers};
+
+/// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
+#[derive(Clone, Copy, Debug)]
+pub struct ConsumerSelector {
+    /// `None` if no consumer is eligible.
+    candidates: Option<EligibleConsumers>,
+    /// Whether the consumer that gets one message must also get the following ones.
+    is_fifo: bool,
+    /// Whether the queue delivers without leases. If so, credit limits only unsent deliveries.
+    at_most_once: bool,
+}
+
+impl ConsumerSelector {
+    #[must_use]
+    pub fn new(queue: &Queue, epoch: Epoch) -> Self {
+        let candidates = match queue.eligibility() {
+            Eligibility::Anyone if queue.settings().single_active_consumer => Some(EligibleConsumers::Active),
+            Eligibility::Anyone => Some(EligibleConsumers::All),
+            Eligibility::Only(lease_epoch, lease_owner) if lease_epoch == epoch => {
+                Some(EligibleConsumers::Only(lease_owner))
+            }
+            Eligibility::Only(..) | Eligibility::Nobody => None,
+        };
+        let at_most_once = queue.at_most_once();
+        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once }
+    }
+
+    /// Whether an eligible consumer may have credit for another message.
+    #[must_use]
+    pub fn has_credit(&self, ring: &ConsumerRing) -> bool {
+        self.candidates.is_some_and(|candidates| ring.has_credit(candidates))
+    }
+
+    /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if that consumer cannot
+    /// take the message.
+    #[must_use]
+    pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        self.candidates.is_some()
+            && self.assign_among(ring, EligibleConsumers::Only(lease_owner), size).is_some()
+    }
+
+    /// Whether an eligible consumer can take a suspect of `size` bytes.
+    #[must_use]
+    pub fn can_assign_suspect(&self, ring: &ConsumerRing, size: u32) -> bool {
+        self.candidates.is_some_and(|candidates| ring.find_for_suspect(candidates, size).is_some())
+    }
+
+    /// Assigns a suspect of `size` bytes to an eligible consumer. In a FIFO queue, nothing may follow it.
+    pub fn assign_suspect(
+        &mut self,
+        ring: &mut ConsumerRing,
+        sequence: Sequence,
+        size: u32,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = ring.assign_suspect(self.candidates?, sequence, size)?;
+        if self.is_fifo {
+            self.candidates = None;
+        }
+        Some(lease_owner)
+    }
+
+    /// Assigns the next message, of `size` bytes, to an eligible consumer.
+    pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = self.assign_among(ring, self.candidates?, size)?;
+        if self.is_fifo {
+            self.candidates = Some(EligibleConsumers::Only(lease_owner));
+        }
+        Some(lease_owner)
+    }
+
+    fn assign_among(
+        self,
+        ring: &mut ConsumerRing,
+        candidates: EligibleConsumers,
+        size: u32,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = ring.assign_among(candidates, size)?;
+        if self.at_most_once {
+            ring.return_credit(lease_owner, size);
+        }
+        Some(lease_owner)
+    }
+}
