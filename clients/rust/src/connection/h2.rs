@@ -137,8 +137,7 @@ impl Connection {
         drop(send_stream);
         release_when_open(sender);
 
-        let (head, mut recv_stream) =
-            response.await.map_err(|error| self.fail_connection(&error))?.into_parts();
+        let (head, mut recv_stream) = response.await.map_err(|error| self.fail_call(&error))?.into_parts();
         let close_state = Arc::clone(&self.close_state);
         let body = stream::poll_fn(move |cx| match ready!(poll_frame(&mut recv_stream, cx)) {
             // The server completed its response before it had read the whole request (RFC 9113 §8.1).
@@ -153,8 +152,17 @@ impl Connection {
         Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
     }
 
-    /// Marks the connection as closed and converts `error`. One failed call is enough to give up on the
-    /// connection, because a healthy server responds to every call, if only with a status.
+    /// Converts the error of a call that got no response. A reset concerns only its stream (RFC 9113
+    /// §5.4.2): a proxy resets the calls for a cluster that is down, and still serves the other namespaces.
+    fn fail_call(&self, error: &h2::Error) -> SendError {
+        if error.is_reset() {
+            SendError::Failed(self.close_state.call_error(error))
+        } else {
+            self.fail_connection(error)
+        }
+    }
+
+    /// Marks the connection as closed and converts `error`.
     fn fail_connection(&self, error: &h2::Error) -> SendError {
         self.close_state.is_closed.store(true, Ordering::Relaxed);
         SendError::Failed(self.close_state.call_error(error))

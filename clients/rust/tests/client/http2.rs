@@ -135,6 +135,21 @@ async fn a_call_reset_by_a_proxy_may_have_been_processed() {
 }
 
 #[tokio::test]
+async fn a_reset_call_leaves_its_connection_in_use() {
+    let (listener, url) = listening().await;
+    let client = Client::connect_lazily(&Profile::new(url)).unwrap();
+    let failing = receive(&client, "down/jobs");
+    let mut calls = calls_of(accept(&listener).await);
+    next(&mut calls, "down/jobs").await.1.send_reset(Reason::INTERNAL_ERROR);
+    within(failing).await.unwrap().unwrap_err();
+    assert!(client.protocol().is_some(), "the client has given up its connection");
+
+    let healthy = receive(&client, "up/jobs");
+    respond_empty(&mut next(&mut calls, "up/jobs").await.1);
+    assert_eq!(within(healthy).await.unwrap(), Ok(0));
+}
+
+#[tokio::test]
 async fn a_call_refused_after_its_headers_may_have_been_processed() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
