@@ -57,7 +57,7 @@ pub static LANGUAGES: [Language; 5] = [
 ];
 
 /// The scenarios of `scenarios.md`. `true` marks one that disrupts the server and so must run alone.
-pub const SCENARIOS: [(&str, bool); 25] = [
+pub const SCENARIOS: [(&str, bool); 26] = [
     ("publish-consume", false),
     ("cancel", false),
     ("restart", true),
@@ -79,6 +79,7 @@ pub const SCENARIOS: [(&str, bool); 25] = [
     ("endings", false),
     ("failure-report", false),
     ("helpers", false),
+    ("flow-control", false),
     ("testing", false),
     ("exit", false),
     ("processes", false),

@@ -3,6 +3,7 @@
 //! Each method is a thin wrapper around one RPC of `AdminService` or `ClusterService`. A method whose future
 //! was dropped may have taken effect; calling it again is safe unless its documentation says otherwise.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tonic::Streaming;
@@ -237,6 +238,33 @@ impl Client {
         Ok(Page { items: response.leases, next_page_token: response.next_page_token })
     }
 
+    /// One page of the connected consumers of `queue`, including idle ones, sorted by queue. An empty `queue`
+    /// means all that the caller may manage.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn list_consumers(
+        &self,
+        queue: &str,
+        page: PageRequest,
+    ) -> Result<Page<proto::Consumer>, Error> {
+        let request = proto::ListConsumersRequest {
+            queue: queue.to_owned(),
+            page_size: page.size,
+            page_token: page.token,
+        };
+        let response = call!(self.rpc, admin_service, list_consumers, request).await?;
+        Ok(Page { items: response.consumers, next_page_token: response.next_page_token })
+    }
+
+    /// Like [`Client::list_consumers`], but fetches every page.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn all_consumers(&self, queue: &str) -> Result<Vec<proto::Consumer>, Error> {
+        collect_pages(|page| self.list_consumers(queue, page)).await
+    }
+
     /// Explains why a message is not being delivered, and what to do. A `sequence` of 0 means the whole
     /// queue.
     ///
@@ -247,7 +275,28 @@ impl Client {
         queue: &str,
         sequence: u64,
     ) -> Result<proto::ExplainDeliveryResponse, Error> {
-        let request = proto::ExplainDeliveryRequest { queue: queue.to_owned(), sequence };
+        let request =
+            proto::ExplainDeliveryRequest { queue: queue.to_owned(), sequence, ..Default::default() };
+        call!(self.rpc, admin_service, explain_delivery, request).await
+    }
+
+    /// Explains where `topic` would route a message with this routing key and these attributes (at most 16,
+    /// and 4 KiB in total), or why no binding matches. It publishes nothing.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a topic, and those of any call.
+    pub async fn explain_routing(
+        &self,
+        topic: &str,
+        routing_key: &str,
+        attributes: HashMap<String, String>,
+    ) -> Result<proto::ExplainDeliveryResponse, Error> {
+        let request = proto::ExplainDeliveryRequest {
+            topic: topic.to_owned(),
+            routing_key: routing_key.to_owned(),
+            attributes,
+            ..Default::default()
+        };
         call!(self.rpc, admin_service, explain_delivery, request).await
     }
 
@@ -343,6 +392,16 @@ impl Client {
         call!(self.rpc, admin_service, delete_binding, request).await.map(drop)
     }
 
+    /// The activity of `queue` in the last hour, in intervals of 10 s. An empty `queue` means the sum of all
+    /// that the caller may access. The history begins again after a restart or a change of leader.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn stats_history(&self, queue: &str) -> Result<proto::GetStatsHistoryResponse, Error> {
+        let request = proto::GetStatsHistoryRequest { queue: queue.to_owned() };
+        call!(self.rpc, admin_service, get_stats_history, request).await
+    }
+
     /// Streams the depth, rates, ages and consumers of the selected queues, at an interval of 100 ms to 1 h.
     ///
     /// # Errors
@@ -394,7 +453,7 @@ impl<T> std::fmt::Debug for Responses<T> {
     }
 }
 
-fn require_field<T>(field: Option<T>) -> Result<T, Error> {
+pub(crate) fn require_field<T>(field: Option<T>) -> Result<T, Error> {
     field.ok_or_else(|| Error::internal("the server's response lacks a required field"))
 }
 
@@ -420,7 +479,7 @@ pub struct PageRequest {
 }
 
 /// Fetches every page of a listing.
-async fn collect_pages<T, F>(fetch_page: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
+pub(crate) async fn collect_pages<T, F>(fetch_page: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
 where
     F: Future<Output = Result<Page<T>, Error>>,
 {

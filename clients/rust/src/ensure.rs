@@ -10,7 +10,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use crate::{
     Client, Error,
     message::proto_duration,
-    proto::{self, DeliveryMode, Durability, Ordering, Overflow},
+    proto::{self, CircuitBreaker, DeliveryMode, Durability, Ordering, Overflow, RateLimit},
 };
 
 /// A builder for a queue declaration, created by [`Client::ensure_queue`]. Awaiting it returns the queue.
@@ -93,6 +93,50 @@ settings! {
     paused(paused: bool) = paused;
     /// A free-form description of up to 256 bytes.
     description(text: impl Into<String>) = text.into();
+    /// Limits the rate of deliveries across all consumers; `None`, the default, for no limit. Messages wait
+    /// in the queue and use no attempts.
+    rate_limit(limit: impl Into<Option<RateLimit>>) = limit.into();
+    /// The maximum number of leased messages with the same fairness key; 0, the default, for no limit. Only
+    /// for UNORDERED, AT_LEAST_ONCE queues.
+    max_in_flight_per_key(messages: u32) = messages;
+    /// Delivers only probes after a run of failures, until one is acked; `None`, the default, for no breaker.
+    /// Not for FIFO or AT_MOST_ONCE queues.
+    circuit_breaker(breaker: impl Into<Option<CircuitBreaker>>) = breaker.into();
+}
+
+impl RateLimit {
+    /// `messages` deliveries (1 to 1,000,000) per `period` (1 s to 30 days), evenly spaced.
+    #[must_use]
+    pub fn new(messages: u32, period: Duration) -> Self {
+        Self { messages, period: Some(proto_duration(period)), burst: 0 }
+    }
+
+    /// Allows this many deliveries at once after an idle time: at most 1,000,000, and 1 by default.
+    #[must_use]
+    pub fn with_burst(self, burst: u32) -> Self {
+        Self { burst, ..self }
+    }
+}
+
+impl CircuitBreaker {
+    /// Opens the circuit when this many different messages (1 to 10,000) fail in a row.
+    #[must_use]
+    pub fn new(failures: u32) -> Self {
+        Self { failures, ..Self::default() }
+    }
+
+    /// Sets the longest time from one probe to the next: 1 ms to 1 h, and 1 s by default.
+    #[must_use]
+    pub fn with_max_probe_interval(self, interval: Duration) -> Self {
+        Self { max_probe_interval: Some(proto_duration(interval)), ..self }
+    }
+
+    /// Sets how long the circuit stays open without a successful probe before delivery resumes and failures
+    /// count again: 1 s to 30 days, and 1 h by default.
+    #[must_use]
+    pub fn with_max_open(self, time: Duration) -> Self {
+        Self { max_open: Some(proto_duration(time)), ..self }
+    }
 }
 
 impl EnsureQueue {

@@ -17,9 +17,10 @@ use tonic_types::StatusExt;
 
 /// The error reasons that blame a failed publish on individual messages or on the size of the batch. Reasons
 /// with the status code INVALID_ARGUMENT are not listed, because that code always has this meaning.
-const MESSAGE_SPECIFIC_REASONS: [&str; 7] = [
+const MESSAGE_SPECIFIC_REASONS: [&str; 8] = [
     "PRIORITY_NOT_SUPPORTED",
     "ORDERING_KEY_NOT_SUPPORTED",
+    "FAIRNESS_KEY_NOT_SUPPORTED",
     "DEDUPLICATION_DISABLED",
     "LIMIT_EXCEEDED",
     "REQUEST_TOO_LARGE",
@@ -61,7 +62,7 @@ pub enum ReceiptFailure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// There is no such queue, topic or token.
+    /// There is no such queue, topic, schedule or token.
     #[error("{}", .0.message)]
     NotFound(CallError),
     /// A resource with that name exists with different settings.

@@ -36,6 +36,7 @@ mod delivery;
 mod ensure;
 mod environment;
 mod error;
+mod failed_messages;
 mod failure;
 mod handler;
 mod json;
@@ -53,6 +54,7 @@ mod receive;
 mod report;
 mod retry;
 mod rpc;
+mod schedule;
 mod settle;
 #[cfg(feature = "opentelemetry")]
 mod spans;
@@ -71,12 +73,15 @@ pub use delivery::Delivery;
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
 pub use error::{CallError, Error, ReceiptFailure};
+pub use failed_messages::{Failures, Retried};
 pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use handler::Next;
 pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};
-pub use proto::{DeliveryMode, Durability, Ordering, Overflow};
+pub use proto::{
+    CircuitBreaker, DeliveryMode, Durability, FailureFilter, Ordering, Overflow, RateLimit, ScheduleSpec,
+};
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};
 pub use receipts::{FailedReceipt, Nack};

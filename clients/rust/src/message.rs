@@ -24,6 +24,9 @@ pub struct Message {
     pub attributes: HashMap<String, String>,
     /// Messages of one key keep their order in a BY_KEY queue. At most 256 bytes; empty for none.
     pub ordering_key: String,
+    /// In an UNORDERED queue, keys take turns, so that one key's backlog does not delay the others. Typically
+    /// a tenant. At most 256 bytes; empty for none. FIFO and BY_KEY queues reject a key.
+    pub fairness_key: String,
     /// 0 (the default) to 9. Higher priorities are delivered first.
     pub priority: u32,
     /// How long the message waits before it can be delivered; `None` for no delay.
@@ -53,6 +56,13 @@ impl Message {
     #[must_use]
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = key.into();
+        self
+    }
+
+    /// Sets the fairness key.
+    #[must_use]
+    pub fn fairness_key(mut self, key: impl Into<String>) -> Self {
+        self.fairness_key = key.into();
         self
     }
 
@@ -115,6 +125,7 @@ impl From<Message> for proto::Message {
             body: message.body,
             attributes: message.attributes,
             ordering_key: message.ordering_key,
+            fairness_key: message.fairness_key,
             priority: message.priority,
             delay: message.delay.map(proto_duration),
             time_to_live: message.time_to_live.map(proto_duration),
@@ -129,6 +140,7 @@ impl From<proto::Message> for Message {
             body: message.body,
             attributes: message.attributes,
             ordering_key: message.ordering_key,
+            fairness_key: message.fairness_key,
             priority: message.priority,
             delay: message.delay.and_then(|delay| delay.try_into().ok()),
             time_to_live: message.time_to_live.and_then(|time| time.try_into().ok()),

@@ -8,7 +8,7 @@ const HEADER: &str = "bbq-namespace";
 
 /// A request that may concern one namespace.
 pub(crate) trait Named {
-    /// The name of the queue or topic, or the prefix of a listing. Empty if there is none.
+    /// The name of the queue, topic or schedule, or the prefix of a listing. Empty if there is none.
     fn name(&self) -> &str {
         ""
     }
@@ -46,8 +46,10 @@ macro_rules! unnamed {
 }
 
 named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest);
-named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ExplainDeliveryRequest, DeleteMessagesRequest);
-named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest);
+named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, DeleteMessagesRequest);
+named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
+named_by!(queue: ListFailuresRequest, RetryFailuresRequest, DeleteFailuresRequest, ListSchedulesRequest);
+named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);
 named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
 named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest);
 named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
@@ -64,6 +66,12 @@ impl Named for proto::WatchStatsRequest {
     }
 }
 
+impl Named for proto::ExplainDeliveryRequest {
+    fn name(&self) -> &str {
+        if self.queue.is_empty() { &self.topic } else { &self.queue }
+    }
+}
+
 impl Named for proto::PublishRequest {
     fn name(&self) -> &str {
         self.target.as_ref().map_or("", |(Target::Queue(name) | Target::Topic(name))| name)
@@ -74,5 +82,28 @@ impl Named for proto::TransactRequest {
     fn name(&self) -> &str {
         let mut names = self.acks.iter().map(Named::name).chain(self.publishes.iter().map(Named::name));
         names.next().unwrap_or("")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(message: impl Named) -> Option<String> {
+        request(message).metadata().get(HEADER).map(|value| value.to_str().unwrap().to_owned())
+    }
+
+    #[test]
+    fn schedules_and_explained_topics_are_routed_by_their_namespace() {
+        let name = || "shop/a".to_owned();
+        for header in [
+            header(proto::GetScheduleRequest { name: name() }),
+            header(proto::ListSchedulesRequest { queue: name(), ..Default::default() }),
+            header(proto::ExplainDeliveryRequest { queue: name(), ..Default::default() }),
+            header(proto::ExplainDeliveryRequest { topic: name(), ..Default::default() }),
+        ] {
+            assert_eq!(header.as_deref(), Some("shop"));
+        }
+        assert_eq!(header(proto::ListSchedulesRequest::default()), None);
     }
 }

@@ -181,6 +181,10 @@ mod tests {
         assert_eq!(RetryPolicy::for_method("list_queues"), RetryPolicy::Idempotent);
         assert_eq!(RetryPolicy::for_method("create_token"), RetryPolicy::IfUnprocessed);
         assert_eq!(RetryPolicy::for_method("receive"), RetryPolicy::IfUnprocessed);
+        assert_eq!(RetryPolicy::for_method("create_schedule"), RetryPolicy::Idempotent);
+        for method in ["delete_schedule", "retry_failures", "delete_failures"] {
+            assert_eq!(RetryPolicy::for_method(method), RetryPolicy::IfUnprocessed, "{method}");
+        }
     }
 
     /// A later retry could store the messages twice.

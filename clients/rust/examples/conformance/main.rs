@@ -11,6 +11,7 @@ mod documented;
 mod endings;
 mod errors;
 mod failover;
+mod flow_control;
 mod helpers;
 mod host;
 mod leases;
@@ -60,6 +61,7 @@ async fn main() -> ExitCode {
         "failure-report" => endings::failure_report(&context).await,
         "failure-report-child" => endings::fail_twice(&context).await,
         "helpers" => helpers::helpers(&context).await,
+        "flow-control" => flow_control::flow_control(&context).await,
         "testing" => testing::testing(&context).await,
         "testing-child" => testing::throw_away_server().await,
         "exit" => endings::exit(&context).await,

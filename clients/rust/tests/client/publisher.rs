@@ -146,6 +146,7 @@ async fn the_error_reason_decides_whether_a_batch_is_bisected() {
         (Code::InvalidArgument, "DELAY_NOT_SUPPORTED", true),
         (Code::FailedPrecondition, "PRIORITY_NOT_SUPPORTED", true),
         (Code::FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED", true),
+        (Code::FailedPrecondition, "FAIRNESS_KEY_NOT_SUPPORTED", true),
         (Code::FailedPrecondition, "DEDUPLICATION_DISABLED", true),
         (Code::ResourceExhausted, "LIMIT_EXCEEDED", true),
         (Code::ResourceExhausted, "REQUEST_TOO_LARGE", true),

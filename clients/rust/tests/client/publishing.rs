@@ -16,6 +16,7 @@ async fn publish_is_confirmed_on_both_transports() {
         let mut fake = Fake::start().await;
         let client = fake.client(transport).await;
         let message = Message::new("hello").attribute("kind", "greeting").ordering_key("k").priority(3);
+        let message = message.fairness_key("tenant");
         let publish = tokio::spawn({
             let client = client.clone();
             async move { client.publish("q", message).await }
@@ -26,6 +27,7 @@ async fn publish_is_confirmed_on_both_transports() {
         let sent = &call.request.messages[0];
         assert_eq!((&sent.body[..], &sent.ordering_key[..], sent.priority), (&b"hello"[..], "k", 3));
         assert_eq!(sent.attributes["kind"], "greeting");
+        assert_eq!(sent.fairness_key, "tenant");
         call.respond(published(41, 1));
         assert_eq!(within(publish).await.unwrap(), Ok(41));
     }

@@ -1,0 +1,154 @@
+//! Schedules: the server publishes a message at the times of a cron expression.
+//!
+//! Every call on a schedule needs the MANAGE permission on its queue. All but [`Client::delete_schedule`] are
+//! idempotent, and are retried after a lost connection.
+
+use crate::admin::{collect_pages, require_field};
+use crate::proto::{self, Schedule, ScheduleSpec};
+use crate::rpc::call;
+use crate::{Client, Error, Message, Page, PageRequest};
+
+impl ScheduleSpec {
+    /// Publishes an empty message to `queue` at the times of `cron`, in UTC. The fields of `cron` are minute,
+    /// hour, day of month, month and day of week; a sixth in front gives the second.
+    #[must_use]
+    pub fn new(cron: impl Into<String>, queue: impl Into<String>) -> Self {
+        Self { cron: cron.into(), queue: queue.into(), ..Self::default() }
+    }
+
+    /// Sets the IANA time zone, such as `Europe/Berlin`.
+    #[must_use]
+    pub fn with_time_zone(self, time_zone: impl Into<String>) -> Self {
+        Self { time_zone: time_zone.into(), ..self }
+    }
+
+    /// Sets the message: at most 16 KiB, and without a deduplication id.
+    #[must_use]
+    pub fn with_message(self, message: impl Into<Message>) -> Self {
+        Self { message: Some(message.into().into()), ..self }
+    }
+}
+
+impl Client {
+    /// Creates a schedule, and returns it with its next three times. Succeeds if it already exists with the
+    /// same `spec`.
+    ///
+    /// ```no_run
+    /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
+    /// let spec = bbq_client::ScheduleSpec::new("0 3 * * *", "reports").with_time_zone("Europe/Berlin");
+    /// client.create_schedule("nightly", spec.with_message("sales")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] for a bad cron expression or time zone, [`Error::NotFound`] without the
+    /// queue, [`Error::AlreadyExists`] if the schedule exists with another `spec`,
+    /// [`Error::ResourceExhausted`] if there are too many schedules, and those of any call.
+    pub async fn create_schedule(&self, name: &str, spec: ScheduleSpec) -> Result<Schedule, Error> {
+        self.send_create_schedule(create_request(name, spec)).await
+    }
+
+    /// A dry run of [`Client::create_schedule`]: returns the same result, but changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_schedule`].
+    pub async fn check_create_schedule(&self, name: &str, spec: ScheduleSpec) -> Result<Schedule, Error> {
+        let request = proto::CreateScheduleRequest { validate_only: true, ..create_request(name, spec) };
+        self.send_create_schedule(request).await
+    }
+
+    async fn send_create_schedule(&self, request: proto::CreateScheduleRequest) -> Result<Schedule, Error> {
+        require_field(call!(self.rpc, admin_service, create_schedule, request).await?.schedule)
+    }
+
+    /// A schedule with its next three times, its counts, and the `problem` that keeps it from publishing.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule, and those of any call.
+    pub async fn get_schedule(&self, name: &str) -> Result<Schedule, Error> {
+        let request = proto::GetScheduleRequest { name: name.to_owned() };
+        require_field(call!(self.rpc, admin_service, get_schedule, request).await?.schedule)
+    }
+
+    /// One page of the schedules of `queue`, sorted by name. An empty `queue` means all that the caller may
+    /// manage.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn list_schedules(&self, queue: &str, page: PageRequest) -> Result<Page<Schedule>, Error> {
+        let request = proto::ListSchedulesRequest {
+            page_size: page.size,
+            page_token: page.token,
+            queue: queue.to_owned(),
+        };
+        let rpc = self.rpc.with_large_response();
+        let response = call!(rpc, admin_service, list_schedules, request).await?;
+        Ok(Page { items: response.schedules, next_page_token: response.next_page_token })
+    }
+
+    /// Like [`Client::list_schedules`], but fetches every page.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn all_schedules(&self, queue: &str) -> Result<Vec<Schedule>, Error> {
+        collect_pages(|page| self.list_schedules(queue, page)).await
+    }
+
+    /// Changes the fields named in `mask`, such as `cron` or `paused`, to their values in `spec`. The
+    /// `message` is replaced as a whole.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule or queue, [`Error::InvalidArgument`] for a bad value or an
+    /// empty `mask`, and those of any call.
+    pub async fn update_schedule(
+        &self,
+        name: &str,
+        spec: ScheduleSpec,
+        mask: Vec<String>,
+    ) -> Result<Schedule, Error> {
+        self.send_update_schedule(update_request(name, spec, mask)).await
+    }
+
+    /// A dry run of [`Client::update_schedule`]: returns the same result, but changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`Client::update_schedule`].
+    pub async fn check_update_schedule(
+        &self,
+        name: &str,
+        spec: ScheduleSpec,
+        mask: Vec<String>,
+    ) -> Result<Schedule, Error> {
+        let request =
+            proto::UpdateScheduleRequest { validate_only: true, ..update_request(name, spec, mask) };
+        self.send_update_schedule(request).await
+    }
+
+    async fn send_update_schedule(&self, request: proto::UpdateScheduleRequest) -> Result<Schedule, Error> {
+        require_field(call!(self.rpc, admin_service, update_schedule, request).await?.schedule)
+    }
+
+    /// Deletes a schedule. The messages that it has published stay. Calling it again after a lost response
+    /// returns [`Error::NotFound`].
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule, and those of any call.
+    pub async fn delete_schedule(&self, name: &str) -> Result<(), Error> {
+        let request = proto::DeleteScheduleRequest { name: name.to_owned() };
+        call!(self.rpc, admin_service, delete_schedule, request).await.map(drop)
+    }
+}
+
+fn create_request(name: &str, spec: ScheduleSpec) -> proto::CreateScheduleRequest {
+    proto::CreateScheduleRequest { name: name.to_owned(), spec: Some(spec), validate_only: false }
+}
+
+fn update_request(name: &str, spec: ScheduleSpec, mask: Vec<String>) -> proto::UpdateScheduleRequest {
+    proto::UpdateScheduleRequest {
+        name: name.to_owned(),
+        spec: Some(spec),
+        update_mask: Some(prost_types::FieldMask { paths: mask }),
+        validate_only: false,
+    }
+}
