@@ -1,10 +1,11 @@
-//! `bbq apply`: creates and updates queues, topics and bindings to match a file.
+//! `bbq apply`: creates and updates queues, topics, bindings and schedules to match a file.
 //!
 //! Before it changes anything, the command plans all steps and asks the server to validate those that concern
-//! queues. Settings and bindings that the file does not mention are listed, and removed only with `--prune`.
+//! queues and schedules. Settings, bindings of the file's topics and schedules of its queues that the file
+//! does not mention are listed, and removed only with `--prune`.
 //! It never deletes a queue or a topic, and applying the same file again changes nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +20,8 @@ use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
 use super::output::{Output, confirm_on_terminal, print_stderr};
 use super::record::{count_with_noun, unquoted};
-use super::settings::{merge_backoff, settings_json, with_defaults};
+use super::schedule::{SpecArgs, changed_fields, default_spec, spec_json};
+use super::settings::{merge_parts, parts_as_flags, settings_json, with_defaults};
 
 /// The number of messages after which counting those that a shorter time to live would delete stops.
 const COUNT_MAX: u64 = 100_000;
@@ -31,7 +33,7 @@ pub struct DryRunFoundChanges;
 
 #[derive(Debug, Args)]
 pub(super) struct Apply {
-    /// A TOML file with [queues.NAME] and [topics.NAME] sections; - for standard input
+    /// A TOML file with [queues.NAME], [topics.NAME] and [schedules.NAME] sections; - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
     /// Show the differences without changing anything; exit with code 3 if there are any
@@ -39,7 +41,8 @@ pub(super) struct Apply {
     /// The server validates the file before any change is made, also without this flag.
     #[arg(long)]
     dry_run: bool,
-    /// Reset the settings of the file's queues, and remove the bindings of its topics, that the file omits
+    /// Reset the settings that the file omits, and remove the bindings of its topics and the schedules of its
+    /// queues that it omits
     #[arg(long)]
     prune: bool,
     /// Do not ask on a terminal before a change that deletes messages
@@ -47,17 +50,17 @@ pub(super) struct Apply {
     yes: bool,
 }
 
-/// How to treat the settings and bindings that exist but are not in the file.
+/// How to treat the settings, bindings and schedules that exist but are not in the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Undeclared {
     List,
     Prune,
 }
 
-/// The name, current value and desired value of a setting or binding.
+/// The name, current value and desired value of a setting, or of a whole binding or schedule.
 type Change = (String, Value, Value);
 
-/// A declared queue, topic or binding, and the operation that brings the server in line with it.
+/// A queue, topic, binding or schedule, and the operation that brings the server in line with it.
 struct ApplyStep {
     kind: &'static str,
     name: String,
@@ -76,6 +79,9 @@ enum Operation {
     CreateTopic,
     Bind(proto::Binding),
     Unbind(proto::Binding),
+    CreateSchedule(proto::ScheduleSpec),
+    UpdateSchedule { spec: proto::ScheduleSpec, mask: Vec<String> },
+    DeleteSchedule,
 }
 
 impl Apply {
@@ -139,15 +145,17 @@ async fn warn_about_default_names(client: &Client, steps: &[ApplyStep]) {
 }
 
 async fn plan(client: &Client, declaration: Declaration, undeclared: Undeclared) -> Result<Vec<ApplyStep>> {
-    let Declaration { queues, topics } = declaration;
+    let Declaration { queues, topics, schedules } = declaration;
     let mut queue_names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let mut steps = Vec::new();
+    let mut existing_queues = Vec::new();
     for queue in queues {
         let existing = match client.get_queue(&queue.name).await {
             Ok(existing) => Some(existing),
             Err(Error::NotFound(_)) => None,
             Err(error) => return Err(error).context(format!("queue {}", queue.name)),
         };
+        existing_queues.extend(existing.as_ref().map(|queue| queue.name.clone()));
         let mut step =
             queue_step(queue, existing.as_ref().and_then(|queue| queue.settings.as_ref()), undeclared);
         if let (Some(existing), Operation::UpdateQueue(settings)) = (&existing, &step.operation) {
@@ -165,8 +173,76 @@ async fn plan(client: &Client, declaration: Declaration, undeclared: Undeclared)
             steps.extend(topic_steps(topic, existing_topic, undeclared));
         }
     }
+    steps.extend(plan_schedules(client, &schedules, &existing_queues, undeclared).await?);
     validate_steps(client, &steps).await?;
     Ok(steps)
+}
+
+/// The steps for the declared schedules, and for the other schedules of `queues`.
+async fn plan_schedules(
+    client: &Client,
+    declared: &BTreeMap<String, SpecArgs>,
+    queues: &[String],
+    undeclared: Undeclared,
+) -> Result<Vec<ApplyStep>> {
+    let mut steps = Vec::new();
+    for (name, spec) in declared {
+        let existing = match client.get_schedule(name).await {
+            Ok(existing) => existing.spec,
+            Err(Error::NotFound(_)) => None,
+            Err(error) => return Err(error).context(format!("schedule {name}")),
+        };
+        steps.push(schedule_step(name, spec, existing.as_ref(), undeclared));
+    }
+    for queue in queues {
+        let existing = match client.all_schedules(queue).await {
+            // A file without schedules also works on an older server, and for a token that may only read.
+            Err(Error::Unimplemented(_) | Error::PermissionDenied(_)) => Vec::new(),
+            listed => listed.with_context(|| format!("the schedules of queue {queue}"))?,
+        };
+        for schedule in existing.into_iter().filter(|schedule| !declared.contains_key(&schedule.name)) {
+            let settings = spec_json(&schedule.spec.unwrap_or_default());
+            let removal = vec![("schedule".to_owned(), Value::Object(settings), Value::Null)];
+            let step = |operation| ApplyStep::new("schedule", schedule.name, operation);
+            steps.push(match undeclared {
+                Undeclared::List => ApplyStep { undeclared: removal, ..step(Operation::Nothing) },
+                Undeclared::Prune => ApplyStep { changes: removal, ..step(Operation::DeleteSchedule) },
+            });
+        }
+    }
+    Ok(steps)
+}
+
+fn schedule_step(
+    name: &str,
+    declared: &SpecArgs,
+    existing: Option<&proto::ScheduleSpec>,
+    undeclared: Undeclared,
+) -> ApplyStep {
+    let step = |operation| ApplyStep::new("schedule", name.to_owned(), operation);
+    let Some(existing) = existing else {
+        let spec = declared.over(proto::ScheduleSpec::default());
+        let changes = spec_differences(&proto::ScheduleSpec::default(), &spec);
+        return ApplyStep { changes, ..step(Operation::CreateSchedule(spec)) };
+    };
+    let pruned = declared.over(default_spec());
+    let spec = match undeclared {
+        Undeclared::List => declared.over(existing.clone()),
+        Undeclared::Prune => pruned.clone(),
+    };
+    let (changes, undeclared) = (spec_differences(existing, &spec), spec_differences(&spec, &pruned));
+    let mask = changed_fields(existing, &spec);
+    let operation =
+        if changes.is_empty() { Operation::Nothing } else { Operation::UpdateSchedule { spec, mask } };
+    ApplyStep { changes, undeclared, ..step(operation) }
+}
+
+/// The settings of a schedule in which `current` differs from `desired`.
+fn spec_differences(current: &proto::ScheduleSpec, desired: &proto::ScheduleSpec) -> Vec<Change> {
+    let (current, desired) = (spec_json(current), spec_json(desired));
+    let fields: BTreeSet<&String> = current.keys().chain(desired.keys()).collect();
+    let changes = fields.into_iter().map(|field| change_of(field, &current, &desired));
+    changes.filter(|(_, current, desired)| current != desired).collect()
 }
 
 /// Asks the server to validate each step, so that an invalid file changes nothing.
@@ -177,6 +253,8 @@ async fn validate_steps(client: &Client, steps: &[ApplyStep]) -> Result<()> {
             // The server validates each step against its current state. A reported dead-letter cycle
             // may be gone once the earlier steps have been applied.
             Err(error) if dead_letter_queue_changed && error.reason() == Some("DEAD_LETTER_CYCLE") => {}
+            // The server has checked the schedule's own fields before it looks for the queue.
+            Err(error) if error.reason() == Some("QUEUE_NOT_FOUND") && step.needs_a_queue_of(steps) => {}
             checked => checked.with_context(|| format!("{} {}", step.kind, step.name))?,
         }
         dead_letter_queue_changed |=
@@ -246,8 +324,9 @@ fn queue_step(
             std::mem::take(&mut pruning)
         }
         Undeclared::List => {
-            merge_backoff(&mut settings, existing);
-            // A file can declare a part of the backoff. The other parts are undeclared.
+            merge_parts(&mut settings, existing);
+            // A file can declare a part of a setting, such as a rate without its burst. The other parts
+            // are undeclared.
             let mut declared_values = settings_json(&settings);
             pruning.retain_mut(|(field, current, default)| {
                 if fields.contains(field) {
@@ -269,15 +348,17 @@ fn differences(
     fields: &[String],
 ) -> Vec<Change> {
     let (current, desired) = (settings_json(current), settings_json(desired));
-    let difference = |field: &String| {
-        let (current, desired) = (current.get(field), desired.get(field));
-        // The JSON form omits a boolean that is false.
-        let unset =
-            if current.or(desired).is_some_and(Value::is_boolean) { Value::Bool(false) } else { Value::Null };
-        let [current, desired] = [current, desired].map(|value| value.unwrap_or(&unset).clone());
-        (!satisfies(&current, &desired)).then(|| (field.clone(), current, desired))
-    };
-    fields.iter().filter_map(difference).collect()
+    let changes = fields.iter().map(|field| change_of(field, &current, &desired));
+    changes.filter(|(_, current, desired)| !satisfies(current, desired)).collect()
+}
+
+fn change_of(field: &str, current: &Map<String, Value>, desired: &Map<String, Value>) -> Change {
+    let (current, desired) = (current.get(field), desired.get(field));
+    // The JSON form omits a boolean that is false.
+    let unset =
+        if current.or(desired).is_some_and(Value::is_boolean) { Value::Bool(false) } else { Value::Null };
+    let [current, desired] = [current, desired].map(|value| value.unwrap_or(&unset).clone());
+    (field.to_owned(), current, desired)
 }
 
 /// Whether `current` matches `desired`. For objects, only the keys of `desired` are compared.
@@ -343,8 +424,29 @@ impl ApplyStep {
             Operation::UpdateQueue(settings) => {
                 client.check_update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
-            Operation::Nothing | Operation::CreateTopic | Operation::Bind(_) | Operation::Unbind(_) => Ok(()),
+            Operation::CreateSchedule(spec) => {
+                client.check_create_schedule(&self.name, spec.clone()).await.map(drop)
+            }
+            Operation::UpdateSchedule { spec, mask } => {
+                client.check_update_schedule(&self.name, spec.clone(), mask.clone()).await.map(drop)
+            }
+            Operation::Nothing
+            | Operation::CreateTopic
+            | Operation::Bind(_)
+            | Operation::Unbind(_)
+            | Operation::DeleteSchedule => Ok(()),
         }
+    }
+
+    /// Whether this step is for a schedule whose queue one of `steps` creates.
+    fn needs_a_queue_of(&self, steps: &[Self]) -> bool {
+        let (Operation::CreateSchedule(spec) | Operation::UpdateSchedule { spec, .. }) = &self.operation
+        else {
+            return false;
+        };
+        steps
+            .iter()
+            .any(|step| matches!(step.operation, Operation::CreateQueue(_)) && step.name == spec.queue)
     }
 
     /// The update mask: the names of the changed settings.
@@ -364,6 +466,13 @@ impl ApplyStep {
             Operation::CreateTopic => client.create_topic(&self.name).await.map(drop),
             Operation::Bind(binding) => client.create_binding(self.topic(), binding.clone()).await,
             Operation::Unbind(binding) => client.delete_binding(self.topic(), binding.clone()).await,
+            Operation::CreateSchedule(spec) => {
+                client.create_schedule(&self.name, spec.clone()).await.map(drop)
+            }
+            Operation::UpdateSchedule { spec, mask } => {
+                client.update_schedule(&self.name, spec.clone(), mask.clone()).await.map(drop)
+            }
+            Operation::DeleteSchedule => client.delete_schedule(&self.name).await,
         }
     }
 
@@ -375,9 +484,12 @@ impl ApplyStep {
     fn action_name(&self) -> &'static str {
         match self.operation {
             Operation::Nothing => "none",
-            Operation::CreateQueue(_) | Operation::CreateTopic | Operation::Bind(_) => "create",
-            Operation::UpdateQueue(_) => "update",
-            Operation::Unbind(_) => "delete",
+            Operation::CreateQueue(_)
+            | Operation::CreateTopic
+            | Operation::Bind(_)
+            | Operation::CreateSchedule(_) => "create",
+            Operation::UpdateQueue(_) | Operation::UpdateSchedule { .. } => "update",
+            Operation::Unbind(_) | Operation::DeleteSchedule => "delete",
         }
     }
 
@@ -387,16 +499,17 @@ impl ApplyStep {
     }
 
     fn text(&self) -> String {
-        let is_undeclared_binding = self.kind == "binding" && !self.undeclared.is_empty();
+        // The file omits the whole binding or schedule, not only some of its settings.
+        let is_omitted = self.undeclared.iter().any(|(field, ..)| field == self.kind);
         let sign = match self.action_name() {
             "create" => '+',
             "update" => '~',
             "delete" => '-',
-            _ if is_undeclared_binding => '?',
+            _ if is_omitted => '?',
             _ => '=',
         };
         let mut text = format!("{sign} {} {}", self.kind, self.name);
-        if is_undeclared_binding {
+        if is_omitted {
             text += " (not in the file; --prune removes it)";
         }
         for (name, current, desired) in self.changes.iter().flat_map(split_change) {
@@ -407,7 +520,7 @@ impl ApplyStep {
             };
         }
         for (name, current, default) in self.undeclared.iter().flat_map(split_change) {
-            text += &match is_undeclared_binding {
+            text += &match is_omitted {
                 true => format!("\n    {name}: {current}"),
                 false => format!("\n  ? {name}: {current} (not in the file; --prune makes it {default})"),
             };
@@ -435,24 +548,24 @@ impl ApplyStep {
 /// Splits a change into one display row per nested field, omitting unchanged and empty ones.
 fn split_change((field, current, desired): &Change) -> Vec<(String, String, String)> {
     let empty = Map::new();
+    let whole = || vec![(field.clone(), display_value(current), display_value(desired))];
     let (before, after) = match (current, desired) {
+        _ if field == "attributes" => return whole(),
         (Value::Object(current), Value::Object(desired)) => (current, desired),
         (Value::Null, Value::Object(desired)) => (&empty, desired),
         (Value::Object(current), Value::Null) => (current, &empty),
-        _ => return vec![(field.clone(), display_value(current), display_value(desired))],
+        _ => return whole(),
     };
+    let (before, after) = (&parts_as_flags(field, before.clone()), &parts_as_flags(field, after.clone()));
     // The step's name already shows the binding's queue.
     let is_redundant = |name: &&String| field == "binding" && name.as_str() == "queue";
     let names: BTreeSet<&String> =
         before.keys().chain(after.keys()).filter(|name| !is_redundant(name)).collect();
     let value_in = |fields: &Map<String, Value>, name: &str| fields.get(name).cloned().unwrap_or_default();
     let changed = names.into_iter().map(|name| (name, value_in(before, name), value_in(after, name)));
-    let prefix = if field == "retry_backoff" { "retry_" } else { "" };
     changed
         .filter(|(_, current, desired)| current != desired && !is_empty(current) && !is_empty(desired))
-        .map(|(name, current, desired)| {
-            (format!("{prefix}{name}"), display_value(&current), display_value(&desired))
-        })
+        .map(|(name, current, desired)| (name.clone(), display_value(&current), display_value(&desired)))
         .collect()
 }
 

@@ -1,4 +1,4 @@
-//! Parsers for argument values: durations, bounded numbers, sizes, attributes, grants and commands.
+//! Parsers for argument values: durations, bounded numbers, sizes, rates, attributes, grants and commands.
 //!
 //! Every error states the allowed range or gives an example of a valid value.
 
@@ -9,6 +9,61 @@ use bbq_client::proto::{Grant, Permission};
 
 /// Byte units and their multipliers.
 const UNITS: [(&str, u64); 5] = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
+
+/// The most messages per period of a rate limit, and its largest burst.
+pub(super) const RATE_MAX: u64 = 1_000_000;
+/// The shortest and the longest period of a rate limit.
+const RATE_PERIODS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3600);
+/// The most failures in a row that a circuit breaker can wait for.
+const BREAKER_FAILURES_MAX: u64 = 10_000;
+
+/// The value of a setting that the word `none` turns off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Switch<T> {
+    Off,
+    On(T),
+}
+
+/// A number of messages per period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rate {
+    pub(super) messages: u32,
+    pub(super) period: Duration,
+}
+
+/// Parses a rate such as `5/s`, `100/m` or `10/15m`, or `none`.
+pub(super) fn rate(text: &str) -> Result<Switch<Rate>, String> {
+    if text == "none" {
+        return Ok(Switch::Off);
+    }
+    let (count, period) = text.split_once('/').unwrap_or((text, ""));
+    let (count, period) = (count.trim(), period.trim());
+    if count.parse::<u64>() == Ok(0) {
+        return Err(
+            "a rate of 0 would deliver nothing; give `none` for no limit, or pause the queue".to_owned()
+        );
+    }
+    let messages: u32 = parse_integer(count, &(1..=RATE_MAX)).map_err(|_| {
+        format!("give a whole number, 1 to {RATE_MAX}, per period, such as 5/s, 100/m or 1/2s; or `none`")
+    })?;
+    // A bare unit means one of it.
+    let one = if period.starts_with(char::is_alphabetic) { "1" } else { "" };
+    match duration(&format!("{one}{period}")) {
+        Ok(period) if RATE_PERIODS.contains(&period) => Ok(Switch::On(Rate { messages, period })),
+        Ok(_) | Err(_) => Err(format!(
+            "give a period of 1s to 30days, such as {messages}/s, {messages}/m or {messages}/15m"
+        )),
+    }
+}
+
+/// Parses the number of failures that opens a circuit breaker, or `none`.
+pub(super) fn breaker_failures(text: &str) -> Result<Switch<u32>, String> {
+    if text == "none" {
+        return Ok(Switch::Off);
+    }
+    let failures = parse_integer(text, &(1..=BREAKER_FAILURES_MAX));
+    failures.map(Switch::On).map_err(|problem| format!("{problem}, or `none` for no circuit breaker"))
+}
 
 /// Parses a duration such as `30s`, `5m`, `1h 30m` or `500ms`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
@@ -174,5 +229,30 @@ mod tests {
         assert!(grant("consume:").unwrap_err().contains("`consume` for every queue"));
         assert_eq!(grant("consume").unwrap().queue_pattern, "");
         assert_eq!(grant("consume:jobs").unwrap().queue_pattern, "jobs");
+    }
+
+    #[test]
+    fn a_rate_is_a_count_per_period() {
+        for (text, messages, seconds) in
+            [("5/s", 5, 1), ("100/m", 100, 60), ("1/h", 1, 3600), ("10/15m", 10, 900)]
+        {
+            let period = Duration::from_secs(seconds);
+            assert_eq!(rate(text), Ok(Switch::On(Rate { messages, period })), "{text}");
+        }
+        assert_eq!(rate("none"), Ok(Switch::Off));
+        for (bad, expected) in [
+            ("0", "`none` for no limit, or pause"),
+            ("0/s", "`none` for no limit, or pause"),
+            ("7", "such as 7/s"),
+            ("7/x", "such as 7/s"),
+            ("7/10", "such as 7/s"),
+            ("7/ms", "1s to 30days"),
+            ("7/31d", "1s to 30days"),
+            ("0.5/s", "1/2s"),
+            ("-1/s", "1 to 1000000"),
+            ("1000001/s", "1 to 1000000"),
+        ] {
+            assert!(rate(bad).unwrap_err().contains(expected), "{bad}: {:?}", rate(bad));
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The file that `bbq apply` reads: queues with their settings, topics with their bindings.
+//! The file that `bbq apply` reads: queues with their settings, topics with their bindings, and schedules.
 //!
 //! ```toml
 //! [queues.jobs]
@@ -6,11 +6,15 @@
 //!
 //! [topics.orders]
 //! bindings = [{ queue = "jobs", pattern = "eu.#" }]
+//!
+//! [schedules.nightly]
+//! cron = "0 3 * * *"
+//! queue = "jobs"
 //! ```
 //!
-//! A queue's keys are the flags of `bbq queue create`, with `_` instead of `-`. An unknown key is an error,
-//! whose message suggests a similar valid key. Anything that the file omits stays unchanged, unless
-//! `--prune` is given.
+//! The keys are the flags of `bbq queue create` and `bbq schedule create`, with `_` instead of `-`, and a
+//! table `attributes` for `--attr`. An unknown key is an error, whose message suggests a similar valid key.
+//! Anything that the file omits stays unchanged, unless `--prune` is given.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -20,14 +24,17 @@ use bbq_client::proto;
 use bbq_types::{QueueName, RoutingPattern, TopicName};
 use serde::Deserialize;
 
+use super::schedule::SpecArgs;
 use super::settings::SettingsArgs;
 use crate::config::read_toml;
 
-/// The declared queues and topics, in an order in which they can be created.
+/// The declared queues, topics and schedules, in an order in which they can be created.
 #[derive(Debug)]
 pub(super) struct Declaration {
     pub(super) queues: Vec<DeclaredQueue>,
     pub(super) topics: Vec<DeclaredTopic>,
+    /// By name. Each has a `cron` and a `queue`.
+    pub(super) schedules: BTreeMap<String, SpecArgs>,
 }
 
 /// A queue and its declared settings.
@@ -53,6 +60,8 @@ struct DeclarationFile {
     queues: BTreeMap<String, SettingsArgs>,
     #[serde(default)]
     topics: BTreeMap<String, TopicSection>,
+    #[serde(default)]
+    schedules: BTreeMap<String, SpecArgs>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -75,19 +84,33 @@ impl Declaration {
     /// Reads a file, or standard input for `-`. Blocks.
     pub(super) fn read(path: &Path) -> Result<Self> {
         let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-        let DeclarationFile { queues, topics } = read_toml(path)?;
+        let DeclarationFile { queues, topics, schedules } = read_toml(path)?;
         let mut declared = Vec::new();
         for (name, settings) in queues {
             let fields = settings.given_field_names();
-            declared.push(DeclaredQueue { name, settings: settings.into(), fields });
+            let settings = settings.into_complete().with_context(|| format!("queue {name}"))?;
+            declared.push(DeclaredQueue { name, settings, fields });
+        }
+        for (name, spec) in &schedules {
+            if spec.cron.is_none() || spec.queue.is_none() {
+                bail!(
+                    "schedule {name} needs both a time and a queue, such as cron = \"0 3 * * *\" \
+                     and queue = \"jobs\""
+                );
+            }
         }
         let topics = topics.into_iter().map(|(name, topic)| DeclaredTopic {
             name,
             bindings: topic.bindings.into_iter().map(proto::Binding::from).collect(),
         });
-        let declaration = Self { queues: dead_letter_queues_first(declared)?, topics: topics.collect() };
-        if declaration.queues.is_empty() && declaration.topics.is_empty() {
-            bail!("{} declares nothing; give [queues.NAME] or [topics.NAME]", path.display());
+        let declaration =
+            Self { queues: dead_letter_queues_first(declared)?, topics: topics.collect(), schedules };
+        if declaration.queues.is_empty() && declaration.topics.is_empty() && declaration.schedules.is_empty()
+        {
+            bail!(
+                "{} declares nothing; give [queues.NAME], [topics.NAME] or [schedules.NAME]",
+                path.display()
+            );
         }
         Ok(declaration)
     }
@@ -202,6 +225,13 @@ mod tests {
             ("[queues.a]\npaused = \"yes\"", "is \"yes\": give true or false, without quotes"),
             ("[topics.t]\nbindings = [{ pattern = \"x\" }]", "queue"),
             ("[topics.t]\nbinding = []", "did you mean `topics.t.bindings`?"),
+            ("[queues.a]\nrate = 5", "it is 5; give a period of 1s to 30days, such as 5/s"),
+            ("[queues.a]\nburst = 5", "queue a: a burst needs a rate"),
+            ("[queues.a]\nrate = \"none\"\nburst = 5", "leave out the burst"),
+            ("[queues.a]\ncircuit_breaker = 0", "1 to 10000, or `none`"),
+            ("[queues.a]\nmax_open = \"1m\"", "circuit_breaker = 5"),
+            ("[schedules.s]\ncron = \"@daily\"", "schedule s needs both a time and a queue"),
+            ("[schedules.s]\ntimezone = \"UTC\"", "did you mean `schedules.s.time_zone`?"),
             ("", "declares nothing"),
             ("[queues", "TOML parse error at line 1"),
         ] {

@@ -60,6 +60,7 @@ The body is on standard input. The environment has
   BBQ_ATTEMPT       the attempt number, starting at 1
   BBQ_PUBLISHED_AT  such as 2026-11-23T17:00:00.000Z
   BBQ_ORDERING_KEY  empty if it has none
+  BBQ_FAIRNESS_KEY  empty if it has none
   BBQ_PRIORITY      0 to 9
   BBQ_ATTR_<KEY>    each attribute
 
@@ -106,6 +107,7 @@ async fn run_for_delivery(command: &str, delivery: &Delivery) -> Result<Exit> {
     variables
         .push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map(format_time).unwrap_or_default()));
     variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
+    variables.push(("BBQ_FAIRNESS_KEY".to_owned(), delivery.message().fairness_key.clone()));
     variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));
     run_shell(command, variables, delivery.body()).await
 }

@@ -1,4 +1,4 @@
-//! Serde deserializers for the queue settings in a `bbq apply` file.
+//! Serde deserializers for the settings in a `bbq apply` file.
 //!
 //! They reuse the parsers of [`super::argument`], so a file gets the same errors as a flag: the allowed range
 //! or an example of a valid value, instead of serde's type mismatch.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
-use super::argument;
+use super::argument::{self, Rate, Switch};
 
 /// A setting's value in a file.
 enum Scalar {
@@ -60,6 +60,27 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
 pub(super) fn factor<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
     let scalar = Scalar::deserialize(deserializer)?;
     argument::factor(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
+}
+
+/// Deserializes a rate such as `"5/s"`, or `"none"`.
+pub(super) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Switch<Rate>>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
+    argument::rate(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
+}
+
+/// Deserializes the burst of a rate limit.
+pub(super) fn burst<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
+    let parsed = argument::parse_integer(&scalar.text(), &(1..=argument::RATE_MAX));
+    parsed.map(Some).map_err(|problem| scalar.error(&problem))
+}
+
+/// Deserializes the number of failures that opens a circuit breaker, or `"none"`.
+pub(super) fn breaker_failures<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Switch<u32>>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
+    argument::breaker_failures(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
 }
 
 pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {

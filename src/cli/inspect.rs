@@ -1,15 +1,17 @@
-//! `bbq peek` and `bbq leases`: list a queue's messages and leases.
+//! `bbq peek`, `bbq leases` and `bbq workers`: list a queue's messages, leases and consumers.
 //!
-//! Both are read-only, and follow page tokens until they have the requested number of rows.
+//! All are read-only, and follow page tokens until they have the requested number of rows.
 
 use anyhow::Result;
 use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
 use clap::{Args, ValueEnum};
-use serde_json::Value;
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
 
 use super::GlobalArgs;
 use super::argument::{attribute, integer};
 use super::connection::with_client;
+use super::layout::ellipsize;
 use super::output::{
     Column::{self, Number, Text},
     Output, escape, escape_lines, print_stderr,
@@ -21,13 +23,15 @@ const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
-const PEEK_COLUMNS: [Column; 9] = [
+const PEEK_COLUMNS: [Column; 11] = [
     Number("SEQUENCE"),
     Text("STATE"),
     Number("ATTEMPTS"),
     Text("PUBLISHED"),
+    Text("READY AT"),
     Text("KEY"),
     Number("PRIORITY"),
+    Text("DIED IN"),
     Text("WHY DEAD"),
     Text("LAST FAILURE"),
     Text("BODY"),
@@ -41,6 +45,18 @@ const LEASE_COLUMNS: [Column; 8] = [
     Text("KIND"),
     Text("SINCE"),
     Text("EXPIRES"),
+];
+const WORKER_COLUMNS: [Column; 10] = [
+    Text("QUEUE"),
+    Text("CONSUMER"),
+    Number("LEASED"),
+    Number("MAX"),
+    Number("SIZE"),
+    Text("PEER"),
+    Text("TRANSPORT"),
+    Text("KIND"),
+    Text("SINCE"),
+    Text("MESSAGES"),
 ];
 
 #[derive(Debug, Args)]
@@ -70,6 +86,12 @@ pub(super) struct Peek {
 pub(super) struct Leases {
     /// The queue
     queue: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Workers {
+    /// The queue [default: all queues]
+    queue: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -135,6 +157,17 @@ impl Leases {
     }
 }
 
+impl Workers {
+    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        with_client(global, async |client: Client| {
+            let consumers = client.all_consumers(self.queue.as_deref().unwrap_or_default()).await?;
+            let rows = consumers.iter().map(worker_row).collect::<Vec<_>>();
+            Output::new(global).print_table(WORKER_COLUMNS, &rows, "no workers are connected")
+        })
+        .await
+    }
+}
+
 /// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
 async fn collect_pages<T>(
     count: u32,
@@ -154,25 +187,30 @@ async fn collect_pages<T>(
     }
 }
 
-fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 9], Value) {
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 11], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let published = format_timestamp(peeked.published_at);
-    let state = record::state_name(peeked);
+    let ready_at = format_timestamp(peeked.ready_at);
+    let dead_letter = peeked.dead_letter.as_ref();
     let mut json = json_object([
         ("sequence", peeked.sequence.into()),
-        ("state", state.clone().into()),
+        ("state", record::state_name(peeked).into()),
         ("attempt", peeked.attempt.into()),
         ("published_at", published.clone().into()),
+        ("ready_at", ready_at.clone().into()),
+        ("dead_letter", dead_letter.map(dead_letter_json).into()),
         ("last_failure", peeked.last_failure.as_ref().map(failure_json).into()),
     ]);
     json.append(&mut record::message_json(&message));
     let cells = [
         peeked.sequence.to_string(),
-        state,
+        record::state_text(peeked),
         peeked.attempt.to_string(),
         published.unwrap_or_default(),
-        preview(message.ordering_key.as_bytes()),
+        ready_at.unwrap_or_default(),
+        preview(record::message_key(&message).as_bytes()),
         if message.priority == 0 { String::new() } else { message.priority.to_string() },
+        dead_letter.map(|dead_letter| dead_letter.source_queue.clone()).unwrap_or_default(),
         message.attributes.get("bbq-dead-letter-reason").map(|reason| summary(reason)).unwrap_or_default(),
         peeked.last_failure.as_ref().map(failure_text).unwrap_or_default(),
         preview(&message.body),
@@ -180,7 +218,15 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 9], Value) {
     (cells, json.into())
 }
 
-fn failure_json(failure: &proto::Failure) -> Value {
+fn dead_letter_json(dead_letter: &proto::DeadLetter) -> Value {
+    let proto::DeadLetter { source_queue, source_sequence, reason, attempts } = dead_letter;
+    json!({
+        "source_queue": source_queue, "source_sequence": source_sequence, "reason": reason,
+        "attempts": attempts,
+    })
+}
+
+pub(super) fn failure_json(failure: &proto::Failure) -> Value {
     let fields = json_object([
         ("error", failure.error.clone().into()),
         ("consumer_name", failure.consumer_name.clone().into()),
@@ -203,7 +249,7 @@ fn failure_details(peeked: &proto::PeekedMessage) -> String {
 }
 
 /// `CONSUMER, TIME`. A consumer without a name is shown by its address.
-fn failure_origin(failure: &proto::Failure) -> String {
+pub(super) fn failure_origin(failure: &proto::Failure) -> String {
     let consumer = if failure.consumer_name.is_empty() { &failure.peer } else { &failure.consumer_name };
     format!("{}, {}", escape(consumer), format_timestamp(failure.failed_at).unwrap_or_default())
 }
@@ -220,7 +266,8 @@ pub(super) fn preview(body: &[u8]) -> String {
     if escaped.chars().count() <= PREVIEW_CHARACTERS {
         return escaped;
     }
-    escaped.chars().take(PREVIEW_CHARACTERS - 1).chain(['…']).collect()
+    let end = escaped.char_indices().nth(PREVIEW_CHARACTERS - 1).map_or(0, |(end, _)| end);
+    ellipsize(&escaped, end)
 }
 
 fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
@@ -250,10 +297,41 @@ fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
     (cells, json.into())
 }
 
+fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
+    let kind = if consumer.via_receive { "receive" } else { "stream" };
+    let since = format_timestamp(consumer.connected_at);
+    let json = json_object([
+        ("queue", consumer.queue.clone().into()),
+        ("consumer_name", consumer.consumer_name.clone().into()),
+        ("peer", consumer.peer.clone().into()),
+        ("transport", consumer.transport.clone().into()),
+        ("kind", kind.into()),
+        ("connected_at", since.clone().into()),
+        ("max_in_flight", consumer.max_in_flight.into()),
+        ("leased", consumer.leased.into()),
+        ("leased_bytes", consumer.leased_bytes.into()),
+        ("sequences", consumer.sequences.clone().into()),
+    ]);
+    // The server lists only the first messages.
+    let has_more = (consumer.sequences.len() as u64) < u64::from(consumer.leased);
+    let sequences = consumer.sequences.iter().map(u64::to_string).chain(has_more.then(|| "…".to_owned()));
+    let cells = [
+        consumer.queue.clone(),
+        consumer.consumer_name.clone(),
+        consumer.leased.to_string(),
+        consumer.max_in_flight.to_string(),
+        HumanBytes(consumer.leased_bytes).to_string(),
+        consumer.peer.clone(),
+        consumer.transport.clone(),
+        kind.to_owned(),
+        since.unwrap_or_default(),
+        sequences.collect::<Vec<_>>().join(" "),
+    ];
+    (cells, json.into())
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -280,9 +358,10 @@ mod tests {
                 peer: "10.0.0.1:5".into(),
                 failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
             }),
+            ..Default::default()
         });
         let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
-        assert_eq!(cells, ["7", "leased", "2", "", "k", "3", "", failure, "hello"]);
+        assert_eq!(cells, ["7", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
         let expected = json!({
             "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,

@@ -16,11 +16,21 @@ use super::record::{count_with_noun, count_with_verb, json_object};
 
 #[derive(Debug, Args)]
 pub(super) struct Explain {
-    /// The queue
-    queue: String,
+    /// The queue; omit it with --topic
+    #[arg(required_unless_present = "topic", conflicts_with_all = ["topic", "routing_key", "attributes"])]
+    queue: Option<String>,
     /// The message's sequence number [default: the whole queue]
     #[arg(value_parser = integer::<u64>(1..=u64::MAX))]
     message: Option<u64>,
+    /// Explain where this topic would route a message; nothing is published
+    #[arg(long)]
+    topic: Option<String>,
+    /// The routing key of that message
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
+    routing_key: String,
+    /// An attribute of that message; may be repeated
+    #[arg(long = "attr", visible_alias = "attribute", value_name = "KEY=VALUE", value_parser = attribute)]
+    attributes: Vec<(String, String)>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -57,7 +67,16 @@ struct PageResult {
 impl Explain {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         with_client(global, async |client| {
-            let response = client.explain_delivery(&self.queue, self.message.unwrap_or_default()).await?;
+            let response = match &self.topic {
+                Some(topic) => {
+                    let attributes = self.attributes.iter().cloned().collect();
+                    client.explain_routing(topic, &self.routing_key, attributes).await?
+                }
+                None => {
+                    let queue = self.queue.as_deref().unwrap_or_default();
+                    client.explain_delivery(queue, self.message.unwrap_or_default()).await?
+                }
+            };
             let blocked_reason =
                 response.blocked_reason().as_str_name().trim_start_matches("BLOCKED_REASON_").to_lowercase();
             let blocked_reason =

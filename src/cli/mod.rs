@@ -14,8 +14,10 @@ mod connection;
 mod declaration;
 mod ephemeral;
 mod exec;
+mod failures;
 mod field;
 mod inspect;
+mod layout;
 mod live;
 mod message;
 mod output;
@@ -23,6 +25,7 @@ mod publish;
 mod queue;
 mod record;
 mod redrive;
+mod schedule;
 mod serve;
 mod server_info;
 mod settings;
@@ -83,6 +86,9 @@ enum CliCommand {
     /// Create, list, delete, bind and unbind topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
+    /// Publish a message at the times of a cron expression
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
     /// Publish messages to a queue or a topic
     Publish(publish::Publish),
     /// Consume messages continuously, and ack them
@@ -99,7 +105,11 @@ enum CliCommand {
     Peek(inspect::Peek),
     /// Show which consumer has which message, and until when
     Leases(inspect::Leases),
-    /// Explain why a message or a whole queue is not being delivered
+    /// Show the connected consumers, idle ones too, and what they hold
+    Workers(inspect::Workers),
+    /// Show a queue's failed messages grouped by error, and retry or delete them
+    Failures(failures::Failures),
+    /// Explain why a message or a whole queue is not being delivered, or where a topic routes a message
     Explain(message::Explain),
     /// Delete single messages, or promote delayed ones
     #[command(subcommand)]
@@ -116,7 +126,7 @@ enum CliCommand {
     Server(server_info::ServerInfoArgs),
     /// Open the server's web page, logged in with your token
     Web(web::WebArgs),
-    /// Create and update queues, topics and bindings from a file
+    /// Create and update queues, topics, bindings and schedules from a file
     Apply(apply::Apply),
     /// Back up a running server into a file
     Backup(backup::BackupArgs),
@@ -145,6 +155,7 @@ impl Cli {
             CliCommand::Serve(command) => command.run().await,
             CliCommand::Queue(command) => command.run(global).await,
             CliCommand::Topic(command) => command.run(global).await,
+            CliCommand::Schedule(command) => command.run(global).await,
             CliCommand::Publish(command) => command.run(global).await,
             CliCommand::Subscribe(command) => command.run(global).await,
             CliCommand::Receive(command) => command.run(global).await,
@@ -153,6 +164,8 @@ impl Cli {
             CliCommand::Extend(command) => command.run(global).await,
             CliCommand::Peek(command) => command.run(global).await,
             CliCommand::Leases(command) => command.run(global).await,
+            CliCommand::Workers(command) => command.run(global).await,
+            CliCommand::Failures(command) => command.run(global).await,
             CliCommand::Explain(command) => command.run(global).await,
             CliCommand::Message(command) => command.run(global).await,
             CliCommand::Redrive(command) => command.run(global).await,

@@ -15,6 +15,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 
 use super::GlobalArgs;
+use super::layout::{GAP, Placed, Priorities, clip, display_width, fit, fold};
 
 /// Standard output was closed, for example by `head`. The process exits quietly.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +28,8 @@ pub(super) struct Output<W = Stdout> {
     writer: W,
     /// The terminal's height in lines; `None` if the output is not a terminal.
     terminal_height: Option<usize>,
+    /// The terminal's width in cells; `None` if the output is not a terminal, or its width is unknown.
+    terminal_width: Option<usize>,
     /// Whether control characters must be escaped.
     is_terminal: bool,
 }
@@ -48,12 +51,17 @@ impl Output {
             format: if global.json { Format::Json } else { Format::Text },
             writer,
             terminal_height,
+            terminal_width: size.map(|size| usize::from(size.ws_col)).filter(|&width| width > 0),
             is_terminal,
         }
     }
 }
 
 impl<W: Write> Output<W> {
+    pub(super) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
     /// Prints one result.
     pub(super) fn print_result(&mut self, text: impl Display, json: &Value) -> Result<()> {
         match self.format {
@@ -94,17 +102,19 @@ impl<W: Write> Output<W> {
                 Ok(())
             }
             Format::Text => {
-                self.write_line(format_table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes())
+                let width = self.terminal_width.map_or(Width::Unlimited, Width::Fold);
+                self.write_line(format_table(columns, rows.iter().map(|(cells, _)| cells), width).as_bytes())
             }
         }
     }
 
     /// Prints one update of a table that is refreshed regularly. On a terminal, the update replaces the
-    /// previous one and is truncated to the terminal's height.
+    /// previous one, and has only the rows and columns that fit.
     pub(super) fn redraw_table<const N: usize>(
         &mut self,
         heading: &str,
         columns: [Column; N],
+        priorities: &'static Priorities,
         rows: &[[String; N]],
         json: impl FnOnce() -> Value,
     ) -> Result<()> {
@@ -112,12 +122,13 @@ impl<W: Write> Output<W> {
             return self.write_line(json().to_string().as_bytes());
         }
         let Some(terminal_height) = self.terminal_height else {
-            return self
-                .write_line(format!("{heading}\n{}\n", format_table(columns, rows.iter())).as_bytes());
+            let table = format_table(columns, rows.iter(), Width::Unlimited);
+            return self.write_line(format!("{heading}\n{table}\n").as_bytes());
         };
         let visible_rows = rows.len().min(terminal_height.saturating_sub(3));
         let ellipsis = if visible_rows < rows.len() { "\n…" } else { "" };
-        let table = format_table(columns, rows[..visible_rows].iter());
+        let width = self.terminal_width.map_or(Width::Unlimited, |width| Width::Fit(width, priorities));
+        let table = format_table(columns, rows[..visible_rows].iter(), width);
         // Move the cursor home and clear the screen, in the same write as the table to avoid flicker.
         let frame = format!("\x1b[H\x1b[2J{heading}\n{table}{ellipsis}");
         self.write_line(frame.as_bytes())
@@ -150,32 +161,67 @@ pub(super) enum Column {
     Number(&'static str),
 }
 
+impl Column {
+    pub(super) fn title(self) -> &'static str {
+        let (Self::Text(title) | Self::Number(title)) = self;
+        title
+    }
+}
+
+/// The width that a table may take, and what happens to the columns beyond it.
+#[derive(Clone, Copy)]
+enum Width {
+    Unlimited,
+    /// They continue on the next line.
+    Fold(usize),
+    /// The least important ones are dropped.
+    Fit(usize, &'static Priorities),
+}
+
 /// Formats a table without a trailing newline. Escapes control characters, and omits columns that are empty
 /// in every row.
 fn format_table<'a, const N: usize>(
     columns: [Column; N],
     rows: impl Iterator<Item = &'a [String; N]>,
+    width: Width,
 ) -> String {
     let rows: Vec<[String; N]> =
         rows.map(|cells| std::array::from_fn(|column| escape(&cells[column]))).collect();
-    let titles = columns.map(|(Column::Text(title) | Column::Number(title))| title.to_owned());
-    let width = |column: usize| {
-        once(&titles).chain(&rows).map(|cells| cells[column].chars().count()).max().unwrap_or_default()
+    let titles = columns.map(|column| column.title().to_owned());
+    let shown = measure(&columns, &rows);
+    let lines = match width {
+        Width::Unlimited => vec![shown],
+        Width::Fold(available) => fold(shown, available),
+        Width::Fit(available, priorities) => vec![fit(&shown, priorities, available)],
     };
-    let widths: [usize; N] = std::array::from_fn(width);
-    let is_shown = |column: &usize| rows.is_empty() || rows.iter().any(|cells| !cells[*column].is_empty());
-    let shown: Vec<usize> = (0..N).filter(is_shown).collect();
-    let line = |cells: &[String; N]| {
-        let padded = shown.iter().map(|&column| {
-            let (cell, width) = (&cells[column], widths[column]);
-            match columns[column] {
-                Column::Text(_) => format!("{cell:<width$}"),
-                Column::Number(_) => format!("{cell:>width$}"),
+    let gap = " ".repeat(usize::from(GAP));
+    let line = |cells: &[String; N], placed: &[Placed]| {
+        let padded = placed.iter().map(|column| {
+            let cell = clip(&cells[column.index], column.width);
+            let padding = " ".repeat(column.width.saturating_sub(display_width(&cell)));
+            match columns[column.index] {
+                Column::Text(_) => format!("{cell}{padding}"),
+                Column::Number(_) => format!("{padding}{cell}"),
             }
         });
-        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+        padded.collect::<Vec<_>>().join(&gap)
     };
-    once(&titles).chain(&rows).map(line).collect::<Vec<_>>().join("\n")
+    let row = |cells: &[String; N]| {
+        let parts = lines.iter().map(|placed| line(cells, placed).trim_end().to_owned());
+        parts.collect::<Vec<_>>().join(&format!("\n{gap}"))
+    };
+    once(&titles).chain(&rows).map(row).collect::<Vec<_>>().join("\n")
+}
+
+/// The columns that have a value in some row, each with the width of its widest cell or its title.
+pub(super) fn measure<const N: usize>(columns: &[Column; N], rows: &[[String; N]]) -> Vec<Placed> {
+    let is_shown = |index: &usize| rows.is_empty() || rows.iter().any(|cells| !cells[*index].is_empty());
+    let measured = |index: usize| {
+        let title = columns[index].title();
+        let width = rows.iter().map(|cells| display_width(&cells[index])).fold(title.len(), usize::max);
+        Placed { index, title, width }
+    };
+    (0..N).filter(is_shown).map(measured).collect()
 }
 
 /// Escapes all control characters, so that the text fits on one line.
@@ -257,6 +303,8 @@ mod tests {
     use super::Column::{Number, Text};
     use super::*;
 
+    const PRIORITIES: Priorities = Priorities { flexible: "NAME", ranking: &["OLDEST", "READY"] };
+
     struct BrokenPipe;
 
     impl Write for BrokenPipe {
@@ -270,7 +318,13 @@ mod tests {
     }
 
     fn printed(format: Format, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
-        let mut output = Output { format, writer: Vec::new(), terminal_height: None, is_terminal: false };
+        let mut output = Output {
+            format,
+            writer: Vec::new(),
+            terminal_height: None,
+            terminal_width: None,
+            is_terminal: false,
+        };
         print(&mut output);
         String::from_utf8(output.writer).unwrap()
     }
@@ -288,7 +342,13 @@ mod tests {
     #[test]
     fn a_body_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
         let printed = |format, is_terminal| {
-            let mut output = Output { format, writer: Vec::new(), terminal_height: None, is_terminal };
+            let mut output = Output {
+                format,
+                writer: Vec::new(),
+                terminal_height: None,
+                terminal_width: None,
+                is_terminal,
+            };
             output.print_message(b"\x1b[2Jhi\xff", || json!({"body": "\x1b[2Jhi"})).unwrap();
             output.print_result("queue \x1b[2J", &json!({})).unwrap();
             output
@@ -323,9 +383,12 @@ mod tests {
                 format,
                 writer: Vec::new(),
                 terminal_height,
+                terminal_width: None,
                 is_terminal: terminal_height.is_some(),
             };
-            output.redraw_table("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
+            output
+                .redraw_table("now", [Column::Text("NAME")], &PRIORITIES, &rows, || json!({"n": 3}))
+                .unwrap();
             String::from_utf8(output.writer).unwrap()
         };
         assert_eq!(drawn(Format::Json, Some(5)), "{\"n\":3}\n");
@@ -336,8 +399,13 @@ mod tests {
 
     #[test]
     fn a_broken_pipe_is_reported_as_output_closed() {
-        let mut output =
-            Output { format: Format::Text, writer: BrokenPipe, terminal_height: None, is_terminal: false };
+        let mut output = Output {
+            format: Format::Text,
+            writer: BrokenPipe,
+            terminal_height: None,
+            terminal_width: None,
+            is_terminal: false,
+        };
         assert!(output.print_result("x", &Value::Null).unwrap_err().is::<OutputClosed>());
     }
 
@@ -351,7 +419,10 @@ mod tests {
 NAME  READY  NOTE
 jobs      9  a
 grün   1200";
-        assert_eq!(format_table([Text("NAME"), Number("READY"), Text("NOTE")], rows.iter()), expected);
+        assert_eq!(
+            format_table([Text("NAME"), Number("READY"), Text("NOTE")], rows.iter(), Width::Unlimited),
+            expected
+        );
     }
 
     #[test]
@@ -361,21 +432,21 @@ grün   1200";
 BODY  READY
 1         5
 12     1234";
-        assert_eq!(format_table([Text("BODY"), Number("READY")], rows.iter()), expected);
+        assert_eq!(format_table([Text("BODY"), Number("READY")], rows.iter(), Width::Unlimited), expected);
     }
 
     #[test]
     fn an_empty_column_is_omitted() {
         let rows = [["a", "", ""], ["b", "", "1"]].map(|cells| cells.map(str::to_owned));
         let columns = [Text("NAME"), Number("DEAD"), Number("SIZE")];
-        assert_eq!(format_table(columns, rows.iter()), "NAME  SIZE\na\nb        1");
-        assert_eq!(format_table(columns, [].iter()), "NAME  DEAD  SIZE");
+        assert_eq!(format_table(columns, rows.iter(), Width::Unlimited), "NAME  SIZE\na\nb        1");
+        assert_eq!(format_table(columns, [].iter(), Width::Unlimited), "NAME  DEAD  SIZE");
     }
 
     #[test]
     fn control_characters_in_a_cell_are_escaped() {
         let rows = [["\u{1b}[2J\n".to_owned()]];
-        assert_eq!(format_table([Text("BODY")], rows.iter()), "BODY\n\\u{1b}[2J\\n");
+        assert_eq!(format_table([Text("BODY")], rows.iter(), Width::Unlimited), "BODY\n\\u{1b}[2J\\n");
     }
 
     #[test]
@@ -385,5 +456,23 @@ BODY  READY
         assert_eq!(escaped, r"\u{1b}]0;title\u{7}\u{1b}[2J\r\u{7f}");
         assert_eq!(escape_bytes("\u{9b}2J \u{202e}exe.txt".as_bytes()), r"\u{9b}2J \u{202e}exe.txt");
         assert_eq!(escape_bytes(b"a\x9b2J\xff"), r"a\x9b2J\xff");
+    }
+
+    #[test]
+    fn a_narrow_terminal_gets_whole_values_at_every_width() {
+        let columns = [Text("NAME"), Number("READY"), Number("OLDEST")];
+        let rows = [["some-jobs", "1234567", "2m 28s"].map(str::to_owned)];
+        for width in 9..40 {
+            let folded = format_table(columns, rows.iter(), Width::Fold(width));
+            let fitted = format_table(columns, rows.iter(), Width::Fit(width, &PRIORITIES));
+            assert!(folded.lines().chain(fitted.lines()).all(|line| display_width(line) <= width), "{width}");
+            assert!(rows[0].iter().all(|cell| folded.contains(cell.as_str())), "{folded}");
+            assert_eq!(fitted.contains("READY"), fitted.contains("1234567"), "{fitted}");
+            assert_eq!(fitted.contains("OLDEST"), fitted.contains("2m 28s"), "{fitted}");
+        }
+        let folded = format_table(columns, rows.iter(), Width::Fold(20));
+        assert_eq!(folded, "NAME         READY\n  OLDEST\nsome-jobs  1234567\n  2m 28s");
+        let fitted = format_table(columns, rows.iter(), Width::Fit(20, &PRIORITIES));
+        assert_eq!(fitted, "NAME       OLDEST\nsome-jobs  2m 28s");
     }
 }

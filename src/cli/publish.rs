@@ -73,6 +73,9 @@ struct MessageProperties {
     /// The ordering key; a by-key queue delivers messages with the same key in order
     #[arg(long, visible_alias = "key", value_name = "KEY", default_value = "", hide_default_value = true)]
     ordering_key: String,
+    /// The fairness key, such as a tenant; in an unordered queue, the keys with waiting messages take turns
+    #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
+    fairness_key: String,
     /// The priority, 0 to 9; higher priorities are delivered first
     #[arg(long, default_value_t = 0, value_parser = integer::<u32>(0..=9), allow_negative_numbers = true)]
     priority: u32,
@@ -101,6 +104,7 @@ impl MessageProperties {
             body,
             attributes: self.attributes.iter().cloned().collect(),
             ordering_key: self.ordering_key.clone(),
+            fairness_key: self.fairness_key.clone(),
             priority: self.priority,
             delay: self.delay,
             time_to_live: self.time_to_live,

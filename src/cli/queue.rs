@@ -18,32 +18,42 @@ use super::output::{
     Column::{self, Number, Text},
     Output, confirm_on_terminal, is_interactive, print_stderr,
 };
-use super::record::{count_with_noun, empty_list_hint, format_timestamp, json_object, unquoted};
-use super::settings::{SettingsArgs, merge_backoff, settings_json, split_into_flags};
+use super::record::{
+    circuit_state_name, count_with_noun, empty_list_hint, field_line, format_timestamp, json_object,
+    queue_state,
+};
+use super::settings::{
+    SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
+};
 
-/// The columns of `list`. BLOCKED, DEAD, STATE and DESCRIPTION appear only if some queue has a value.
-const COLUMNS: [Column; 10] = [
+/// The columns of `list`. BLOCKED, DEAD, WAITING KEYS, STATE and DESCRIPTION appear only if some queue has a
+/// value.
+const COLUMNS: [Column; 11] = [
     Text("NAME"),
     Number("READY"),
     Number("DELAYED"),
     Number("LEASED"),
     Number("BLOCKED"),
     Number("DEAD"),
+    Number("WAITING KEYS"),
     Number("CONSUMERS"),
     Number("SIZE"),
     Text("STATE"),
     Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
-const LEADING_FIELDS: [&str; 12] = [
+const LEADING_FIELDS: [&str; 15] = [
     "name",
     "description",
     "paused",
+    "circuit_state",
+    "circuit_opened_at",
     "ready",
     "delayed",
     "leased",
     "blocked",
     "dead",
+    "waiting_keys",
     "bytes",
     "consumers",
     "oldest_published_at",
@@ -127,7 +137,7 @@ impl QueueCommand {
             }
             Self::Create(CreateQueueArgs { name, settings, from: None }) => {
                 let name = name.unwrap_or_default();
-                let queue = client.create_queue(&name, settings.into()).await?;
+                let queue = client.create_queue(&name, settings.into_complete()?).await?;
                 warn_if_default_name(&client, &name).await;
                 output.print_result(format_args!("queue {name} is ready"), &queue_json(&queue))
             }
@@ -135,6 +145,7 @@ impl QueueCommand {
                 let queue = client.get_queue(&name).await?;
                 output.print_result(queue_text(&queue), &queue_json(&queue))?;
                 super::redrive::warn_if_dead_letters_wait(&queue);
+                warn_if_circuit_is_not_closed(&queue);
                 Ok(())
             }
             Self::List { prefix } => {
@@ -191,7 +202,7 @@ async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
 }
 
 async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
-    let Declaration { queues, topics } = Declaration::read(file)?;
+    let Declaration { queues, topics, schedules } = Declaration::read(file)?;
     let names: Vec<_> = queues.iter().map(|queue| queue.name.clone()).collect();
     for DeclaredQueue { name, settings, .. } in queues {
         let queue = client.create_queue(&name, settings).await?;
@@ -200,14 +211,26 @@ async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Outp
     for name in &names {
         warn_if_default_name(client, name).await;
     }
-    if !topics.is_empty() {
-        let file = file.display();
-        print_stderr(format_args!(
-            "{} of {file} skipped; `bbq apply -f {file}` creates topics too",
-            count_with_noun(topics.len(), "topic")
-        ));
+    let file = file.display();
+    for (count, noun) in [(topics.len(), "topic"), (schedules.len(), "schedule")] {
+        if count > 0 {
+            let skipped = count_with_noun(count, noun);
+            print_stderr(format_args!(
+                "{skipped} of {file} skipped; `bbq apply -f {file}` creates {noun}s too"
+            ));
+        }
     }
     Ok(())
+}
+
+fn warn_if_circuit_is_not_closed(queue: &proto::Queue) {
+    let state = match queue.stats.unwrap_or_default().circuit_state() {
+        proto::CircuitState::Unspecified | proto::CircuitState::Closed => return,
+        proto::CircuitState::Open => "is open, so only probes are delivered",
+        proto::CircuitState::TimedOut => "has timed out, so failures use attempts again",
+    };
+    let name = &queue.name;
+    print_stderr(format_args!("the circuit of {name} {state}; `bbq failures {name}` shows the errors"));
 }
 
 /// Warns about creating a queue called `NAME.dead`, unless `NAME` names it as its dead-letter queue.
@@ -229,14 +252,18 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
     if mask.is_empty() {
         bail!("nothing to change; specify a setting, such as --max-attempts 5 (`bbq queue update --help`)");
     }
-    let mut settings = proto::QueueSettings::from(settings);
-    if settings.retry_backoff.is_some() {
+    let mut settings = proto::QueueSettings::try_from(settings)?;
+    if has_parts(&settings) {
         let current = match client.get_queue(name).await {
             // The update itself creates a default dead-letter queue, and fails for any other name.
             Err(Error::NotFound(_)) => None,
             queue => queue?.settings,
         };
-        merge_backoff(&mut settings, &current.unwrap_or_default());
+        let exists = current.is_some();
+        merge_parts(&mut settings, &current.unwrap_or_default());
+        if exists {
+            check_complete(&settings)?;
+        }
     }
     let queue = client.update_queue(name, settings, mask).await?;
     output.print_result(format_args!("queue {name} was updated"), &queue_json(&queue))
@@ -253,6 +280,9 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("leased", stats.leased.into()),
         ("dead", if stats.dead == 0 { Value::Null } else { stats.dead.into() }),
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
+        ("waiting_keys", if stats.waiting_keys == 0 { Value::Null } else { stats.waiting_keys.into() }),
+        ("circuit_state", circuit_state_name(&stats).into()),
+        ("circuit_opened_at", format_timestamp(stats.circuit_opened_at).into()),
         ("bytes", stats.bytes.into()),
         ("consumers", stats.consumers.into()),
         ("oldest_published_at", format_timestamp(stats.oldest_published_at).into()),
@@ -260,16 +290,16 @@ fn queue_json(queue: &proto::Queue) -> Value {
     .into()
 }
 
-fn table_cells(queue: &proto::Queue) -> [String; 10] {
+fn table_cells(queue: &proto::Queue) -> [String; 11] {
     let stats = queue.stats.unwrap_or_default();
     let [ready, delayed, leased, consumers] =
         [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
-    let [blocked, dead] =
-        [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
+    let [blocked, dead, keys] = [stats.blocked, stats.dead, stats.waiting_keys]
+        .map(|count| if count == 0 { String::new() } else { count.to_string() });
     let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
-    let state = if paused { "paused".to_owned() } else { String::new() };
+    let state = queue_state(&stats, paused);
     let size = HumanBytes(stats.bytes).to_string();
-    [queue.name.clone(), ready, delayed, leased, blocked, dead, consumers, size, state, description]
+    [queue.name.clone(), ready, delayed, leased, blocked, dead, keys, consumers, size, state, description]
 }
 
 /// Formats the fields of `queue_json` one per line, with settings under the names of their flags.
@@ -285,16 +315,9 @@ fn queue_text(queue: &proto::Queue) -> String {
     lines.join("\n")
 }
 
-/// The display names of all settings, with the backoff split into its three flags.
+/// The display names of all settings, with those that have parts split into their flags.
 fn setting_names() -> impl Iterator<Item = &'static str> {
-    SettingsField::ALL.iter().flat_map(|field| match field {
-        SettingsField::RetryBackoff => vec!["retry_initial", "retry_multiplier", "retry_max"],
-        other => vec![other.name()],
-    })
-}
-
-fn field_line(key: &str, value: &Value) -> String {
-    format!("{key:<24}{}", unquoted(value))
+    SettingsField::ALL.iter().flat_map(|field| flag_names(field.name()))
 }
 
 #[cfg(test)]
@@ -319,7 +342,7 @@ mod tests {
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
         assert_eq!(queue_json(&queue), expected);
-        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", "", ""]);
+        assert_eq!(table_cells(&queue), ["jobs", "7", "0", "0", "", "", "", "0", "2.00 KiB", "", ""]);
         let text = queue_text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
@@ -352,9 +375,24 @@ mod tests {
             delay: duration(1),
             discard_dead_letters: true,
             dead_letter_expired: true,
+            rate_limit: Some(proto::RateLimit { messages: 10, period: duration(90), burst: 3 }),
+            max_in_flight_per_key: 2,
+            circuit_breaker: Some(proto::CircuitBreaker {
+                failures: 5,
+                max_probe_interval: duration(1),
+                max_open: duration(60),
+            }),
         };
         let at = Some(prost_types::Timestamp { seconds: 1, nanos: 0 });
-        let stats = proto::QueueStats { dead: 1, blocked: 1, oldest_published_at: at, ..Default::default() };
+        let stats = proto::QueueStats {
+            dead: 1,
+            blocked: 1,
+            waiting_keys: 4,
+            circuit_state: proto::CircuitState::Open.into(),
+            circuit_opened_at: at,
+            oldest_published_at: at,
+            ..Default::default()
+        };
         let queue = proto::Queue {
             name: "jobs".into(),
             settings: Some(settings),
@@ -366,6 +404,7 @@ mod tests {
         let settings = setting_names().filter(|name| !LEADING_FIELDS.contains(name));
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
-        assert_eq!(table_cells(&queue)[4..], ["1", "1", "0", "0 B", "paused", "work"]);
+        assert!(text.contains("rate                    10/1m30s\nburst                   3\n"), "{text}");
+        assert_eq!(table_cells(&queue)[4..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
     }
 }

@@ -17,21 +17,35 @@ pub(super) fn json_object<const N: usize>(fields: [(&str, Value); N]) -> Map<Str
 
 /// Returns a message's fields as JSON.
 pub(super) fn message_json(message: &Message) -> Map<String, Value> {
-    let Message { body, attributes, ordering_key, priority, delay, time_to_live, deduplication_id } = message;
-    let (key, body) = match std::str::from_utf8(body) {
-        Ok(text) => ("body", text.to_owned()),
-        Err(_) => ("body_base64", STANDARD.encode(body)),
-    };
+    let Message {
+        body,
+        attributes,
+        ordering_key,
+        fairness_key,
+        priority,
+        delay,
+        time_to_live,
+        deduplication_id,
+    } = message;
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     json_object([
-        (key, body.into()),
+        bytes_json(["body", "body_base64"], body),
         ("attributes", if attributes.is_empty() { Value::Null } else { json!(attributes) }),
         ("ordering_key", text(ordering_key)),
+        ("fairness_key", text(fairness_key)),
         ("priority", if *priority == 0 { Value::Null } else { (*priority).into() }),
         ("delay", delay.map(format_duration).into()),
         ("time_to_live", time_to_live.map(format_duration).into()),
         ("deduplication_id", text(deduplication_id)),
     ])
+}
+
+/// Returns bytes as a JSON field: as text under the first key, or in base64 under the second.
+pub(super) fn bytes_json<'a>([text_key, base64_key]: [&'a str; 2], bytes: &[u8]) -> (&'a str, Value) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (text_key, text.into()),
+        Err(_) => (base64_key, STANDARD.encode(bytes).into()),
+    }
 }
 
 /// Returns a delivery's fields, followed by those of its message, as JSON.
@@ -74,6 +88,11 @@ pub(super) fn unquoted(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
+/// Formats one line of a `show` command.
+pub(super) fn field_line(key: &str, value: &Value) -> String {
+    format!("{key:<24}{}", unquoted(value))
+}
+
 /// Formats a count with its noun: `1 message`, `2 messages`.
 pub(super) fn count_with_noun(count: impl TryInto<u64>, noun: &str) -> String {
     let count = count.try_into().unwrap_or(u64::MAX);
@@ -108,6 +127,36 @@ pub(super) fn enum_name(name: &str, prefix: &str) -> String {
 /// The state of a peeked message.
 pub(super) fn state_name(message: &proto::PeekedMessage) -> String {
     enum_name(message.state().as_str_name(), "MESSAGE_STATE_")
+}
+
+/// The state of a peeked message for a person. To its dead-letter queue, a dead letter is a ready message.
+pub(super) fn state_text(message: &proto::PeekedMessage) -> String {
+    match (&message.dead_letter, message.state()) {
+        (None, _) => state_name(message),
+        (Some(_), proto::MessageState::Ready) => "dead letter".to_owned(),
+        (Some(_), _) => format!("dead letter, {}", state_name(message)),
+    }
+}
+
+/// A message's ordering key, or else its fairness key.
+pub(super) fn message_key(message: &Message) -> &str {
+    if message.ordering_key.is_empty() { &message.fairness_key } else { &message.ordering_key }
+}
+
+/// The state of a queue's circuit breaker; `None` if it has no breaker.
+pub(super) fn circuit_state_name(stats: &proto::QueueStats) -> Option<String> {
+    let state = Some(stats.circuit_state()).filter(|state| *state != proto::CircuitState::Unspecified)?;
+    Some(enum_name(state.as_str_name(), "CIRCUIT_STATE_"))
+}
+
+/// The STATE column of a queue. It is empty if nothing is unusual.
+pub(super) fn queue_state(stats: &proto::QueueStats, is_paused: bool) -> String {
+    let circuit = match stats.circuit_state() {
+        proto::CircuitState::Unspecified | proto::CircuitState::Closed => None,
+        proto::CircuitState::Open => Some("circuit open"),
+        proto::CircuitState::TimedOut => Some("circuit timed out"),
+    };
+    is_paused.then_some("paused").into_iter().chain(circuit).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a grant the way the user types it.

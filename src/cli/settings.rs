@@ -5,15 +5,23 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use bbq_client::proto;
 use bbq_types::{DeliveryMode, Ordering, QueueSettings, RetryBackoff};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::argument::{bytes, duration, factor, integer, to_proto_duration};
+use super::argument::{
+    RATE_MAX, Rate, Switch, breaker_failures, bytes, duration, factor, integer, rate, to_proto_duration,
+};
 use super::field;
-use super::record::{enum_name, format_proto_duration, json_object};
+use super::record::{enum_name, format_proto_duration, json_object, unquoted};
+
+/// The server's default for a circuit breaker's `max_probe_interval`.
+const MAX_PROBE_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
+/// The server's default for a circuit breaker's `max_open`.
+const MAX_OPEN_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The settings of a queue, as flags or as keys of a file.
 #[derive(Debug, Default, Args, Deserialize)]
@@ -92,6 +100,34 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     deduplication_window: Option<Duration>,
+    /// Deliver at most this fast across all consumers, such as 5/s, 100/m, 1000/h or 10/15m; none for no
+    /// limit [default: none]
+    #[arg(long, value_name = "COUNT/PERIOD", value_parser = rate, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::rate")]
+    rate: Option<Switch<Rate>>,
+    /// How many messages the rate lets through at once after an idle time [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=RATE_MAX),
+        allow_negative_numbers = true)]
+    #[serde(deserialize_with = "field::burst")]
+    burst: Option<u32>,
+    /// The maximum number of leased messages with the same fairness key; 0 for no limit [default: no limit]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
+        allow_negative_numbers = true)]
+    #[serde(deserialize_with = "field::count")]
+    max_in_flight_per_key: Option<u32>,
+    /// After this many messages fail in a row, deliver only probes, which use no attempts, until one is
+    /// acked; none for no breaker [default: none]
+    #[arg(long, value_name = "FAILURES", value_parser = breaker_failures, allow_negative_numbers = true)]
+    #[serde(deserialize_with = "field::breaker_failures")]
+    circuit_breaker: Option<Switch<u32>>,
+    /// The longest time between two probes of an open circuit, 1ms to 1h [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::duration")]
+    max_probe_interval: Option<Duration>,
+    /// How long a circuit stays open before failures count again, 1s to 30days [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::duration")]
+    max_open: Option<Duration>,
     /// Only one consumer at a time gets messages
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[serde(deserialize_with = "field::flag")]
@@ -135,6 +171,47 @@ impl SettingsArgs {
         self.retry_initial.is_some() || self.retry_multiplier.is_some() || self.retry_max.is_some()
     }
 
+    fn has_breaker_times(&self) -> bool {
+        self.max_probe_interval.is_some() || self.max_open.is_some()
+    }
+
+    /// The rate limit. Its `messages` is 0 if only the burst is given.
+    fn rate_limit(&self) -> Result<Option<proto::RateLimit>> {
+        let burst = self.burst.unwrap_or_default();
+        Ok(match (self.rate, self.burst) {
+            (Some(Switch::Off), Some(_)) => bail!("a rate of none has no burst; leave out the burst"),
+            (Some(Switch::Off) | None, None) => None,
+            (Some(Switch::On(rate)), _) => {
+                Some(proto::RateLimit::new(rate.messages, rate.period).with_burst(burst))
+            }
+            (None, Some(_)) => Some(proto::RateLimit { burst, ..Default::default() }),
+        })
+    }
+
+    /// The circuit breaker. Its `failures` is 0 if only its times are given.
+    fn breaker(&self) -> Result<Option<proto::CircuitBreaker>> {
+        let failures = match (self.circuit_breaker, self.has_breaker_times()) {
+            (Some(Switch::Off), true) => {
+                bail!("a circuit breaker of none has no probe interval and no open time; leave them out")
+            }
+            (Some(Switch::Off) | None, false) => return Ok(None),
+            (Some(Switch::On(failures)), _) => failures,
+            (None, true) => 0,
+        };
+        Ok(Some(proto::CircuitBreaker {
+            failures,
+            max_probe_interval: self.max_probe_interval.map(to_proto_duration),
+            max_open: self.max_open.map(to_proto_duration),
+        }))
+    }
+
+    /// The settings of a new or a declared queue, which cannot rely on current values.
+    pub(super) fn into_complete(self) -> Result<proto::QueueSettings> {
+        let settings = proto::QueueSettings::try_from(self)?;
+        check_complete(&settings)?;
+        Ok(settings)
+    }
+
     /// The API field names of the given settings, for an update mask.
     pub(super) fn given_field_names(&self) -> Vec<String> {
         let given = [
@@ -157,13 +234,19 @@ impl SettingsArgs {
             ("delay", self.delay.is_some()),
             ("discard_dead_letters", self.discard_dead_letters.is_some()),
             ("dead_letter_expired", self.dead_letter_expired.is_some()),
+            ("rate_limit", self.rate.is_some() || self.burst.is_some()),
+            ("max_in_flight_per_key", self.max_in_flight_per_key.is_some()),
+            ("circuit_breaker", self.circuit_breaker.is_some() || self.has_breaker_times()),
         ];
         given.into_iter().filter(|&(_, given)| given).map(|(name, _)| name.to_owned()).collect()
     }
 }
 
-impl From<SettingsArgs> for proto::QueueSettings {
-    fn from(settings: SettingsArgs) -> Self {
+impl TryFrom<SettingsArgs> for proto::QueueSettings {
+    type Error = anyhow::Error;
+
+    fn try_from(settings: SettingsArgs) -> Result<Self> {
+        let (rate_limit, circuit_breaker) = (settings.rate_limit()?, settings.breaker()?);
         let ordering = match settings.ordering {
             None => proto::Ordering::Unspecified,
             Some(OrderingFlag::Unordered) => proto::Ordering::Unordered,
@@ -191,7 +274,7 @@ impl From<SettingsArgs> for proto::QueueSettings {
             multiplier: settings.retry_multiplier.unwrap_or_default(),
             max: settings.retry_max.map(to_proto_duration),
         });
-        Self {
+        Ok(Self {
             ordering: ordering.into(),
             delivery: delivery.into(),
             durability: durability.into(),
@@ -211,13 +294,50 @@ impl From<SettingsArgs> for proto::QueueSettings {
             delay: settings.delay.map(to_proto_duration),
             discard_dead_letters: settings.discard_dead_letters.unwrap_or_default(),
             dead_letter_expired: settings.dead_letter_expired.unwrap_or_default(),
-        }
+            rate_limit,
+            max_in_flight_per_key: settings.max_in_flight_per_key.unwrap_or_default(),
+            circuit_breaker,
+        })
     }
 }
 
-/// Fills the unset parts of `desired`'s backoff from `existing`, because the server replaces a backoff as a
-/// whole.
-pub(super) fn merge_backoff(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
+/// Fails if a rate limit or a circuit breaker lacks the part that has no default.
+pub(super) fn check_complete(settings: &proto::QueueSettings) -> Result<()> {
+    if settings.rate_limit.is_some_and(|limit| limit.messages == 0) {
+        bail!("a burst needs a rate; add one, such as --rate 5/s (in a file: rate = \"5/s\")");
+    }
+    if settings.circuit_breaker.is_some_and(|breaker| breaker.failures == 0) {
+        bail!(
+            "a probe interval or an open time needs a circuit breaker; add one, such as \
+             --circuit-breaker 5 (in a file: circuit_breaker = 5)"
+        );
+    }
+    Ok(())
+}
+
+/// Whether `settings` has one that consists of several flags, so that an update needs [`merge_parts`].
+pub(super) fn has_parts(settings: &proto::QueueSettings) -> bool {
+    settings.retry_backoff.is_some() || settings.rate_limit.is_some() || settings.circuit_breaker.is_some()
+}
+
+/// Fills the unset parts of `desired`'s backoff, rate limit and circuit breaker from `existing`, because the
+/// server replaces each of them as a whole.
+pub(super) fn merge_parts(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
+    let or = |given: u32, current: u32| if given == 0 { current } else { given };
+    merge_backoff(desired, existing);
+    if let (Some(desired), Some(existing)) = (&mut desired.rate_limit, existing.rate_limit) {
+        desired.messages = or(desired.messages, existing.messages);
+        desired.period = desired.period.or(existing.period);
+        desired.burst = or(desired.burst, existing.burst);
+    }
+    if let (Some(desired), Some(existing)) = (&mut desired.circuit_breaker, existing.circuit_breaker) {
+        desired.failures = or(desired.failures, existing.failures);
+        desired.max_probe_interval = desired.max_probe_interval.or(existing.max_probe_interval);
+        desired.max_open = desired.max_open.or(existing.max_open);
+    }
+}
+
+fn merge_backoff(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
     let (Some(desired), Some(existing)) = (&mut desired.retry_backoff, &existing.retry_backoff) else {
         return;
     };
@@ -267,15 +387,19 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
         None => proto::RetryBackoff { initial: wire(bbq_types::Duration(0)), ..Default::default() },
     };
     settings.retry_backoff.get_or_insert(backoff);
-    merge_backoff(
-        &mut settings,
-        &proto::QueueSettings { retry_backoff: Some(backoff), ..Default::default() },
-    );
+    let breaker = proto::CircuitBreaker::default().with_max_probe_interval(MAX_PROBE_INTERVAL_DEFAULT);
+    let default_parts = proto::QueueSettings {
+        retry_backoff: Some(backoff),
+        rate_limit: Some(proto::RateLimit::default().with_burst(1)),
+        circuit_breaker: Some(breaker.with_max_open(MAX_OPEN_DEFAULT)),
+        ..Default::default()
+    };
+    merge_parts(&mut settings, &default_parts);
     settings
 }
 
 /// Returns the settings as JSON, omitting unset ones.
-pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<String, Value> {
+pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Value> {
     let count = |count: u64| if count == 0 { Value::Null } else { count.into() };
     let choice = |name: &str, prefix| match enum_name(name, prefix).as_str() {
         "unspecified" => Value::Null,
@@ -287,6 +411,20 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
         let (initial, max) = (format_proto_duration(backoff.initial), format_proto_duration(backoff.max));
         let multiplier = if backoff.multiplier == 0.0 { Value::Null } else { backoff.multiplier.into() };
         json_object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
+    });
+    let rate_limit = settings.rate_limit.map(|limit| {
+        json_object([
+            ("messages", limit.messages.into()),
+            ("period", format_proto_duration(limit.period).into()),
+            ("burst", count(limit.burst.into())),
+        ])
+    });
+    let circuit_breaker = settings.circuit_breaker.map(|breaker| {
+        json_object([
+            ("failures", breaker.failures.into()),
+            ("max_probe_interval", format_proto_duration(breaker.max_probe_interval).into()),
+            ("max_open", format_proto_duration(breaker.max_open).into()),
+        ])
     });
     json_object([
         ("ordering", choice(settings.ordering().as_str_name(), "ORDERING_")),
@@ -308,15 +446,49 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<
         ("delay", format_proto_duration(settings.delay).into()),
         ("discard_dead_letters", flag(settings.discard_dead_letters)),
         ("dead_letter_expired", flag(settings.dead_letter_expired)),
+        ("rate_limit", rate_limit.into()),
+        ("max_in_flight_per_key", count(settings.max_in_flight_per_key.into())),
+        ("circuit_breaker", circuit_breaker.into()),
     ])
 }
 
-/// Splits `retry_backoff` into its three flag names. Other settings pass through unchanged.
-pub(super) fn split_into_flags((name, value): (String, Value)) -> Vec<(String, Value)> {
-    match value {
-        Value::Object(parts) if name == "retry_backoff" => {
-            parts.into_iter().map(|(part, value)| (format!("retry_{part}"), value)).collect()
+/// The flags of the setting `name`, with `_` instead of `-`.
+pub(super) fn flag_names(name: &'static str) -> Vec<&'static str> {
+    match name {
+        "retry_backoff" => vec!["retry_initial", "retry_multiplier", "retry_max"],
+        "rate_limit" => vec!["rate", "burst"],
+        "circuit_breaker" => vec!["circuit_breaker", "max_probe_interval", "max_open"],
+        name => vec![name],
+    }
+}
+
+/// Converts the JSON parts of the setting `name` to the names and values of their flags.
+pub(super) fn parts_as_flags(name: &str, mut parts: Map<String, Value>) -> Map<String, Value> {
+    match name {
+        "retry_backoff" => {
+            return parts.into_iter().map(|(part, value)| (format!("retry_{part}"), value)).collect();
         }
-        value => vec![(name, value)],
+        "rate_limit" => {
+            if let (Some(messages), Some(period)) = (parts.remove("messages"), parts.remove("period")) {
+                let period = unquoted(&period).replace(' ', "");
+                let is_one_unit = matches!(period.as_str(), "1s" | "1m" | "1h" | "1day");
+                let period = if is_one_unit { &period[1..] } else { period.as_str() };
+                parts.insert("rate".to_owned(), format!("{messages}/{period}").into());
+            }
+        }
+        "circuit_breaker" => {
+            let failures = parts.remove("failures");
+            parts.extend(failures.map(|failures| (name.to_owned(), failures)));
+        }
+        _ => {}
+    }
+    parts
+}
+
+/// Splits a setting that has parts into its flags. Other settings pass through unchanged.
+pub(super) fn split_into_flags((name, value): (String, Value)) -> Map<String, Value> {
+    match value {
+        Value::Object(parts) => parts_as_flags(&name, parts),
+        value => Map::from_iter([(name, value)]),
     }
 }

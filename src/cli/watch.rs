@@ -18,12 +18,13 @@ use tokio_util::sync::CancellationToken;
 use super::GlobalArgs;
 use super::argument::{duration, integer, to_proto_duration};
 use super::connection::{cancel_on_signal, with_client};
+use super::layout::Priorities;
 use super::live;
 use super::output::{
     Column::{self, Number, Text},
     Output,
 };
-use super::record::{format_duration, format_timestamp, json_object};
+use super::record::{circuit_state_name, format_duration, format_timestamp, json_object, queue_state};
 
 /// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -47,6 +48,24 @@ const COLUMNS: [Column; COLUMN_COUNT] = [
     Number("ACK/S"),
     Text("STATE"),
 ];
+/// Which columns a narrow terminal keeps, here and on the interactive screen.
+pub(super) const QUEUE_PRIORITIES: Priorities = Priorities {
+    flexible: "NAME",
+    ranking: &[
+        "READY",
+        "STATE",
+        "OLDEST",
+        "LEASED",
+        "CONSUMERS",
+        "IN/S",
+        "OUT/S",
+        "DELAYED",
+        "DEAD",
+        "BLOCKED",
+        "ACK/S",
+        "SIZE",
+    ],
+};
 
 #[derive(Debug, Args)]
 pub(super) struct WatchArgs {
@@ -175,7 +194,7 @@ fn print_report(
     if report.truncated {
         heading += &format!(", the first {} queues", rows.len());
     }
-    output.redraw_table(&heading, COLUMNS, &rows, || {
+    output.redraw_table(&heading, COLUMNS, &QUEUE_PRIORITIES, &rows, || {
         let queues: Vec<_> =
             report.queues.iter().map(|queue| queue_json(queue, paused.contains(&queue.queue))).collect();
         json!({"at": format_timestamp(report.at), "queues": queues, "truncated": report.truncated})
@@ -202,7 +221,7 @@ fn table_cells(
     // Whole seconds are enough at the default interval.
     let oldest = age.map(|age| format_duration(Duration::from_secs(age.as_secs()))).unwrap_or_default();
     let name = report.queue.clone();
-    let state = if is_paused { "paused".to_owned() } else { String::new() };
+    let state = queue_state(&stats, is_paused);
     [name, ready, delayed, blocked, leased, dead, consumers, size, oldest, published, delivered, acked, state]
 }
 
@@ -222,6 +241,8 @@ fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
         ("delivered_per_second", report.delivered_per_second.into()),
         ("redelivered_per_second", report.redelivered_per_second.into()),
         ("acked_per_second", report.acked_per_second.into()),
+        ("waiting_keys", if stats.waiting_keys == 0 { Value::Null } else { stats.waiting_keys.into() }),
+        ("circuit_state", circuit_state_name(&stats).into()),
         ("paused", if is_paused { true.into() } else { Value::Null }),
     ])
     .into()

@@ -294,3 +294,52 @@ async fn a_change_that_deletes_messages_says_how_many_beforehand() {
     assert_eq!(applied.stderr, "warning: the change of queue a deletes 2 messages\n");
     server.until_counts("a", 0, 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_of_a_rate_limit_and_a_circuit_breaker_are_kept_unless_pruned() {
+    let server = Server::start().await;
+    let flags = ["--rate", "5/s", "--burst", "10", "--circuit-breaker", "3", "--max-open", "5m"];
+    server.cli(&["queue", "create", "q"]).args(&flags).run().await.ok();
+    let (_directory, path) = file("[queues.q]\nrate = \"100/m\"\ncircuit_breaker = 3\n");
+    let expected = "\
+~ queue q
+    rate: 5/s -> 100/m
+  ? burst: 10 (not in the file; --prune makes it 1)
+  ? max_open: 5m (not in the file; --prune makes it 1h)
+";
+    assert_eq!(server.run(&["apply", "-f", &path]).await.ok(), expected);
+    let prune = ["apply", "-f", &path, "--prune"];
+    assert_eq!(server.run(&prune).await.ok(), "~ queue q\n    burst: 10 -> 1\n    max_open: 5m -> 1h\n");
+    assert_eq!(server.run(&prune).await.ok(), "= queue q\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schedules_are_created_with_their_queue_updated_and_pruned() {
+    let server = Server::start().await;
+    let apply = async |schedule: &str, flags: &[&str]| {
+        let text = format!("[queues.q]\n[schedules.s]\nqueue = \"q\"\n{schedule}");
+        server.cli(&["apply", "-f", "-"]).args(flags).stdin(text).run().await
+    };
+    let error = apply("cron = '61 * * * *'", &[]).await.error_line();
+    assert!(error.contains("schedule s"), "{error}");
+    assert_eq!(server.run(&["queue", "list", "--json"]).await.ok(), "", "a bad schedule changes nothing");
+
+    let full = "cron = '@yearly'\nbody = 'x'\nattributes = { k = 'v' }";
+    let created =
+        "+ queue q\n+ schedule s\n    attributes: k=v\n    body: x\n    cron: @yearly\n    queue: q\n";
+    assert_eq!(apply(full, &["--dry-run"]).await.stdout, created);
+    assert_eq!(apply(full, &[]).await.ok(), created);
+    assert_eq!(apply(full, &["--dry-run", "--prune"]).await.ok(), "= queue q\n= schedule s\n");
+
+    server.run(&["schedule", "create", "other", "--cron", "@yearly", "--queue", "q"]).await.ok();
+    let less = "cron = '@monthly'\nattributes = { k = 'v' }";
+    let text = apply(less, &[]).await.ok();
+    for part in
+        ["cron: @yearly -> @monthly", "? body: x (not in the file", "? schedule other (not in the file"]
+    {
+        assert!(text.contains(part), "{text}");
+    }
+    let text = apply(less, &["--prune"]).await.ok();
+    assert!(text.contains("~ schedule s\n    body: x -> none\n- schedule other\n"), "{text}");
+    assert_eq!(apply(less, &["--dry-run"]).await.ok(), "= queue q\n= schedule s\n");
+}

@@ -10,6 +10,7 @@ mod by_key;
 mod certificates;
 mod check;
 mod cli;
+mod cli_jobs;
 mod cli_output;
 mod dead_letters;
 mod deadlines;

@@ -113,7 +113,10 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
             let lease = &first("leases")[0];
             assert_eq!((&lease["consumerName"], &lease["transport"]), (&"me".into(), &transport.into()));
         }
-        "A subscription" => assert_eq!(attempts(), [("3".to_owned(), 2)]),
+        "A subscription" => {
+            assert_eq!(attempts(), [("3".to_owned(), 2)]);
+            assert_eq!(first("consumers")[0]["leased"], 2);
+        }
         "Dead letters" => {
             let attributes = &first("messages")[0]["message"]["attributes"];
             assert_eq!(attributes["bbq-dead-letter-reason"], "no such address");
@@ -130,7 +133,18 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         "Single messages" => {
             assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
         }
-        "Statistics" => assert_eq!(first("queues")[0]["stats"]["ready"], "1"),
+        "Failures" => {
+            assert_eq!(first("groups")[0]["summary"], "no such address");
+            assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
+        }
+        "Schedules" => {
+            assert_eq!(first("schedule")["nextRuns"].as_array().map(Vec::len), Some(3));
+            assert_eq!(first("schedules")[0]["spec"]["paused"], true);
+        }
+        "Statistics" => {
+            assert_eq!(first("queues")[0]["stats"]["ready"], "1");
+            assert_eq!(first("interval"), "10s");
+        }
         "Tokens" => {
             assert_eq!(first("queue")["name"], "letters");
             assert_eq!(first("tokens").as_array().map(Vec::len), Some(2));
@@ -154,7 +168,7 @@ async fn run_session(tool: &str, transport: &str) {
     for (heading, printed) in &printed[2..] {
         check_section(transport, heading, printed);
     }
-    assert_eq!(printed.len(), 15, "a section has no block: {printed:?}");
+    assert_eq!(printed.len(), 17, "a section has no block: {printed:?}");
     assert_eq!(shell.server.run(&["queue", "list", "--json"]).await.ok(), "");
     assert_eq!(shell.server.run(&["topic", "list", "--json"]).await.ok(), "");
     let tokens = shell.server.run(&["token", "list", "--json"]).await.json();

@@ -1,6 +1,7 @@
 //! Renders a [`Screen`] with ratatui.
 //!
-//! Names, bodies and errors are untrusted, so their control characters are escaped.
+//! Names, bodies and errors are untrusted, so their control characters are escaped. Ratatui silently cuts
+//! what does not fit, so [`crate::cli::layout`] fits every table and single line first.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,8 +15,10 @@ use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row, Table, TableState, Wr
 
 use super::screen::{OpenedQueue, Screen, UserAction};
 use crate::cli::inspect::preview;
-use crate::cli::output::{escape, escape_lines};
+use crate::cli::layout::{GAP, Placed, Priorities, clip, display_width, fit};
+use crate::cli::output::{Column, escape, escape_lines, measure};
 use crate::cli::record::{self, format_duration};
+use crate::cli::watch::QUEUE_PRIORITIES;
 
 const HELP: &str = "\
 /        filter queues          esc    back
@@ -28,40 +31,60 @@ s        show messages in one state only
 
 q        quit                   any key closes this help";
 
-/// The title and width of each column of the queue list, after the queue's name.
-const QUEUE_COLUMNS: [(&str, u16); 10] = [
-    ("READY", 9),
-    ("DELAYED", 9),
-    ("LEASED", 8),
-    ("BLOCKED", 8),
-    ("DEAD", 4),
-    ("CONSUMERS", 9),
-    ("OLDEST", 11),
-    ("IN/S", 7),
-    ("OUT/S", 7),
-    ("STATE", 7),
+const QUEUE_COLUMNS: [Column; 11] = [
+    Column::Text("NAME"),
+    Column::Number("READY"),
+    Column::Number("DELAYED"),
+    Column::Number("LEASED"),
+    Column::Number("BLOCKED"),
+    Column::Number("DEAD"),
+    Column::Number("CONSUMERS"),
+    Column::Number("OLDEST"),
+    Column::Number("IN/S"),
+    Column::Number("OUT/S"),
+    Column::Text("STATE"),
 ];
 
-/// The title and width of each column of the message list, before the body.
-const MESSAGE_COLUMNS: [(&str, u16); 5] =
-    [("MESSAGE", 10), ("STATE", 8), ("ATTEMPTS", 8), ("AGE", 11), ("KEY", 14)];
+const MESSAGE_COLUMNS: [Column; 6] = [
+    Column::Number("MESSAGE"),
+    Column::Text("STATE"),
+    Column::Number("ATTEMPTS"),
+    Column::Number("AGE"),
+    Column::Text("KEY"),
+    Column::Text("BODY"),
+];
+const MESSAGE_PRIORITIES: Priorities =
+    Priorities { flexible: "BODY", ranking: &["MESSAGE", "STATE", "AGE", "ATTEMPTS", "KEY"] };
+/// The width of a message's key, in cells.
+const KEY_WIDTH_MAX: usize = 14;
 
 const WARNING_STYLE: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
 
 pub(super) fn draw_screen(frame: &mut Frame<'_>, screen: &Screen) {
     let rows = [Constraint::Length(1), Constraint::Min(3), Constraint::Length(1)];
     let [top, middle, bottom] = Layout::vertical(rows).areas(frame.area());
-    frame.render_widget(title_line(screen), top);
+    frame.render_widget(clip_line(title_line(screen), top.width), top);
     match &screen.opened_queue {
         Some(opened) => draw_queue_details(frame, middle, screen, opened),
         None => draw_queue_list(frame, middle, screen),
     }
-    frame.render_widget(status_line(screen), bottom);
+    frame.render_widget(clip_line(status_line(screen), bottom.width), bottom);
     if screen.shows_help {
         let area = centered_area(frame.area(), 70, 13);
         frame.render_widget(Clear, area);
         frame.render_widget(Paragraph::new(HELP).block(Block::bordered().title(" Keys ")), area);
     }
+}
+
+/// Shortens a line to `width` cells, with an ellipsis.
+fn clip_line(mut line: Line<'_>, width: u16) -> Line<'_> {
+    let mut spare = usize::from(width);
+    for span in &mut line.spans {
+        let wanted = display_width(&span.content);
+        span.content = clip(&span.content, spare).into();
+        spare = spare.saturating_sub(wanted);
+    }
+    line
 }
 
 fn title_line(screen: &Screen) -> Line<'_> {
@@ -114,12 +137,11 @@ fn status_line(screen: &Screen) -> Line<'_> {
 }
 
 fn draw_queue_list(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
-    let now = screen.report_time();
-    let rows = screen.visible_queues().into_iter().map(|report| {
+    let (now, queues) = (screen.report_time(), screen.visible_queues());
+    let rows = queues.iter().map(|report| {
         let stats = report.stats.unwrap_or_default();
-        let lacks_consumer = stats.consumers == 0 && stats.ready > 0;
-        let paused = if screen.paused_queues.contains(&report.queue) { "paused" } else { "" };
-        let cells = [
+        [
+            escape(&report.queue),
             format_count(stats.ready),
             format_count(stats.delayed),
             format_count(stats.leased),
@@ -129,15 +151,20 @@ fn draw_queue_list(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
             format_age(now, stats.oldest_published_at),
             format!("{:.0}", report.published_per_second),
             format!("{:.0}", report.delivered_per_second),
-            paused.to_owned(),
-        ];
-        // Column 5 is CONSUMERS.
-        let style = |column: usize| if column == 5 && lacks_consumer { WARNING_STYLE } else { Style::new() };
-        let cells =
-            cells.into_iter().enumerate().map(|(column, text)| right_aligned_cell(text).style(style(column)));
-        Row::new(std::iter::once(Cell::from(escape(&report.queue))).chain(cells))
+            record::queue_state(&stats, screen.paused_queues.contains(&report.queue)),
+        ]
     });
-    draw_table(frame, area, ("NAME", &QUEUE_COLUMNS), rows.collect(), screen.selected_row);
+    let needs_attention = |row: usize, title: &str| {
+        let stats = queues[row].stats.unwrap_or_default();
+        match title {
+            "CONSUMERS" => stats.consumers == 0 && stats.ready > 0,
+            "STATE" => stats.circuit_opened_at.is_some(),
+            _ => false,
+        }
+    };
+    let rows: Vec<_> = rows.collect();
+    let table = fitted_table(&QUEUE_COLUMNS, &QUEUE_PRIORITIES, &rows, area.width, needs_attention);
+    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(screen.selected_row));
 }
 
 fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
@@ -165,24 +192,21 @@ fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened
     let now = screen.report_time();
     let rows = details.messages.iter().map(|peeked| {
         let message = Message::from(peeked.message.clone().unwrap_or_default());
-        let cells = [
-            record::state_name(peeked),
+        [
+            peeked.sequence.to_string(),
+            record::state_text(peeked),
             peeked.attempt.to_string(),
             format_age(now, peeked.published_at),
-            preview(message.ordering_key.as_bytes()),
-        ];
-        let sequence = Cell::from(peeked.sequence.to_string());
-        let body = Cell::from(preview(&message.body));
-        Row::new(std::iter::once(sequence).chain(cells.into_iter().map(Cell::from)).chain([body]))
+            clip(&preview(record::message_key(&message).as_bytes()), KEY_WIDTH_MAX),
+            preview(&message.body),
+        ]
     });
-    let mut widths: Vec<_> = MESSAGE_COLUMNS.iter().map(|&(_, width)| Constraint::Length(width)).collect();
-    widths.push(Constraint::Min(10));
-    let titles = MESSAGE_COLUMNS.iter().map(|&(title, _)| title).chain(["BODY"]);
-    let table = Table::new(rows, widths).header(Row::new(titles).dim());
-    let mut state = TableState::new().with_selected(opened.selected_row);
-    frame.render_stateful_widget(table.row_highlight_style(Modifier::REVERSED), middle, &mut state);
+    let rows: Vec<_> = rows.collect();
+    let table = fitted_table(&MESSAGE_COLUMNS, &MESSAGE_PRIORITIES, &rows, middle.width, |_, _| false);
+    frame.render_stateful_widget(table, middle, &mut TableState::new().with_selected(opened.selected_row));
     if let Some(peeked) = opened.selected_message() {
         let title = format!(" message {} ", peeked.sequence);
+        let title = clip_line(title.into(), bottom.width.saturating_sub(2));
         let text = Paragraph::new(message_text(opened, peeked)).wrap(Wrap { trim: false });
         frame.render_widget(text.block(Block::bordered().title(title)), bottom);
     }
@@ -218,24 +242,32 @@ fn message_text(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'st
     Text::from(lines)
 }
 
-fn draw_table(
-    frame: &mut Frame<'_>,
-    area: Rect,
-    (first_title, columns): (&str, &[(&str, u16)]),
-    rows: Vec<Row<'_>>,
-    selected: usize,
-) {
-    let widths = columns.iter().map(|&(_, width)| Constraint::Length(width));
-    let widths = std::iter::once(Constraint::Min(16)).chain(widths);
-    let titles = columns.iter().map(|&(title, _)| right_aligned_cell(title.to_owned()));
-    let header = Row::new(std::iter::once(Cell::from(first_title)).chain(titles)).dim();
-    let table = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
-    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(selected));
-}
-
-/// A right-aligned cell.
-fn right_aligned_cell(text: String) -> Cell<'static> {
-    Cell::from(Line::from(text).right_aligned())
+/// Builds a table of the columns that fit into `width`. `needs_attention` takes a row's index and a column's
+/// title, and marks that cell.
+fn fitted_table<const N: usize>(
+    columns: &[Column; N],
+    priorities: &Priorities,
+    rows: &[[String; N]],
+    width: u16,
+    needs_attention: impl Fn(usize, &str) -> bool,
+) -> Table<'static> {
+    let placed = fit(&measure(columns, rows), priorities, usize::from(width));
+    let cell = |text: &str, column: &Placed| {
+        let line = Line::from(clip(text, column.width));
+        Cell::from(match columns[column.index] {
+            Column::Text(_) => line,
+            Column::Number(_) => line.right_aligned(),
+        })
+    };
+    let rows = rows.iter().enumerate().map(|(row, cells)| {
+        Row::new(placed.iter().map(|column| {
+            let style = if needs_attention(row, column.title) { WARNING_STYLE } else { Style::new() };
+            cell(&cells[column.index], column).style(style)
+        }))
+    });
+    let widths = placed.iter().map(|column| Constraint::Length(u16::try_from(column.width).unwrap_or(width)));
+    let header = Row::new(placed.iter().map(|column| cell(column.title, column))).dim();
+    Table::new(rows, widths).header(header).column_spacing(GAP).row_highlight_style(Modifier::REVERSED)
 }
 
 /// Shows zero as a dash, so that other counts stand out.
@@ -265,7 +297,11 @@ mod tests {
     use super::*;
 
     fn drawn(shown: &Screen) -> Terminal<TestBackend> {
-        let mut terminal = Terminal::new(TestBackend::new(110, 20)).unwrap();
+        drawn_at(110, shown)
+    }
+
+    fn drawn_at(width: u16, shown: &Screen) -> Terminal<TestBackend> {
+        let mut terminal = Terminal::new(TestBackend::new(width, 20)).unwrap();
         terminal.draw(|frame| draw_screen(frame, shown)).unwrap();
         terminal
     }
@@ -310,5 +346,96 @@ mod tests {
         })));
         let text = text(&drawn(&screen));
         assert!(text.contains("hello") && !text.contains(['\u{1b}', '\u{7}']), "{text}");
+    }
+
+    /// The non-empty cells of a table's row.
+    fn cells(terminal: &Terminal<TestBackend>, row: u16) -> Vec<String> {
+        let buffer = terminal.backend().buffer();
+        let line: String = (0..buffer.area.width).map(|column| buffer[(column, row)].symbol()).collect();
+        line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).map(str::to_owned).collect()
+    }
+
+    fn at(seconds: i64) -> Option<prost_types::Timestamp> {
+        Some(prost_types::Timestamp { seconds, nanos: 0 })
+    }
+
+    /// Asserts that at every width, each cell of `row` is one of `whole` or is text with an ellipsis.
+    fn assert_no_value_is_cut(screen: &Screen, row: u16, whole: &[&str]) {
+        for width in 1..=160 {
+            for cell in cells(&drawn_at(width, screen), row) {
+                let is_text =
+                    cell.ends_with('…') && !cell.contains(|character: char| character.is_ascii_digit());
+                assert!(is_text || whole.contains(&cell.as_str()), "{cell:?} at width {width}");
+            }
+        }
+        assert_eq!(cells(&drawn_at(160, screen), row), whole);
+    }
+
+    #[test]
+    fn the_queue_list_drops_columns_instead_of_cutting_values() {
+        let stats = proto::QueueStats {
+            ready: 12_345_678_901,
+            delayed: 234_567,
+            leased: 3456,
+            blocked: 45_678,
+            dead: 567_890,
+            consumers: 67,
+            oldest_published_at: at(0),
+            circuit_state: proto::CircuitState::Open.into(),
+            ..Default::default()
+        };
+        let queues = vec![proto::QueueReport {
+            queue: "billing/monthly-invoices".to_owned(),
+            stats: Some(stats),
+            published_per_second: 78_901_234.0,
+            delivered_per_second: 890.0,
+            ..Default::default()
+        }];
+        let mut screen = Screen::new(None);
+        let report = proto::WatchStatsResponse { queues, at: at(148), ..Default::default() };
+        screen.on_update(ServerUpdate::Report(report));
+        let name = "billing/monthly-invoices";
+        let whole = [
+            name,
+            "12345678901",
+            "234567",
+            "3456",
+            "45678",
+            "567890",
+            "67",
+            "2m 28s",
+            "78901234",
+            "890",
+            "circuit open",
+        ];
+        assert_no_value_is_cut(&screen, 2, &whole);
+        assert_eq!(
+            cells(&drawn_at(80, &screen), 2),
+            [name, "12345678901", "3456", "67", "2m 28s", "circuit open"]
+        );
+    }
+
+    #[test]
+    fn the_message_list_drops_columns_instead_of_cutting_values() {
+        let mut screen = Screen::new(Some("jobs.dead"));
+        screen.on_update(ServerUpdate::Report(proto::WatchStatsResponse {
+            at: at(1_052_400),
+            ..Default::default()
+        }));
+        let peeked = proto::PeekedMessage {
+            sequence: 123_456_789_012,
+            state: proto::MessageState::Ready.into(),
+            attempt: 25,
+            published_at: at(0),
+            message: Some(Message::new("send the invoice").fairness_key("acme").into()),
+            dead_letter: Some(proto::DeadLetter::default()),
+            ..Default::default()
+        };
+        let selection = screen.selection().unwrap();
+        let (queue, explanation) = Default::default();
+        let details = QueueDetails { selection, queue, explanation, messages: vec![peeked] };
+        screen.on_update(ServerUpdate::QueueDetails(Box::new(details)));
+        let whole = ["123456789012", "dead letter", "25", "12days 4h 20m", "acme", "send the invoice"];
+        assert_no_value_is_cut(&screen, 6, &whole);
     }
 }

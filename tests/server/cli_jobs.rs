@@ -1,0 +1,178 @@
+//! The CLI's commands for flow control, schedules, failures and workers.
+
+use serde_json::{Value, json};
+
+use crate::support::command::Output;
+use crate::support::{Server, eventually};
+
+/// Runs a command line whose arguments contain no spaces.
+async fn run(server: &Server, line: &str) -> Output {
+    server.run(&line.split(' ').collect::<Vec<_>>()).await
+}
+
+/// The only JSON line that the command prints.
+async fn json(server: &Server, line: &str) -> Value {
+    let [only] = run(server, &format!("{line} --json")).await.json().try_into().unwrap();
+    only
+}
+
+/// Receives the next message of `q`, and nacks it with `flags`.
+async fn fail(server: &Server, reason: &str, flags: &[&str]) {
+    let delivery = json(server, "receive q --max 1 --wait 20s").await;
+    let nack = ["nack", "q", delivery["receipt"].as_str().unwrap(), "--reason", reason];
+    server.cli(&nack).args(flags).run().await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn updating_a_part_of_a_rate_limit_or_a_circuit_breaker_keeps_the_rest() {
+    let server = Server::start().await;
+    let error = run(&server, "queue create q --burst 3").await.error_line();
+    assert!(error.contains("--rate 5/s"), "{error}");
+    run(&server, "queue create q --rate 10/15m --circuit-breaker 5 --max-in-flight-per-key 2").await.ok();
+    let update =
+        async |flags: &str| json(&server, &format!("queue update q {flags}")).await["settings"].take();
+
+    let settings = update("--burst 3 --max-open 5m").await;
+    assert_eq!(settings["rate_limit"], json!({"messages": 10, "period": "15m", "burst": 3}));
+    assert_eq!(
+        settings["circuit_breaker"],
+        json!({"failures": 5, "max_probe_interval": "1s", "max_open": "5m"})
+    );
+    update("--rate 100/m --circuit-breaker 7").await;
+    let text = run(&server, "queue show q").await.ok().split_whitespace().collect::<Vec<_>>().join(" ");
+    let expected =
+        "rate 100/m burst 3 max_in_flight_per_key 2 circuit_breaker 7 max_probe_interval 1s max_open 5m";
+    assert!(text.ends_with(expected), "{text}");
+
+    let settings = update("--rate none --circuit-breaker none").await;
+    assert!(settings["rate_limit"].is_null() && settings["circuit_breaker"].is_null(), "{settings}");
+    let error = run(&server, "queue update q --max-open 1m").await.error_line();
+    assert!(error.contains("--circuit-breaker 5"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_circuit_is_shown() {
+    let server = Server::start().await;
+    run(&server, "queue create q --circuit-breaker 1").await.ok();
+    run(&server, "publish q x").await.ok();
+    fail(&server, "down", &[]).await;
+    assert_eq!(json(&server, "queue show q").await["circuit_state"], "open");
+    assert!(run(&server, "queue show q").await.stderr.contains("`bbq failures q`"));
+    for line in ["queue list", "queue watch --count 1"] {
+        assert!(run(&server, line).await.ok().contains("circuit open"), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fairness_key_reaches_tables_json_and_commands() {
+    let server = Server::start().await;
+    run(&server, "queue create q").await.ok();
+    run(&server, "publish q x --fairness-key acme").await.ok();
+    assert_eq!(json(&server, "peek q").await["fairness_key"], "acme");
+    assert!(run(&server, "peek q").await.ok().contains("acme"));
+    let printed = server.run(&["subscribe", "q", "--count", "1", "--exec", "echo $BBQ_FAIRNESS_KEY"]).await;
+    assert_eq!(printed.ok(), "acme\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_is_created_changed_paused_and_deleted() {
+    let server = Server::start().await;
+    run(&server, "queue create q").await.ok();
+    let create = "schedule create s --cron @yearly --time-zone Asia/Tokyo --queue q --body one --attr k=v";
+    let times = |text: String| text.lines().filter(|line| line.ends_with("T00:00:00+09:00")).count();
+    assert_eq!(times(run(&server, create).await.ok()), 3);
+    assert_eq!(times(run(&server, "schedule update s --body two").await.ok()), 3);
+    let shown = json(&server, "schedule show s").await;
+    assert_eq!((&shown["body"], &shown["attributes"]), (&json!("two"), &json!({"k": "v"})));
+    assert_eq!(json(&server, "schedule update s --no-attrs").await["attributes"], Value::Null);
+    assert!(run(&server, "schedule update s").await.error_line().contains("nothing to change"));
+    let error = run(&server, "schedule update s --time-zone Mars/Olympus").await.error_line();
+    assert!(error.contains("time_zone"), "{error}");
+
+    assert!(run(&server, "schedule pause s").await.ok().contains("`bbq schedule resume s`"));
+    assert!(run(&server, "schedule list").await.ok().contains("paused"));
+    assert_eq!(times(run(&server, "schedule resume s").await.ok()), 3);
+    assert_eq!(json(&server, "schedule list --queue q").await["name"], "s");
+    assert_eq!(json(&server, "schedule delete s").await, json!({"deleted": "s"}));
+    assert!(run(&server, "schedule list").await.stderr.contains("no schedules"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_whose_queue_is_full_is_shown_as_failing() {
+    let server = Server::start().await;
+    run(&server, "queue create q --max-messages 1").await.ok();
+    let create = ["schedule", "create", "s", "--cron", "* * * * * *", "--queue", "q"];
+    server.cli(&create).args(&["--missed", "skip", "--missed-after", "1s"]).run().await.ok();
+    let listed = eventually("a problem and a skipped time", async || {
+        let listed = run(&server, "schedule list").await;
+        (listed.stderr.contains("cannot publish") && listed.stderr.contains("has skipped")).then_some(listed)
+    })
+    .await;
+    assert!(listed.stdout.contains("FAILING") && listed.stdout.contains("SKIPPED"), "{listed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_are_grouped_searched_retried_and_deleted() {
+    let server = Server::start().await;
+    run(&server, "queue create q").await.ok();
+    run(&server, "publish q one two three").await.ok();
+    fail(&server, "timeout after 30 s\nat send", &["--delay", "1h"]).await;
+    fail(&server, "timeout after 31 s\nat send", &["--dead-letter"]).await;
+    fail(&server, "no such address", &["--delay", "1h"]).await;
+    let groups = eventually("the dead letter", async || {
+        let groups = run(&server, "failures q --json").await.json();
+        let has_moved = run(&server, "peek q.dead").await.stdout.contains("two");
+        (has_moved && groups.len() == 2 && groups[0]["dead"] == 1).then_some(groups)
+    })
+    .await;
+    assert_eq!(groups[0]["retrying"], 1);
+    let table = run(&server, "peek q.dead").await.ok();
+    assert!(table.contains("dead letter") && !table.contains("ready"), "{table}");
+    assert_eq!(json(&server, "peek q.dead").await["dead_letter"]["source_queue"], "q");
+
+    let id = groups[0]["id"].as_str().unwrap();
+    assert!(run(&server, "failures q").await.ok().contains(id));
+    let details = run(&server, &format!("failures q --group {id}")).await.ok();
+    assert!(details.contains("timeout after 31 s\n    at send") && !details.contains("address"), "{details}");
+    assert_eq!(json(&server, "failures q --search THREE").await["summary"], "no such address");
+
+    let retried = json(&server, &format!("failures q --group {id} --retry")).await;
+    assert_eq!(retried, json!({"queue": "q", "promoted": 1, "redriven": 1}));
+    assert_eq!(run(&server, "failures q --search address --delete").await.ok(), "1 message deleted\n");
+    server.until_counts("q", 2, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_are_listed_with_what_they_hold() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    for queue in ["busy", "idle"] {
+        client.ensure_queue(queue).await.unwrap();
+    }
+    client.publish("busy", "x").await.unwrap();
+    let mut busy = client.with_consumer_name("mailer").subscribe("busy").start().await.unwrap();
+    let _held = busy.next().await.unwrap().unwrap();
+    let _idle = client.subscribe("idle").start().await.unwrap();
+    eventually("both workers", async || {
+        (run(&server, "workers --json").await.json().len() == 2).then_some(())
+    })
+    .await;
+    let worker = json(&server, "workers busy").await;
+    assert_eq!((&worker["consumer_name"], &worker["sequences"]), (&json!("mailer"), &json!([1])));
+    assert_eq!(json(&server, "workers idle").await["leased"], 0);
+    assert!(run(&server, "workers").await.ok().contains("mailer"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_says_whether_a_topic_routes_a_message() {
+    let server = Server::start().await;
+    for line in ["queue create q", "topic create t", "topic bind t q --pattern eu.# --attr kind=order"] {
+        run(&server, line).await.ok();
+    }
+    for (flags, is_routed) in
+        [("eu.de --attribute kind=order", true), ("us --attr kind=order", false), ("eu.de", false)]
+    {
+        let explained = json(&server, &format!("explain --topic t --routing-key {flags}")).await;
+        assert_eq!(explained["blocked_reason"] != "unroutable", is_routed, "{flags}: {explained}");
+    }
+}
